@@ -2,7 +2,7 @@
 
 import sys
 
-from swarm.footprint import prepare
+from swarm.process.footprint import prepare
 
 if __name__ == "__main__":
     prepare()

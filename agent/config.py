@@ -18,10 +18,10 @@ from typing import Any, Final
 
 from agent.dataplane.model import check_outbound_pools
 from swarm.contract import DAEMON_CONFIG, RUN_DIR, SOCKET_GROUP, STATE_DIR, SWARM_CONFIG
-from swarm.devices import is_path
 from swarm.errors import InvalidArgumentError
-from swarm.log import LEVELS
 from swarm.net.sockets import split_target
+from swarm.process.log import LEVELS
+from swarm.settings.devices import is_path
 
 MAX_FILE_SIZE: Final = 1 << 20
 

@@ -43,10 +43,10 @@ from agent.member.state import RunDirectory
 from agent.runtime.runtime import Runtime
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
 from swarm.errors import HostError, PreconditionError, SwarmError, first_error
-from swarm.footprint import imported
-from swarm.log import configure
 from swarm.net.sockets import split_target
-from swarm.notify import Notifier
+from swarm.process.footprint import imported
+from swarm.process.log import configure
+from swarm.process.notify import Notifier
 from swarm.release import version
 
 log = structlog.get_logger(component="daemon")

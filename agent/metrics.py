@@ -28,10 +28,10 @@ from agent.member.member import Member
 from agent.member.running import RunningMember
 from agent.session.events import SessionPhase
 from swarm.errors import HostError, NotFoundError
-from swarm.facts import PeerFacts
-from swarm.flows import ALLOWED, AUDITED, REFUSED
-from swarm.job_health import last_success
 from swarm.net.sockets import join_address
+from swarm.reports.facts import PeerFacts
+from swarm.reports.flows import ALLOWED, AUDITED, REFUSED
+from swarm.reports.job_health import last_success
 
 SCRAPE_TIMEOUT: Final = 5.0
 _KEY_ROLES: Final = ("previous", "sending", "next")

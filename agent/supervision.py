@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 import structlog
 
 from agent.watched import wait_for
-from swarm.backoff import Backoff
 from swarm.errors import InvariantError, SwarmError, first_error
+from swarm.util.backoff import Backoff
 
 log = structlog.get_logger(component="member")
 

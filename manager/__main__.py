@@ -4,12 +4,12 @@ import sys
 from argparse import ArgumentParser
 from pathlib import Path
 
-from swarm.footprint import imported, prepare
+from swarm.process.footprint import imported, prepare
 
 if __name__ == "__main__":
     prepare()
     from manager.process.front import Front
-    from swarm.log import LEVELS, configure
+    from swarm.process.log import LEVELS, configure
 
     parser = ArgumentParser(prog="python -m manager", description="Run a swarm manager.")
     parser.add_argument("--state-dir", type=Path, required=True, help="contains manager.json")

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from swarm.contract import MANAGER_CONFIG
 from swarm.errors import HostError, InvalidArgumentError
-from swarm.ip import IPNetwork
 from swarm.net.sockets import split_target
+from swarm.util.ip import IPNetwork
 
 MAX_FILE: Final = 64 * 1024
 MAX_POOLS: Final = 64
@@ -73,7 +73,7 @@ class ManagerConfig:
     default_address_pools: tuple[str, ...] = ()
     """Where subnets are allocated from (CIDR); by default 10.0.0.0/8."""
     host_routes: str = ""
-    """The subnets that this host reaches, which the first ingress network avoids; see :mod:`swarm.routes`."""
+    """The subnets that this host reaches, which the first ingress network avoids; see :mod:`swarm.settings.routes`."""
     subnet_size: int = 24
     """Prefix length of allocated IPv4 subnets."""
     data_path_port: int = 4789

@@ -25,10 +25,10 @@ from manager.raft import RaftLockedError
 from manager.replication import RemovedError
 from swarm.contract import ManagerExit
 from swarm.errors import SwarmError
-from swarm.footprint import imported
 from swarm.identity.keystore import LockedError
 from swarm.identity.unlock import format_unlock_key, parse_unlock_key
-from swarm.notify import Notifier
+from swarm.process.footprint import imported
+from swarm.process.notify import Notifier
 
 SWITCH_SECONDS: Final = 0.001
 """How long Raft's thread waits for a busy main thread. It does so after every system call."""

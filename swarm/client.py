@@ -31,10 +31,10 @@ from swarm.api.overswarm.v1.networks_pb2_grpc import NetworksStub
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub, SchedulerStub
 from swarm.api.overswarm.v1.slots_pb2_grpc import SlotsStub
 from swarm.contract import EXIT_CODE_KEY
-from swarm.daemon_socket import DaemonUnreachableError, socket_path
 from swarm.model import Cluster, ClusterSpec, Network, Node, Service, Task
 from swarm.net import grpc_options
 from swarm.net.grpc_errors import explain
+from swarm.process.daemon_socket import DaemonUnreachableError, socket_path
 
 CALL_TIMEOUT: Final = 30.0
 """Default timeout of unary calls, in seconds."""

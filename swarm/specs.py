@@ -14,9 +14,9 @@ from google.protobuf.message import DecodeError, Message
 
 from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
-from swarm.caching import bytes_cache
 from swarm.errors import WireError
 from swarm.model import GenericResource, Platform, Resources, ServiceSpec, Task, TaskSpec
+from swarm.util.caching import bytes_cache
 
 DEFAULT_RESTART_DELAY: Final = 5_000_000_000
 DEFAULT_MONITOR: Final = 5_000_000_000

@@ -7,8 +7,8 @@ import re
 from collections.abc import Collection
 from typing import Final
 
-from swarm.labels import SETTINGS, Label
-from swarm.policy import ALLOW, MODE, OUTBOUND
+from swarm.settings.labels import SETTINGS, Label
+from swarm.settings.policy import ALLOW, MODE, OUTBOUND
 
 _FAMILY: Final = "overswarm"
 _MAX_KEY: Final = 100  # characters that are compared

@@ -1,15 +1,16 @@
-"""Finds the labels that have no effect where they are, by the table in :mod:`swarm.labels`."""
+"""Finds the labels that have no effect where they are, by the table in :mod:`swarm.settings.labels`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from swarm import addressing, client_lists
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import SCHEDULER_LABEL
 from swarm.errors import InvalidArgumentError
-from swarm.labels import PREFIX, Label, Place, find
+from swarm.settings import addressing
+from swarm.settings import allowlists as client_lists
+from swarm.settings.labels import PREFIX, Label, Place, find
 from swarmctl.label_spelling import meant_setting
 
 

@@ -14,7 +14,7 @@ from support.examples import register_profiles
 from support.labs import ForkingLab, clean_lab
 from support.ports import private_ports
 
-from swarm import footprint
+from swarm.process import footprint
 
 pytest_plugins = ["support.costs", "support.ci"]
 

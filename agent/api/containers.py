@@ -19,15 +19,15 @@ from agent.networks import Attachment, AttachRequest
 from agent.ports.hostports import HostPort
 from agent.runtime.runtime import Runtime
 from agent.runtime.spec import Container, ContainerSpec, State
-from swarm import policy
 from swarm.errors import (
     InvalidArgumentError,
     NotFoundError,
     PreconditionError,
     SwarmError,
 )
-from swarm.files import from_json
-from swarm.lookup import lookup
+from swarm.settings import policy
+from swarm.util.files import from_json
+from swarm.util.lookup import lookup
 
 MAX_NETWORKS: Final = 64
 

@@ -24,10 +24,10 @@ from agent.config import Options
 from agent.engines.detect import SOCKETS
 from agent.keeper.handover import API, Held
 from agent.keeper.keeper import SocketKeeper
-from swarm.backoff import Backoff
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
 from swarm.errors import HostError
 from swarm.net.sockets import listen_tcp, listen_unix, split_target
+from swarm.util.backoff import Backoff
 
 GROUP: Final = "docker"
 """Owns the socket. Its members can become root: an engine lets them mount any directory."""

@@ -27,8 +27,8 @@ from swarm.api import codec
 from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.overswarm.v1 import diagnostics_pb2, local_pb2
 from swarm.errors import PreconditionError
-from swarm.facts import Question
 from swarm.release import version
+from swarm.reports.facts import Question
 
 MAX_GRACE: Final = 86_400.0
 

@@ -21,8 +21,8 @@ from functools import lru_cache
 from typing import Final
 
 from agent.gossip.records import EndpointRecord
-from swarm.balancing import MAX_WEIGHT, Balancing
-from swarm.ip import IPAddress
+from swarm.settings.balancing import MAX_WEIGHT, Balancing
+from swarm.util.ip import IPAddress
 
 LINGER: Final = 60.0
 """Seconds that a service refuses connections after its last backend was removed."""
@@ -76,7 +76,7 @@ class Backend:
         target: where their connections are sent; in the same IP version.
         serving: it receives new connections; False while its task shuts down.
         tier: it receives none while a backend of a lower tier is serving.
-        weight: its share of the connections, up to :data:`swarm.balancing.MAX_WEIGHT`.
+        weight: its share of the connections, up to :data:`swarm.settings.balancing.MAX_WEIGHT`.
         sticky: the service has session affinity.
         gateway: gateway of the target's subnet, if the target is on this node. It is the source address when the target
             connects to itself through its service, because the target would drop packets from its own address.

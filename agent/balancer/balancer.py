@@ -31,8 +31,8 @@ from agent.nft.keeper import TableKeeper
 from agent.places import HOST, Place, RouterOrHost
 from agent.supervision import RetryLoop
 from swarm.errors import HostError, NotFoundError, SwarmError
-from swarm.ip import IPAddress
 from swarm.linux.nftables import NftablesError
+from swarm.util.ip import IPAddress
 
 RETRY_DELAY: Final = 1.0
 """Seconds after which a failed change is tried again."""

@@ -12,7 +12,7 @@ import structlog
 from agent.linux.addresses import AddressMonitor
 from agent.linux.rtnetlink import RouteSocket
 from swarm.errors import HostError
-from swarm.ip import IPAddress, IPNetwork
+from swarm.util.ip import IPAddress, IPNetwork
 
 SETTLE: Final = 0.05
 """Seconds in which further notifications are collected."""

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from agent.balancer.backends import Frontend, PublishedPort, Slots, Target
 from agent.balancer.rules import Layout
 from agent.nft import Chain, Elements, Table
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 HASH_SEED: Final = 0x6F76
 """The same on all nodes, so that a client gets the same backend everywhere."""

@@ -13,8 +13,8 @@ from collections.abc import Collection
 from agent.balancer.backends import PortTarget, PublishedPort, Target
 from agent.linux import conntrack
 from agent.linux.rtnetlink import RouteSocket
-from swarm.ip import IPAddress
-from swarm.mesh import MESH_ADDRESSES
+from swarm.reports.mesh import MESH_ADDRESSES
+from swarm.util.ip import IPAddress
 
 _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP, "sctp": 132}
 

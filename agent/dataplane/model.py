@@ -15,8 +15,8 @@ from typing import Final, Literal
 
 from swarm.contract import MAX_SUBNETS
 from swarm.errors import InvalidArgumentError
-from swarm.ip import IPAddress, IPInterface, IPNetwork
-from swarm.network_options import NetworkOptions
+from swarm.settings.network_options import NetworkOptions
+from swarm.util.ip import IPAddress, IPInterface, IPNetwork
 
 MAX_VNI: Final = (1 << 24) - 1
 MIN_MTU: Final = 576

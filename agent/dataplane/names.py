@@ -9,7 +9,7 @@ import hashlib
 from ipaddress import IPv6Interface
 from typing import Final
 
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 HOST_SCOPE: Final = ""
 """The scope of the host's network namespace; that of a router is its name."""

@@ -24,8 +24,8 @@ from agent.dataplane.worker import Worker
 from agent.places import HOST
 from agent.watched import next_poll
 from swarm.errors import PreconditionError, SwarmError
-from swarm.facts import PeerFacts, ProbeFacts
-from swarm.ip import IPAddress
+from swarm.reports.facts import PeerFacts, ProbeFacts
+from swarm.util.ip import IPAddress
 
 PROBE_PAUSE: Final = 5.0
 """Seconds between two searches for paths that are due for a probe."""

@@ -13,7 +13,7 @@ from collections.abc import Collection
 from agent.dataplane.kernel.path_probe import OLD_PROBE_VNI, PROBE_VNI, PathProber, PathResult
 from agent.dataplane.worker import Worker
 from swarm.errors import ConflictError
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 
 class Probers:

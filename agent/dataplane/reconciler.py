@@ -41,10 +41,10 @@ from swarm.errors import (
     SwarmError,
     UnimplementedError,
 )
-from swarm.facts import PathFacts
-from swarm.ip import IPAddress, IPNetwork
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
+from swarm.reports.facts import PathFacts
+from swarm.util.ip import IPAddress, IPNetwork
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ from agent.dataplane.model import ReconcileFailure, RemoteEndpoint
 from agent.dataplane.plan.wanted import WantedNetwork
 from agent.dataplane.reconciler import Reconciler
 from swarm.errors import HostError, SwarmError
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 MAX_REFUSED: Final = 16
 """Remote endpoints that the kernel may refuse in one change. More indicate a host problem."""

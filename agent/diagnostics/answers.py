@@ -28,7 +28,8 @@ from agent.networks import Attachment, LocalNetwork
 from agent.networks.records import SHORT_ID
 from agent.runtime.runtime import Runtime
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError, SwarmError
-from swarm.facts import (
+from swarm.release import version
+from swarm.reports.facts import (
     ConnectionFacts,
     ConnectQuestion,
     ContainerFacts,
@@ -44,8 +45,7 @@ from swarm.facts import (
     Question,
     StatusFacts,
 )
-from swarm.ip import IPAddress
-from swarm.release import version
+from swarm.util.ip import IPAddress
 
 MAX_ITEMS: Final = 1000
 """References, tunnels or targets in a question, and endpoints in an answer."""

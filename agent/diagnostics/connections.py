@@ -16,9 +16,9 @@ from typing import Final, TypeVar
 from agent.dns.redirect import ADDRESS as NAME_SERVER
 from agent.linux.rtnetlink import RouteSocket
 from swarm.errors import InvalidArgumentError, NotFoundError, SwarmError, WireError
-from swarm.facts import ConnectionFacts, Target
-from swarm.ip import IPAddress
 from swarm.linux.netns import in_netns
+from swarm.reports.facts import ConnectionFacts, Target
+from swarm.util.ip import IPAddress
 
 TIMEOUT: Final = 3.0
 """Seconds for a connection, including the resolution of the name."""

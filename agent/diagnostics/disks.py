@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from swarm.errors import SwarmError
-from swarm.facts import DiskFacts
+from swarm.reports.facts import DiskFacts
 
 if TYPE_CHECKING:
     from agent.engines.adapter import Adapter

@@ -14,7 +14,7 @@ from swarm.api import codec
 from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
 from swarm.api.overswarm.v1.diagnostics_pb2_grpc import DiagnosticsStub
 from swarm.errors import SwarmError
-from swarm.facts import Question
+from swarm.reports.facts import Question
 
 MAX_QUESTIONS: Final = 32
 """Questions that are answered at the same time; others wait."""

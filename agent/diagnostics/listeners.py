@@ -10,8 +10,8 @@ from typing import Final
 
 from agent.dns.redirect import ADDRESS as NAME_SERVER
 from agent.linux import sockets
-from swarm.facts import ListenerFacts
 from swarm.linux.netns import in_netns
+from swarm.reports.facts import ListenerFacts
 
 MAX_LISTENERS: Final = 100
 _INODE: Final = re.compile(r"socket:\[(\d+)\]")

@@ -12,11 +12,11 @@ from dataclasses import replace
 from agent.dataplane.names import MESH_DEVICE
 from agent.endpoints import Endpoint
 from swarm.errors import HostError
-from swarm.ip import IPAddress
 from swarm.linux.firewall import ACCEPT, DROP, RETURN, Condition, Filter, Packet, Rule
 from swarm.linux.firewall_reader import read_filters
-from swarm.mesh import MESH_ADDRESSES
 from swarm.model import PortConfig
+from swarm.reports.mesh import MESH_ADDRESSES
+from swarm.util.ip import IPAddress
 
 
 def find(tasks: Iterable[Endpoint]) -> list[str]:

@@ -27,7 +27,7 @@ import dns.rrset
 
 from agent.dns.names import ServiceRecord
 from swarm.errors import WireError
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 MAX_MESSAGE: Final = 65535
 """Maximum size of a message over TCP, in bytes."""

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 Family = Literal["A", "AAAA"]
 

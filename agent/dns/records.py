@@ -8,7 +8,7 @@ from ipaddress import ip_address
 from agent.dns.names import NameRecord, NameTable
 from agent.endpoints import Endpoint, EndpointTable
 from agent.gossip.records import EndpointRecord
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 
 def name_record(

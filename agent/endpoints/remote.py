@@ -17,7 +17,7 @@ from agent.dataplane import OverlayNetwork, RemoteEndpoint
 from agent.dataplane.names import vxlan_mac
 from agent.gossip.records import PeerRecord
 from swarm.errors import InvalidArgumentError, WireError
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 
 class RemoteEndpoints:

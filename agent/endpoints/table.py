@@ -10,7 +10,7 @@ from agent.dataplane import OverlayNetwork, RemoteEndpoint
 from agent.endpoints.remote import RemoteEndpoints
 from agent.gossip.records import EndpointRecord, Owner, PeerRecord
 from swarm.errors import WireError
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -25,8 +25,8 @@ from agent.networks.network import is_overlay, overlay_network
 from swarm.docker import process
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import SwarmError, UnavailableError
-from swarm.ip import IPNetwork
 from swarm.model import Driver, IPAMOptions, Network, NodeDescription
+from swarm.util.ip import IPNetwork
 
 JOIN_SECONDS: Final = 0.25
 """Time for questions from inside a call of dockerd. While it starts the containers of its last run, it answers none."""

@@ -21,7 +21,7 @@ from agent.networks import NetnsOwner, Networks, NetworksGate
 from agent.session.service import Session
 from swarm.docker.client import EngineError
 from swarm.errors import InvalidArgumentError, SwarmError
-from swarm.policy import OUTBOUND
+from swarm.settings.policy import OUTBOUND
 
 RETRY: Final = 1.0
 SOCKET_CHECK: Final = 10.0

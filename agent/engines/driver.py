@@ -32,7 +32,6 @@ from agent.networks import AttachRequest, NetnsOwner, Networks, NetworksGate
 from agent.networks.attachment import Attachment
 from agent.networks.expected import TaskEndpoint
 from agent.watched import wait_for
-from swarm import policy
 from swarm.contract import DERIVED_MAC_OPTION
 from swarm.errors import (
     DeadlineError,
@@ -42,8 +41,9 @@ from swarm.errors import (
     SwarmError,
     UnavailableError,
 )
-from swarm.ip import parse_interface
 from swarm.linux.netns import netns_exists
+from swarm.settings import policy
+from swarm.util.ip import parse_interface
 
 START_SECONDS: Final = 300.0
 """Longest time from ``Join`` until the container has its interface. It is usually 0.3 s."""

@@ -18,8 +18,8 @@ from agent.watched import wait_for
 from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.client import EngineError
 from swarm.errors import ConflictError, HostError, SwarmError
-from swarm.ip import parse_interface
 from swarm.model import Network, NetworkAttachment
+from swarm.util.ip import parse_interface
 
 SYNC_RETRY: Final = 10.0
 """Seconds until the engine is asked again to create or remove a network that it refused."""

@@ -19,7 +19,7 @@ from typing import Any, Final
 import structlog
 
 from swarm.errors import SwarmError
-from swarm.untrusted import json_untrusted
+from swarm.util.untrusted import json_untrusted
 
 NAME: Final = "overswarm"
 """Of the driver; dockerd looks for a socket with this name."""

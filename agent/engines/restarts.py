@@ -15,8 +15,8 @@ import structlog
 
 from agent.engines.plugin import NAME
 from agent.session.service import Session
-from swarm.backoff import Backoff
 from swarm.errors import SwarmError
+from swarm.util.backoff import Backoff
 
 if TYPE_CHECKING:
     from agent.engines.docker import Docker

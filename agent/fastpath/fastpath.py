@@ -19,8 +19,8 @@ from agent.fastpath.abilities import abilities
 from agent.linux import rtnetlink
 from agent.linux.rtnetlink import Link, RouteSocket
 from swarm.errors import HostError
-from swarm.ip import IPAddress
 from swarm.linux.netns import in_netns
+from swarm.util.ip import IPAddress
 
 PROGRAMS: Final = Path(__file__).parent
 """The directory of the compiled programs."""

@@ -21,7 +21,7 @@ from agent.fastpath import libbpf
 from agent.linux import conntrack, rtnetlink
 from agent.linux.netlink import Message, NetlinkError, attribute
 from agent.linux.sysctl import IpSysctls
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 MAX_RESETS: Final = 65536
 """That the programs remember until the agent takes them, as in ``cache.h``."""

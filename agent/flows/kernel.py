@@ -10,8 +10,8 @@ from itertools import islice
 from typing import Any, Final
 
 from agent.flows.cursor import Count, Cursor, Element
-from swarm.flows import ALLOWED, AUDITED, REFUSED
 from swarm.linux.nftables import Nftables, NftablesError
+from swarm.reports.flows import ALLOWED, AUDITED, REFUSED
 
 MARKER: Final = "reader-"
 """Prefix of a counter with a random name, which tells a table from an earlier one of the same name."""

@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from swarm.flows import FlowFacts, FlowKey
+from swarm.reports.flows import FlowFacts, FlowKey
 
 MAX_FLOWS: Final = 10_000
 MAX_FLOWS_PER_CLIENT: Final = 2_000

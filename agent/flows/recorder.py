@@ -20,8 +20,8 @@ from agent.networks import LocalNetworks
 from agent.places import HOST, RouterOrHost
 from agent.policy.rules import OUTBOUND_TABLE, TABLE
 from swarm.errors import HostError, NotFoundError, SwarmError
-from swarm.facts import Facts
-from swarm.flows import (
+from swarm.reports.facts import Facts
+from swarm.reports.flows import (
     CONTAINER,
     OUTSIDE,
     SERVICE,
@@ -31,7 +31,7 @@ from swarm.flows import (
     FlowsQuestion,
     RecordingFacts,
 )
-from swarm.policy import Identity, Mode
+from swarm.settings.policy import Identity, Mode
 
 READ_INTERVAL: Final = 5.0
 SAVE_INTERVAL: Final = 60.0

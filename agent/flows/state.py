@@ -14,11 +14,11 @@ import structlog
 
 from agent.flows.cursor import Count, Cursor, Element
 from agent.flows.ledger import Ledger, Loss
-from swarm import files
 from swarm.api import codec
 from swarm.api.overswarm.v1 import diagnostics_pb2  # noqa: F401  # registers the messages for codec
 from swarm.errors import SwarmError
-from swarm.facts import Facts
+from swarm.reports.facts import Facts
+from swarm.util import files
 
 FILE: Final = "flows.json"
 

@@ -13,12 +13,12 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from swarm.addressing import parse_prefixes
 from swarm.api.networkdb import endpoint_pb2, peer_pb2
-from swarm.balancing import Balancing
 from swarm.errors import InvalidArgumentError, WireError
-from swarm.ip import IPNetwork
 from swarm.model import PortConfig, PortProtocol
+from swarm.settings.addressing import parse_prefixes
+from swarm.settings.balancing import Balancing
+from swarm.util.ip import IPNetwork
 
 ENDPOINT_TABLE: Final = "endpoint_table"
 PEER_TABLE: Final = "overlay_peer_table"

@@ -9,8 +9,8 @@ from agent.linux import subscription
 from agent.linux.netlink import NETLINK_ROUTE, split
 from agent.linux.rtnetlink import RouteSocket, parse_address
 from swarm.errors import HostError
-from swarm.ip import IPAddress
 from swarm.linux.netns import in_netns
+from swarm.util.ip import IPAddress
 
 
 class AddressEvents:

@@ -23,7 +23,7 @@ from agent.linux.netlink import (
     nested,
 )
 from swarm.errors import WireError
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 _NEW, _GET, _DELETE = 1 << 8, 1 << 8 | 1, 1 << 8 | 2  # NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_*
 _TUPLE_ORIG, _TUPLE_REPLY, _STATUS, _PROTOINFO, _MARK, _ID, _ZONE = 1, 2, 3, 4, 8, 12, 18

@@ -33,7 +33,7 @@ from agent.linux.netlink import (
     to_int,
     to_text,
 )
-from swarm.ip import IPAddress, IPInterface, IPNetwork
+from swarm.util.ip import IPAddress, IPInterface, IPNetwork
 
 LOOPBACK: Final = 1
 """Index of ``lo`` in every namespace."""

@@ -19,8 +19,8 @@ from agent.dataplane.names import MESH_DEVICE, OUTBOUND_PREFIX
 from agent.linux.rtnetlink import RouteSocket
 from swarm.contract import MANAGER_PORT
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
-from swarm.ip import IPAddress
 from swarm.net.sockets import join_address
+from swarm.util.ip import IPAddress
 
 MAX_TEXT: Final = 280
 

@@ -16,8 +16,8 @@ from agent.member.settings import AddressOptions
 from agent.member.state import MemberInfo
 from agent.watched import wait_for
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
-from swarm.ip import IPAddress
 from swarm.net.sockets import split_target
+from swarm.util.ip import IPAddress
 
 log = structlog.get_logger(component="member")
 

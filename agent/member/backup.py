@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
 from swarm.errors import ExhaustedError, InvalidArgumentError, PermissionDeniedError
-from swarm.text import BOM
+from swarm.util.text import BOM
 
 MIN_PASSPHRASE: Final = 8
 MAX_STATE: Final = 1 << 30

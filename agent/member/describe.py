@@ -16,7 +16,6 @@ from swarm.contract import (
     RUNTIME_PLUGIN,
     WORN_KEY_LABEL,
 )
-from swarm.devices import DEVICES, PRIVILEGED
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.identity.certs import Credentials, certificates_untrusted, tls_info
 from swarm.model import (
@@ -28,7 +27,8 @@ from swarm.model import (
     Resources,
 )
 from swarm.release import version
-from swarm.routes import ROUTES_LABEL
+from swarm.settings.devices import DEVICES, PRIVILEGED
+from swarm.settings.routes import ROUTES_LABEL
 
 PLUGINS: Final = (
     # SwarmKit's scheduler places tasks with overlay networks only on nodes that report this plugin.
@@ -81,7 +81,7 @@ def describe(
         credentials: of this node.
         host_engine: its container engine.
         facts: what that engine says; see :mod:`agent.member.engine`.
-        routes: the subnets that the host reaches; see :mod:`swarm.routes`.
+        routes: the subnets that the host reaches; see :mod:`swarm.settings.routes`.
         offer: the labels for its devices and privileges, which the engine's own labels cannot replace.
         worn_key: the lamport time of an IPsec key that the managers should rotate early.
 

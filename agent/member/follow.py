@@ -26,8 +26,8 @@ from agent.member.address import (
 )
 from agent.member.settings import AddressOptions
 from swarm.errors import InvalidArgumentError, SwarmError
-from swarm.ip import IPAddress
 from swarm.net.sockets import join_address
+from swarm.util.ip import IPAddress
 
 AUTO: Final = "auto"
 """In place of an address: the one that ``swarm join`` would use by default."""

@@ -28,10 +28,10 @@ from agent.dataplane.drivers.host_routes import routes_label
 from agent.member.address import Addresses
 from agent.member.settings import InitOptions, RestoreOptions
 from agent.watched import Watched
-from swarm.backoff import Backoff
 from swarm.contract import ManagerExit
 from swarm.errors import DeadlineError, HostError
 from swarm.net.sockets import check_unix_path
+from swarm.util.backoff import Backoff
 
 BACKOFF_BASE: Final = 0.2
 BACKOFF_MAX: Final = 10.0

@@ -27,9 +27,9 @@ from swarm.api.overswarm.v1 import backup_pb2, backup_pb2_grpc
 from swarm.contract import FROM_MANAGER_KEY, MANAGER_SOCKET
 from swarm.docker.jobs import job_size
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
-from swarm.job_health import failure_of, is_scheduled
 from swarm.model import JobStatus, Service, Task
 from swarm.net import grpc_options
+from swarm.reports.job_health import failure_of, is_scheduled
 
 UNLOCK_KEY_TIMEOUT: Final = 75.0
 """Seconds; a manager on a slow machine may have just started."""

@@ -33,7 +33,6 @@ from agent.runtime.runtime import Runtime
 from agent.session.events import SessionPhase
 from agent.supervision import cancel, supervise
 from agent.watched import Changes
-from swarm.backoff import Backoff
 from swarm.errors import (
     DeadlineError,
     HostError,
@@ -45,6 +44,7 @@ from swarm.identity.certs import Credentials
 from swarm.identity.keystore import KeyStore
 from swarm.identity.unlock import format_unlock_key, parse_unlock_key
 from swarm.model import Peer
+from swarm.util.backoff import Backoff
 
 MANAGER_TIMEOUT: Final = 75.0
 """Seconds a manager has to get ready, on slow machines too; shorter than the time-out of ``swarm init``."""

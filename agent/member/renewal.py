@@ -21,7 +21,6 @@ import structlog
 
 from agent.member.certificate import fetch_root, is_manager, request_certificate
 from agent.watched import wait_for
-from swarm.backoff import Backoff
 from swarm.errors import DeadlineError, PermissionDeniedError, SwarmError, UnavailableError
 from swarm.identity.certs import (
     CertFault,
@@ -34,6 +33,7 @@ from swarm.identity.certs import (
 )
 from swarm.model import Peer
 from swarm.net.dialer import TlsDialer
+from swarm.util.backoff import Backoff
 
 BACKOFF_BASE: Final = 5.0
 BACKOFF_MAX: Final = 3600.0

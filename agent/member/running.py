@@ -52,12 +52,12 @@ from agent.tasks.devices import DeviceWatcher
 from agent.tasks.host import ImageHost
 from agent.tasks.runner import TaskRunner
 from agent.watched import Changes
-from swarm.backoff import Backoff
 from swarm.contract import IPSEC_KEYS, VXLAN_PORT
 from swarm.errors import HostError, SwarmError
 from swarm.identity.certs import Credentials, Role
 from swarm.model import NodeRole, Peer
 from swarm.net.dialer import TlsDialer
+from swarm.util.backoff import Backoff
 
 FIRST_ENGINE_TIMEOUT: Final = 3.0
 """Seconds that a new node waits for its engine's labels before it registers."""

@@ -48,7 +48,9 @@ from swarm.contract import (
     RAFT,
 )
 from swarm.errors import HostError, PreconditionError, SwarmError
-from swarm.files import (
+from swarm.identity.keystore import KeyStore
+from swarm.model import EncryptionKey, Node, NodeDescription, Peer
+from swarm.util.files import (
     from_json,
     load,
     memory_dir,
@@ -58,8 +60,6 @@ from swarm.files import (
     replace_file,
     write_json,
 )
-from swarm.identity.keystore import KeyStore
-from swarm.model import EncryptionKey, Node, NodeDescription, Peer
 
 NODE_FILE: Final = "node.json"
 MANAGERS_FILE: Final = "state.json"

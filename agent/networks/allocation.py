@@ -25,8 +25,8 @@ from swarm.errors import (
     SwarmError,
     UnavailableError,
 )
-from swarm.ip import parse_interface
 from swarm.model import ContainerStatus, NetworkAttachment, Task, TaskState, TaskStatus
+from swarm.util.ip import parse_interface
 
 ATTACH_TIMEOUT: Final = 20.0
 """Seconds to allocate an address, as in Docker engines."""

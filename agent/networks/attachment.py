@@ -14,8 +14,8 @@ from typing import Final
 from agent.dataplane import LocalEndpoint, OverlayNetwork
 from agent.ports.hostports import HostPort
 from swarm.errors import ConflictError, InvalidArgumentError
-from swarm.ip import IPAddress, parse_interface
 from swarm.model import PortConfig, PortProtocol, PublishMode
+from swarm.util.ip import IPAddress, parse_interface
 
 MAX_ALIASES: Final = 64
 MAX_INTERFACES: Final = 256

@@ -18,7 +18,7 @@ from agent.gossip.records import parse_untrusted
 from agent.networks.network import LocalNetwork
 from swarm.api.networkdb import peer_pb2
 from swarm.errors import WireError
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 
 async def carry(gossip: Gossip, networks: Mapping[str, LocalNetwork], dataplane: Dataplane) -> None:

@@ -17,7 +17,7 @@ from agent.networks.network import LocalNetwork
 from agent.networks.records import addresses_by_key, endpoint_records, peer_records
 from agent.networks.routes import CLAIM_TABLE
 from agent.supervision import RetryLoop
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 NAME_EXPIRY: Final = 5.0
 PEER_EXPIRY: Final = LAN.tombstone_age

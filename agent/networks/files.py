@@ -31,8 +31,8 @@ from agent.ports import allowlist_filter as client_filter
 from agent.ports import held_ports
 from swarm.api import codec
 from swarm.errors import HostError, SwarmError
-from swarm.files import from_json, private_directory, read_json, replace_file, write_json
 from swarm.model import Network
+from swarm.util.files import from_json, private_directory, read_json, replace_file, write_json
 
 COMPACT_FACTOR: Final = 4
 COMPACT_MIN: Final = 1000

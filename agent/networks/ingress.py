@@ -18,8 +18,8 @@ from agent.networks.exchange import EndpointExchange
 from agent.networks.network import LocalNetwork
 from agent.ports.mesh import RoutingMesh
 from swarm.errors import SwarmError
-from swarm.ip import IPAddress
 from swarm.model import Network, NetworkAttachment, Node
+from swarm.util.ip import IPAddress
 
 log = structlog.get_logger(component="networks")
 

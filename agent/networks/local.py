@@ -30,10 +30,10 @@ from agent.ports.mesh import RoutingMesh
 from agent.session.service import Session
 from agent.supervision import RetryLoop
 from swarm.errors import InvalidArgumentError, NotFoundError, SwarmError
-from swarm.facts import PolicyFacts
-from swarm.ip import IPAddress
-from swarm.lookup import lookup
 from swarm.model import Network, Node
+from swarm.reports.facts import PolicyFacts
+from swarm.util.ip import IPAddress
+from swarm.util.lookup import lookup
 
 REMOTE_RETRY: Final = 5.0
 """Seconds until the kernel is asked again to accept a remote endpoint that it refused."""

@@ -24,9 +24,9 @@ from agent.networks.files import CachedEntry, GossipCache
 from agent.networks.records import addresses_by_key, endpoint_records, member_of
 from agent.networks.routes import CLAIM_TABLE, Claim, Routes, decode_claim_untrusted
 from swarm.errors import InvalidArgumentError, UnimplementedError, WireError
-from swarm.ip import IPAddress, IPNetwork, parse_interface
 from swarm.model import Network
-from swarm.network_options import Scope, parse_options
+from swarm.settings.network_options import Scope, parse_options
+from swarm.util.ip import IPAddress, IPNetwork, parse_interface
 
 DRIVER: Final = "overlay"
 VNI_OPTION: Final = "com.docker.network.driver.overlay.vxlanid_list"

@@ -25,7 +25,6 @@ from agent.policy import HOST
 from agent.ports.allowlist_filter import ClientFilter
 from agent.ports.hostports import HostPort, HostPorts
 from agent.watched import Changes
-from swarm.balancing import Balancing
 from swarm.errors import (
     ConflictError,
     HostError,
@@ -34,7 +33,8 @@ from swarm.errors import (
 )
 from swarm.linux.netns import netns_exists
 from swarm.model import Network, NetworkAttachment, NodeAvailability, Task, TaskState
-from swarm.policy import OUTBOUND
+from swarm.settings.balancing import Balancing
+from swarm.settings.policy import OUTBOUND
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -21,11 +21,11 @@ from agent.endpoints import NetworkMember
 from agent.gossip.records import MAX_LABELS, EndpointRecord, Owner, PeerRecord, RestrictedPorts
 from agent.networks.attachment import Attachment, ServiceConfig, Stage, port_config
 from agent.ports.hostports import HostPort
-from swarm import policy
-from swarm.balancing import Balancing
 from swarm.errors import InvalidArgumentError
-from swarm.ip import IPAddress, IPNetwork, parse_interface
 from swarm.model import PortConfig, PortProtocol, PublishMode
+from swarm.settings import policy
+from swarm.settings.balancing import Balancing
+from swarm.util.ip import IPAddress, IPNetwork, parse_interface
 
 SHORT_ID: Final = 12
 """Digits of the container id that are also a DNS name."""

@@ -17,8 +17,8 @@ from agent.endpoints import Endpoint, EndpointTable
 from agent.networks.attachment import Attachment
 from agent.networks.records import addresses_by_key
 from swarm.errors import WireError
-from swarm.ip import IPAddress, IPNetwork
-from swarm.network_options import GatewayRoute
+from swarm.settings.network_options import GatewayRoute
+from swarm.util.ip import IPAddress, IPNetwork
 
 CLAIM_TABLE: Final = "overswarm_claim_table"
 """Gossip table of claims. A key is that of the holder's peer record, ``@`` and the address; the value is the claim's time."""

@@ -18,7 +18,7 @@ from agent.policy.directory import Description, Directory
 from agent.policy.gate import NameGate
 from agent.policy.policies import Limited, limited_containers
 from swarm.errors import SwarmError
-from swarm.policy import Mode
+from swarm.settings.policy import Mode
 
 
 class Saved(NamedTuple):

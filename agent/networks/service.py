@@ -29,8 +29,8 @@ from agent.ports.mesh import RoutingMesh
 from agent.session.service import Session
 from agent.watched import next_poll
 from swarm.errors import SwarmError
-from swarm.ip import IPAddress
 from swarm.model import Node, TaskState
+from swarm.util.ip import IPAddress
 
 NAMESPACE_CHECK: Final = 60.0
 """Seconds between checks for namespaces that other programs removed without detaching them."""

@@ -23,7 +23,7 @@ from agent.watched import wait_for
 from swarm.api.overswarm.v1 import networks_pb2 as pb
 from swarm.api.overswarm.v1.networks_pb2_grpc import ServiceNamesStub
 from swarm.errors import HostError, SwarmError
-from swarm.files import replace_file
+from swarm.util.files import replace_file
 
 FIRST_LIST_SECONDS: Final = 1.0
 """How long the first container on a network waits for its service names."""

@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 
 from agent.nft.table import Elements, Table, replace_commands
 from swarm.errors import HostError
-from swarm.files import replace_file
 from swarm.linux.nftables import Nftables, NftablesError
+from swarm.util.files import replace_file
 
 _OBJECT: Final = re.compile(
     r"^(\t(\w[\w ]*) (\S+) \{\n(.*?)^\t\}\n)", re.MULTILINE | re.DOTALL | re.ASCII

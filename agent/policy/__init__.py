@@ -1,4 +1,4 @@
-"""Enforces network policies on this node. ``docs/networking/policy.md`` describes them for users, :mod:`swarm.policy` is their language.
+"""Enforces network policies on this node. ``docs/networking/policy.md`` describes them for users, :mod:`swarm.settings.policy` is their language.
 
 Two sources tell a node who may connect to whom. The managers send each network's mode, and the names, labels and rules of
 its services (``directory``). Gossip tells which service or standalone container has an address, in the same record that

@@ -11,12 +11,12 @@ from typing import TypeVar
 import structlog
 from google.protobuf.message import DecodeError
 
-from swarm import policy
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.errors import HostError, InvalidArgumentError
-from swarm.files import replace_file
-from swarm.ip import IPNetwork
-from swarm.policy import Identity, Mode, OutboundRule, Rule
+from swarm.settings import policy
+from swarm.settings.policy import Identity, Mode, OutboundRule, Rule
+from swarm.util.files import replace_file
+from swarm.util.ip import IPNetwork
 
 _R = TypeVar("_R")
 

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from agent.policy.ingress import Isolation
 from agent.policy.network import NetworkTable
-from swarm.facts import INGRESS_MODE, PolicyFacts
-from swarm.ip import IPAddress
-from swarm.policy import Client, Identity, Kind, Mode, OutboundRule, Ports, Rule
+from swarm.reports.facts import INGRESS_MODE, PolicyFacts
+from swarm.settings.policy import Client, Identity, Kind, Mode, OutboundRule, Ports, Rule
+from swarm.util.ip import IPAddress
 
 
 def explain_network(

@@ -24,9 +24,9 @@ from agent.policy.outbound import resolved_set, used_set
 from agent.policy.resolved import Journal, Lookup, Resolved
 from agent.policy.rules import OUTBOUND_TABLE
 from swarm.errors import HostError
-from swarm.ip import IPAddress
 from swarm.linux.nftables import Nftables, NftablesError
-from swarm.policy import OutboundRule, can_be_named, is_host_name, names_in
+from swarm.settings.policy import OutboundRule, can_be_named, is_host_name, names_in
+from swarm.util.ip import IPAddress
 
 if TYPE_CHECKING:
     from agent.dns.messages import Answer

@@ -14,8 +14,8 @@ from typing import Final
 from agent.nft import Elements, Table
 from agent.policy.matches import IP, UNRECORDED, by_set, flow_set, hooked, record_rules
 from agent.policy.rules import REFUSED, TABLE
-from swarm.ip import IPAddress
-from swarm.policy import Identity
+from swarm.settings.policy import Identity
+from swarm.util.ip import IPAddress
 
 _SETS: Final = ("tasks", "limited", "protected")
 

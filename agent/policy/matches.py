@@ -11,8 +11,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from agent.nft import Chain, Elements
-from swarm.ip import IPNetwork
-from swarm.policy import Ports
+from swarm.settings.policy import Ports
+from swarm.util.ip import IPNetwork
 
 MAX_FLOWS: Final = 16384
 """Elements of each set that records connections."""

@@ -13,8 +13,8 @@ from agent.policy import rules
 from agent.policy.directory import Description, lenient
 from agent.policy.matches import Element, by_set
 from agent.policy.rules import GENERATIONS, Profile
-from swarm.ip import IPAddress
-from swarm.policy import Identity, Mode, Rule, parse_allow
+from swarm.settings.policy import Identity, Mode, Rule, parse_allow
+from swarm.util.ip import IPAddress
 
 
 class Resolved(NamedTuple):

@@ -29,7 +29,7 @@ from agent.policy.matches import (
     record_rules,
 )
 from agent.policy.rules import ALLOWED, DIRECTIONS, OUTBOUND_TABLE, REFUSED, REQUEST
-from swarm.policy import OutboundRule, names_in
+from swarm.settings.policy import OutboundRule, names_in
 
 MAX_USED: Final = 65535
 """Elements of a used set. A connection that finds it full ends with its TTL."""

@@ -27,15 +27,15 @@ from agent.policy.network import Change, NetworkTable, resolve
 from agent.session.service import Session
 from agent.supervision import RetryLoop
 from agent.watched import Changes
-from swarm import policy
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.api.overswarm.v1.policy_pb2_grpc import PoliciesStub
 from swarm.errors import NotFoundError, SwarmError, UnavailableError
-from swarm.facts import PolicyFacts
-from swarm.ip import IPAddress
 from swarm.linux.nftables import NftablesError
 from swarm.model import Network
-from swarm.policy import Identity, Mode, OutboundRule
+from swarm.reports.facts import PolicyFacts
+from swarm.settings import policy
+from swarm.settings.policy import Identity, Mode, OutboundRule
+from swarm.util.ip import IPAddress
 
 RETRY: Final = 0.5
 """Seconds until a change that has failed is repeated."""

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarm.errors import HostError
-from swarm.files import replace_file
-from swarm.ip import IPAddress
-from swarm.policy import matches_name
+from swarm.settings.policy import matches_name
+from swarm.util.files import replace_file
+from swarm.util.ip import IPAddress
 
 MAX_ALLOWED: Final = 4096
 """Pairs of a name and an address that one container's rules allow. The pair that was looked up longest ago makes room."""

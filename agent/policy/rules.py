@@ -32,8 +32,8 @@ from agent.policy.matches import (
     prefix_matches,
     record_rules,
 )
-from swarm.ip import IPNetwork
-from swarm.policy import Mode, Rule
+from swarm.settings.policy import Mode, Rule
+from swarm.util.ip import IPNetwork
 
 TABLE: Final = "inet overswarm-policy"
 OUTBOUND_TABLE: Final = "inet overswarm-outbound"

@@ -33,11 +33,11 @@ from agent.supervision import RetryLoop, first_of
 from agent.watched import Watched
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.api.overswarm.v1.policy_pb2_grpc import PoliciesStub
-from swarm.client_lists import parse_lenient
 from swarm.errors import HostError, SwarmError, UnimplementedError
-from swarm.files import replace_file
-from swarm.ip import IPNetwork
 from swarm.model import Task
+from swarm.settings.allowlists import parse_lenient
+from swarm.util.files import replace_file
+from swarm.util.ip import IPNetwork
 
 FILES: Final = ("ports.json", "clients.nft")
 """In the run directory: the ports, and the commands with which the keeper restores the table."""

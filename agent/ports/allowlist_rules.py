@@ -12,7 +12,7 @@ from ipaddress import collapse_addresses
 from typing import Any, Final, NamedTuple
 
 from agent.nft.table import Chain, Table
-from swarm.ip import IPNetwork
+from swarm.util.ip import IPNetwork
 
 TABLE: Final = "inet overswarm-clients"
 

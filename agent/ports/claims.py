@@ -17,7 +17,7 @@ from agent.linux.sockets import Listener
 from agent.ports.held_ports import HeldPorts
 from agent.ports.host_listeners import HostListeners
 from agent.watched import Watched
-from swarm.ip import IPAddress, IPNetwork
+from swarm.util.ip import IPAddress, IPNetwork
 
 _WILDCARDS: Final = (ip_address(0), ip_address("::"))
 _EVERYWHERE: Final = tuple(ip_network((address, 0)) for address in _WILDCARDS)

@@ -17,7 +17,7 @@ from agent.linux import conntrack
 from agent.linux.rtnetlink import RouteSocket, Rule
 from agent.nft.table import Chain, Elements, Table, with_rules
 from agent.ports.mesh_links import route_to_router
-from swarm.ip import IPAddress, IPNetwork
+from swarm.util.ip import IPAddress, IPNetwork
 
 _CHECK_INTERVAL: Final = 60.0
 """Minimum seconds between two searches of the host's connections."""

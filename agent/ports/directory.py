@@ -15,13 +15,14 @@ import structlog
 from agent.endpoints import Endpoint
 from agent.ports.claims import Claim
 from agent.ports.mesh_rules import restricted_ports
-from swarm import addressing, client_lists
 from swarm.api.overswarm.v1 import policy_pb2 as pb
-from swarm.client_lists import ANY
 from swarm.errors import HostError, SwarmError
-from swarm.files import from_json, read_json, write_json
-from swarm.ip import IPNetwork
 from swarm.model import PortConfig, PublishMode, Task
+from swarm.settings import addressing
+from swarm.settings import allowlists as client_lists
+from swarm.settings.allowlists import ANY
+from swarm.util.files import from_json, read_json, write_json
+from swarm.util.ip import IPNetwork
 
 PortId: TypeAlias = tuple[str, str, int]
 """The id of a service, a protocol and a published port."""

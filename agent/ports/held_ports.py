@@ -15,7 +15,7 @@ from typing import Final
 from agent.keeper.handover import PORT, Held
 from agent.keeper.keeper import SocketKeeper
 from agent.linux.descriptors import lifted
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 MARKER: Final = "held-ports"
 """The keeper holds the sockets while the run directory has this file."""

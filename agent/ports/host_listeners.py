@@ -12,7 +12,7 @@ from typing import Final
 
 from agent.linux.sockets import Listener
 from swarm.contract import GOSSIP_PORT, MANAGER_PORT
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 INTERVAL: Final = 60.0
 """Seconds between two looks at the listeners."""

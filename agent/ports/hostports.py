@@ -27,9 +27,9 @@ from agent.linux import sysctl
 from agent.linux.rtnetlink import RouteSocket, append_loopback_route
 from agent.places import HOST, Place
 from agent.ports.held_ports import HeldPorts
-from swarm.addressing import parse_prefixes
 from swarm.errors import ConflictError, HostError, InvalidArgumentError
-from swarm.ip import IPAddress, IPNetwork
+from swarm.settings.addressing import parse_prefixes
+from swarm.util.ip import IPAddress, IPNetwork
 
 MAX_PORTS: Final = 1024
 """Maximum number of published ports of a container."""

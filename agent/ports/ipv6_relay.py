@@ -22,7 +22,7 @@ import structlog
 from agent.linux.descriptors import lifted
 from agent.ports.mesh_rules import LOOPBACK, RELAY_TARGET
 from agent.processes import readable
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 MAX_FLOWS: Final = 4096
 """TCP connections and UDP clients at one time, of all ports. Further ones are dropped."""

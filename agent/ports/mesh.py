@@ -43,7 +43,7 @@ from agent.ports.mesh_rules import MeshNode
 from agent.supervision import RetryLoop
 from agent.watched import next_poll
 from swarm.errors import HostError, NotFoundError, SwarmError
-from swarm.ip import IPAddress, IPNetwork
+from swarm.util.ip import IPAddress, IPNetwork
 
 log = structlog.get_logger(component="mesh")
 

@@ -28,8 +28,8 @@ from agent.dataplane.plan.objects import (
 )
 from agent.linux.rtnetlink import RT_TABLE_LOCAL, Rule
 from agent.ports.mesh_rules import HOST_ADDRESSES, LOOPBACK, NODE_MARK, SUBNET_MASK, MeshNode
-from swarm.ip import IPAddress, IPNetwork
-from swarm.mesh import MESH_ADDRESSES
+from swarm.reports.mesh import MESH_ADDRESSES
+from swarm.util.ip import IPAddress, IPNetwork
 
 _HOST: Final = {4: ip_interface((HOST_ADDRESSES[4], 30)), 6: ip_interface("fe80::6:5/64")}
 _ROUTER: Final = {4: ip_interface("169.254.6.6/30"), 6: ip_interface("fe80::6:6/64")}

@@ -40,9 +40,9 @@ from agent.dataplane.names import MESH_DEVICE, MESH_MARK_TABLE, PORT_PREFIX
 from agent.endpoints import Endpoint
 from agent.nft.table import Chain, Elements, Table, with_rules
 from swarm.errors import InvariantError
-from swarm.ip import IPAddress, IPInterface, IPNetwork
-from swarm.mesh import MESH_ADDRESSES
 from swarm.model import PortConfig
+from swarm.reports.mesh import MESH_ADDRESSES
+from swarm.util.ip import IPAddress, IPInterface, IPNetwork
 
 TABLE: Final = f"inet {MESH_MARK_TABLE}"
 

@@ -37,8 +37,8 @@ from agent.runtime.spec import (
 )
 from agent.runtime.user import User, find_user
 from swarm.errors import ConflictError, HostError
-from swarm.files import private_directory, read_json, replace_file
 from swarm.linux import libc
+from swarm.util.files import private_directory, read_json, replace_file
 
 NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127

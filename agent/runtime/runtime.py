@@ -31,9 +31,9 @@ from swarm.errors import (
     PreconditionError,
     SwarmError,
 )
-from swarm.files import read_json, write_json
 from swarm.linux.netns import NetnsDirectory, in_netns
-from swarm.lookup import lookup
+from swarm.util.files import read_json, write_json
+from swarm.util.lookup import lookup
 
 KILL_TIMEOUT: Final = 30.0
 """Seconds to wait for the end after SIGKILL. Only a process stuck in the kernel takes so long."""

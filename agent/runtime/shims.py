@@ -22,9 +22,9 @@ import structlog
 
 from agent.runtime.oci import MAX_LOG, ConmonProcess
 from swarm.errors import HostError, PreconditionError, SwarmError
-from swarm.files import replace_file
 from swarm.linux import libc
 from swarm.linux.netns import NetnsDirectory
+from swarm.util.files import replace_file
 
 POLL_INTERVAL: Final = 0.25
 

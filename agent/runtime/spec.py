@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Final
 
 from swarm.errors import InvalidArgumentError
-from swarm.files import from_json
+from swarm.util.files import from_json
 
 MAX_SPEC: Final = 512 * 1024
 """Bytes of a spec as JSON; the kernel takes no command line beyond a few of these anyway."""

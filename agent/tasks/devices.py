@@ -13,9 +13,9 @@ from typing import Final
 import structlog
 
 from agent.config import Options
-from swarm import devices
 from swarm.errors import PermissionDeniedError
 from swarm.model import Task
+from swarm.settings import devices
 
 SCAN_SECONDS: Final = 5.0
 

@@ -14,7 +14,7 @@ from agent.tasks import spec
 from agent.tasks.names import container_name
 from swarm.errors import InvalidArgumentError
 from swarm.model import NetworkAttachment, PublishMode, Task
-from swarm.policy import OUTBOUND
+from swarm.settings.policy import OUTBOUND
 
 MAX_NETWORKS: Final = 64
 

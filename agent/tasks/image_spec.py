@@ -14,12 +14,13 @@ from typing import Any, Final
 
 from agent.engines.detect import EngineVersion
 from agent.tasks.spec import has_restricted_host_port, resource_variables, task_labels
-from swarm import devices, specs
+from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.convert import to_json
 from swarm.docker.task_templates import expand_container
 from swarm.errors import InvalidArgumentError, UnimplementedError, WireError
 from swarm.model import NodeDescription, Platform, PortProtocol, PublishMode, Task
+from swarm.settings import devices
 
 CPU_PERIOD: Final = 100_000
 """Microseconds."""

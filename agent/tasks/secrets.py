@@ -18,9 +18,9 @@ from agent.engines.userns import IdMap
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.template import TemplateError
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError, UnimplementedError
-from swarm.files import legacy_memory_dir, memory_dir, private_directory
 from swarm.linux import libc
 from swarm.linux.mounts import is_on_tmpfs
+from swarm.util.files import legacy_memory_dir, memory_dir, private_directory
 
 SECRETS: Final = PurePosixPath("/run/secrets")
 """Where containers find secrets whose target is only a name."""

@@ -17,14 +17,15 @@ from agent.engines.detect import TASK_LABEL
 from agent.networks import ServiceConfig
 from agent.runtime import messages
 from agent.runtime.spec import ContainerSpec
-from swarm import addressing, balancing, specs
+from swarm import specs
 from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.contract import PROCESS_KIND
 from swarm.docker.task_templates import task_name
 from swarm.errors import InvalidArgumentError, UnimplementedError
-from swarm.ip import IPNetwork, parse_interface
 from swarm.model import NetworkAttachment, PortConfig, PublishMode, Task
+from swarm.settings import addressing, balancing
+from swarm.util.ip import IPNetwork, parse_interface
 
 MAX_PAYLOAD: Final = 512 * 1024
 """Bytes; longer command lines are not possible anyway."""

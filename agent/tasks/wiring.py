@@ -25,10 +25,10 @@ from agent.tasks.image_spec import NetworkSettings
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import DERIVED_MAC_OPTION, PREDEFINED_LABEL
 from swarm.errors import DeadlineError
-from swarm.ip import parse_interface
 from swarm.linux.netns import NetnsDirectory
 from swarm.model import NetworkAttachment, PublishMode, Task
-from swarm.policy import OUTBOUND
+from swarm.settings.policy import OUTBOUND
+from swarm.util.ip import parse_interface
 
 SETTLE_SECONDS: Final = 30.0
 """Longest time from the start of a container until all its interfaces are configured."""

@@ -15,7 +15,6 @@ from manager.ca.certificates import sign_node_certificate, trusted_roots
 from manager.clock import Clock, utc
 from manager.cluster.changes import ChangeFeed
 from manager.store import Store
-from swarm.backoff import Backoff
 from swarm.errors import InvariantError, PreconditionError, SwarmError, UnavailableError
 from swarm.identity.authority import new_key_and_csr
 from swarm.identity.certs import (
@@ -27,6 +26,7 @@ from swarm.identity.certs import (
 )
 from swarm.identity.keystore import KeyStore, LockedError
 from swarm.model import Cluster, IssuanceState, Node, NodeRole
+from swarm.util.backoff import Backoff
 
 MAX_SLEEP: Final = 3600.0
 """Longest sleep before checking the wall clock again, which may have been set."""

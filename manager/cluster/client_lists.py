@@ -1,14 +1,14 @@
-"""What the label of :mod:`swarm.client_lists` demands of a service and of the nodes."""
+"""What the label of :mod:`swarm.settings.allowlists` demands of a service and of the nodes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
 from manager.cluster.network_spec import is_local
-from swarm import client_lists
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
 from swarm.model import Network, ServiceSpec
+from swarm.settings import allowlists as client_lists
 from swarm.specs import container_of
 
 

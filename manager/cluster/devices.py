@@ -6,10 +6,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from manager.cluster.features import lacks
-from swarm import devices
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
 from swarm.model import Annotations, NodeDescription, ServiceSpec, Task
+from swarm.settings import devices
 
 
 def check_devices(spec: ServiceSpec) -> None:

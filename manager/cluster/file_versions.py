@@ -19,10 +19,10 @@ from manager.store import ObjectTable, Transaction, View, name_of
 from swarm.contract import UPDATABLE_LABEL
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.features import Feature
-from swarm.label_values import is_on
-from swarm.labels import Place, check_values
 from swarm.model import Secret, TaskState
-from swarm.policy import STACK_LABEL
+from swarm.settings.label_values import is_on
+from swarm.settings.labels import Place, check_values
+from swarm.settings.policy import STACK_LABEL
 
 
 def update_file(

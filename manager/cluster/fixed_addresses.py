@@ -14,9 +14,9 @@ from manager.cluster.addresses import address_in_use, check_unreserved, holder_o
 from manager.cluster.network_spec import is_local
 from manager.cluster.service_addressing import addressing_of
 from manager.store import Address, Transaction, View, holds_addresses, parse_address
-from swarm.addressing import ADDRESS, VIP
 from swarm.errors import ConflictError, InvalidArgumentError
 from swarm.model import Network, NodeState, Service, Task, TaskState
+from swarm.settings.addressing import ADDRESS, VIP
 
 
 def check_fixed_addresses(view: View, service: Service, networks: Sequence[Network]) -> None:

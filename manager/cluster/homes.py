@@ -17,8 +17,8 @@ from swarm.contract import STICKY_LABEL
 from swarm.docker.jobs import job_size
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
 from swarm.features import Feature
-from swarm.local_data import is_sticky
 from swarm.model import NodeAvailability, NodeState, Service, ServiceSpec, SlotHome, TaskState
+from swarm.settings.local_data import is_sticky
 
 MAX_STICKY_SLOTS: Final = 1000
 """Replicas of all sticky services together."""

@@ -8,7 +8,7 @@ from manager.cluster.networks import allocate_network
 from manager.cluster.subnets import allocate_subnets, requested_subnets
 from manager.store import Transaction
 from swarm.model import Annotations, IPAMOptions, Network, NetworkSpec
-from swarm.routes import decode_routes
+from swarm.settings.routes import decode_routes
 
 
 def create_first_ingress(tx: Transaction, network_id: str, *, routes: str, ipv6: bool) -> Network:
@@ -17,7 +17,7 @@ def create_first_ingress(tx: Transaction, network_id: str, *, routes: str, ipv6:
     Args:
         tx: the first transaction.
         network_id: for the network.
-        routes: of the first node, as :func:`swarm.routes.encode_routes` returns them.
+        routes: of the first node, as :func:`swarm.settings.routes.encode_routes` returns them.
         ipv6: whether nodes reach each other over IPv6, so that clients probably do, too.
     """
     spec = NetworkSpec(annotations=Annotations(name="ingress"), ingress=True, ipv6_enabled=ipv6)

@@ -9,9 +9,8 @@ from typing import Final
 from manager.store import parse_address, parse_subnet
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
-from swarm.ip import IPAddress
 from swarm.model import IPAMConfig, NetworkSpec
-from swarm.network_options import (
+from swarm.settings.network_options import (
     FLOATING_OPTION,
     MULTICAST_OPTION,
     RATE_OPTION,
@@ -21,7 +20,8 @@ from swarm.network_options import (
     contains,
     parse_options,
 )
-from swarm.routes import HostRoute
+from swarm.settings.routes import HostRoute
+from swarm.util.ip import IPAddress
 
 _FEATURES: Final = {
     MULTICAST_OPTION: Feature.MULTICAST,

@@ -14,7 +14,6 @@ from typing import Final
 
 from manager.cluster.annotations import check_labels, check_name
 from manager.store import Subnet, parse_address, parse_subnet, vnis_of
-from swarm import policy
 from swarm.contract import (
     ENCRYPTED_OPTION,
     LAYER2_OPTION,
@@ -29,9 +28,10 @@ from swarm.errors import (
     PreconditionError,
     UnimplementedError,
 )
-from swarm.labels import Place, check_values
 from swarm.model import Driver, IPAMConfig, Network, NetworkSpec, Node
-from swarm.network_options import OPTIONS, parse_options
+from swarm.settings import policy
+from swarm.settings.labels import Place, check_values
+from swarm.settings.network_options import OPTIONS, parse_options
 
 OVERLAY: Final = "overlay"
 LOCAL_DRIVERS: Final = frozenset({"bridge", "host", "ipvlan", "macvlan"})

@@ -20,7 +20,6 @@ from swarm.contract import (
     KEYS_PER_SUBSYSTEM,
 )
 from swarm.errors import InvalidArgumentError
-from swarm.local_data import unprotected_data
 from swarm.model import (
     EncryptionKey,
     Node,
@@ -33,6 +32,7 @@ from swarm.model import (
     TaskState,
 )
 from swarm.scheduler.constraints import satisfies
+from swarm.settings.local_data import unprotected_data
 from swarm.specs import restart_policy_of, update_config_of
 
 

@@ -24,7 +24,6 @@ from manager.cluster.service_addressing import addressing_of
 from manager.cluster.service_spec import check_networks, service_networks
 from manager.cluster.tasks import job_iteration
 from manager.store import Address, Transaction, holds_addresses, name_of
-from swarm import balancing
 from swarm.errors import (
     ConflictError,
     ExhaustedError,
@@ -52,6 +51,7 @@ from swarm.model import (
     TaskStatus,
 )
 from swarm.scheduler.model import PlacedTask, PlacementResult, Refusal, RefusalReason, TaskPlacement
+from swarm.settings import balancing
 from swarm.specs import serialize_resources
 
 _START_STATES: Final = frozenset({TaskState.READY, TaskState.RUNNING})

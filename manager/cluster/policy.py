@@ -10,10 +10,8 @@ from manager.cluster.endpoints import needs_ingress
 from manager.cluster.features import MAX_NAMED, lacks
 from manager.cluster.network_spec import MAX_LABEL_BYTES, MAX_LABELS, is_local
 from manager.store import Transaction, holds_addresses, name_of
-from swarm import policy
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.features import Feature
-from swarm.labels import Place, check_values
 from swarm.model import (
     Network,
     NetworkSpec,
@@ -23,7 +21,9 @@ from swarm.model import (
     Task,
     TaskState,
 )
-from swarm.policy import Mode
+from swarm.settings import policy
+from swarm.settings.labels import Place, check_values
+from swarm.settings.policy import Mode
 from swarm.specs import container_of
 
 

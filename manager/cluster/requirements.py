@@ -22,11 +22,11 @@ from manager.cluster.features import lacks, require_feature
 from manager.cluster.nodes import runs_own_agent
 from manager.store import Transaction, View
 from swarm.contract import REFUSED_PREFIX, STICKY_LABEL
-from swarm.devices import PRIVILEGED
 from swarm.errors import PreconditionError
 from swarm.features import Feature
-from swarm.label_values import boolean_of
 from swarm.model import NetworkSpec, Node, NodeDescription, NodeRole, ServiceSpec
+from swarm.settings.devices import PRIVILEGED
+from swarm.settings.label_values import boolean_of
 
 Requirement: TypeAlias = tuple[Feature, str]
 """A feature and the setting that needs it, such as ``label overswarm.vip``."""

@@ -10,11 +10,11 @@ from google.protobuf import any_pb2
 
 from manager.cluster.annotations import DNS_LABEL, MAX_NAME
 from swarm.api.overswarm.v1 import scheduler_pb2
-from swarm.caching import bytes_cache
 from swarm.contract import PROCESS_KIND
 from swarm.errors import InvalidArgumentError
 from swarm.model import GenericRuntimeSpec, TaskSpec
 from swarm.specs import container_of, parse
+from swarm.util.caching import bytes_cache
 
 _RESERVED_KINDS: Final = frozenset({"container", "attachment", "default"})
 

@@ -11,12 +11,12 @@ from dataclasses import replace
 from typing import Final
 
 from swarm.contract import PAUSED_LABEL, SCHEDULE_LABEL, TIMEOUT_LABEL, TIMEZONE_LABEL
-from swarm.cron import SECOND, next_time
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
-from swarm.job_health import COMPLETED, is_scheduled
-from swarm.label_values import is_on, parse_duration
 from swarm.model import JobStatus, ServiceSpec, UpdateState, UpdateStatus, Version
+from swarm.reports.job_health import COMPLETED, is_scheduled
+from swarm.settings.cron import SECOND, next_time
+from swarm.settings.label_values import is_on, parse_duration
 
 MAX_ERROR: Final = 1024
 """Characters that are kept of the reason why a run failed."""

@@ -14,8 +14,8 @@ from manager.cluster.runtime_spec import files_of
 from manager.store import ObjectTable, Transaction
 from swarm.docker.task_templates import check_driver
 from swarm.errors import ConflictError, InvalidArgumentError, UnimplementedError
-from swarm.labels import Place, check_values
 from swarm.model import Config, ConfigSpec, Secret, SecretSpec, TaskSpec
+from swarm.settings.labels import Place, check_values
 
 File: TypeAlias = Secret | Config
 FileSpec: TypeAlias = SecretSpec | ConfigSpec

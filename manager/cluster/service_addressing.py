@@ -1,4 +1,4 @@
-"""What the labels of :mod:`swarm.addressing` mean for a service and its tasks. Nothing here reads the store."""
+"""What the labels of :mod:`swarm.settings.addressing` mean for a service and its tasks. Nothing here reads the store."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from difflib import get_close_matches
 from typing import Final
 
 from manager.store import parse_address
-from swarm import addressing, specs
-from swarm.addressing import ADDRESS, DISCOVERY, PUBLISH, SRV, VIP, Addressing
+from swarm import specs
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
-from swarm.ip import IPNetwork
 from swarm.model import EndpointResolutionMode, PortConfig, PublishMode, ServiceSpec, Task
+from swarm.settings import addressing
+from swarm.settings.addressing import ADDRESS, DISCOVERY, PUBLISH, SRV, VIP, Addressing
+from swarm.util.ip import IPNetwork
 
 _SIMILARITY: Final = 0.8
 """From this ratio on, the second part of a key counts as a misspelling of ours."""

@@ -16,7 +16,6 @@ from manager.cluster.service_addressing import check_addressing
 from manager.cluster.service_container import check_container
 from swarm import specs
 from swarm.errors import InvalidArgumentError, UnimplementedError
-from swarm.labels import Place, check_values, mode_errors
 from swarm.model import (
     EndpointResolutionMode,
     EndpointSpec,
@@ -26,6 +25,7 @@ from swarm.model import (
     ServiceSpec,
 )
 from swarm.scheduler.constraints import check_constraints, check_preferences
+from swarm.settings.labels import Place, check_values, mode_errors
 
 MAX_SPEC: Final = 256 * 1024
 """Size of a service or task spec in bytes. Every task sends a copy to its node."""

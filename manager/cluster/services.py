@@ -25,7 +25,6 @@ from manager.cluster.service_spec import is_job, mode_of, service_networks
 from manager.cluster.stored_labels import check_changes
 from manager.cluster.tasks import is_active, is_current
 from manager.store import Transaction, View
-from swarm import devices
 from swarm.contract import SCHEDULER_LABEL
 from swarm.errors import (
     ConflictError,
@@ -43,7 +42,8 @@ from swarm.model import (
     UpdateStatus,
     Version,
 )
-from swarm.policy import STACK_LABEL
+from swarm.settings import devices
+from swarm.settings.policy import STACK_LABEL
 
 ACTIVE: Final = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 """States of an update in which tasks are being replaced."""

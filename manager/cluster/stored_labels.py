@@ -10,8 +10,8 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from swarm.errors import InvalidArgumentError
-from swarm.labels import PREFIX
 from swarm.model import ServiceSpec
+from swarm.settings.labels import PREFIX
 from swarm.specs import container_of
 
 

@@ -28,7 +28,7 @@ from manager.store import (
 from swarm.contract import MAX_SUBNETS, VNI_OPTION
 from swarm.errors import ExhaustedError, InvalidArgumentError, PreconditionError
 from swarm.model import IPAMConfig, IPAMFamily, IPAMOptions, Network, NetworkSpec
-from swarm.routes import ROUTES_LABEL, HostRoute, decode_routes
+from swarm.settings.routes import ROUTES_LABEL, HostRoute, decode_routes
 
 DEFAULT_POOL: Final = "10.0.0.0/8"
 DEFAULT_SUBNET_SIZE: Final = 24

@@ -7,8 +7,8 @@ from typing import Final
 
 from manager.store import View
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
-from swarm.lookup import lookup
 from swarm.model import Service, Task, TaskState
+from swarm.util.lookup import lookup
 
 MAX_NAMED: Final = 5
 """Tasks that an error suggests."""

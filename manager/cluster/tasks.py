@@ -22,7 +22,6 @@ from manager.cluster.nodes import has_overlay_driver
 from manager.cluster.policy import check_node_policy, escapes_limits
 from manager.cluster.service_addressing import has_addressing
 from manager.store import Transaction, View
-from swarm.caching import bytes_cache
 from swarm.errors import (
     InvalidArgumentError,
     NotFoundError,
@@ -46,6 +45,7 @@ from swarm.model import (
 )
 from swarm.scheduler.constraints import satisfies
 from swarm.specs import container_of
+from swarm.util.caching import bytes_cache
 
 _OWN_ENDS: Final = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})
 
@@ -156,7 +156,7 @@ def job_iteration(service: Service) -> Version | None:
 def is_current(service: Service, task: Task, node: Node | None = None) -> bool:
     """Return whether a task matches its service's spec, so that an update leaves it alone.
 
-    Replicas do not affect tasks, nor do labels other than those of :mod:`swarm.addressing` and :mod:`swarm.devices`.
+    Replicas do not affect tasks, nor do labels other than those of :mod:`swarm.settings.addressing` and :mod:`swarm.settings.devices`.
     Neither do placement rules if the task's ``node`` meets the constraints, nor registry credentials once it has its image.
 
     Source: SwarmKit ``manager/orchestrator/task.go``.

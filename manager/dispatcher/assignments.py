@@ -20,7 +20,6 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from manager.cluster.runtime_spec import FileReference, files_of
-from swarm import balancing
 from swarm.model import (
     Annotations,
     Config,
@@ -32,6 +31,7 @@ from swarm.model import (
     TaskState,
     TaskStatus,
 )
+from swarm.settings import balancing
 
 MILLISECOND: Final = 1_000_000
 ADDRESS_DELAY: Final = 150 * MILLISECOND

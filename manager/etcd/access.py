@@ -19,9 +19,9 @@ from manager.etcd.sealing import KEY_BYTES, SealError, seal, unseal
 from manager.replication import LogIdentity
 from swarm.contract import ETCD_CERTIFICATES, ETCD_STATE
 from swarm.errors import HostError, InvalidArgumentError, SwarmError
-from swarm.files import read_json, write_json
 from swarm.identity.keystore import LockedError
 from swarm.net.sockets import join_address, split_target
+from swarm.util.files import read_json, write_json
 
 SCHEME: Final = "etcd://"
 DEFAULT_PREFIX: Final = "overswarm"

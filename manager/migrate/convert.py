@@ -30,7 +30,6 @@ from manager.store import StoreObject, TableId, View, holds_addresses, vnis_of
 from manager.store.log_format import FORMAT, read_object
 from manager.store.state import StoreState
 from manager.store.undo import UndoLog
-from swarm import policy
 from swarm.api import codec
 from swarm.api.docker.swarmkit import objects_pb2, types_pb2
 from swarm.api.overswarm.v1 import backup_pb2, store_pb2
@@ -51,6 +50,7 @@ from swarm.model import (
     TaskState,
     UpdateState,
 )
+from swarm.settings import policy
 
 _MESSAGES: Final[dict[TableId, Any]] = {
     TableId.CLUSTER: objects_pb2.Cluster,

@@ -32,8 +32,8 @@ from manager.raft import (
 )
 from manager.replication import Log, LogIdentity, LogMember, SavedState, StateMachine
 from swarm.contract import ETCD_CERTIFICATES, ETCD_STATE
-from swarm.files import read_texts
 from swarm.net.dialer import TlsDialer
+from swarm.util.files import read_texts
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

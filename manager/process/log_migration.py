@@ -36,9 +36,9 @@ from manager.replication import Log, LogIdentity, LogMember, SavedState
 from manager.store import Store, state_for_next_log
 from swarm.contract import ETCD_STATE
 from swarm.errors import InvariantError, SwarmError
-from swarm.files import sync_directory
 from swarm.model import Cluster, LogMove
 from swarm.net.dialer import TlsDialer
+from swarm.util.files import sync_directory
 
 RAFT: Final = "raft"
 """Name of the embedded log in ``swarm update --log``."""

@@ -57,7 +57,6 @@ from manager.store import Change, Store
 from swarm.api.docker.swarmkit import ca_pb2, ca_pb2_grpc
 from swarm.contract import BACKUP, CERTIFICATES, MANAGER_SOCKET, RAFT
 from swarm.errors import HostError, InvariantError, PreconditionError, SwarmError, UnavailableError
-from swarm.files import private_directory
 from swarm.identity.authority import new_key_and_csr, new_root
 from swarm.identity.certs import Credentials, Identity, PeerIdentity, Role
 from swarm.identity.keystore import CERT_FILE, KeyStore
@@ -66,7 +65,8 @@ from swarm.net.dialer import TlsDialer
 from swarm.net.grpc_errors import explain
 from swarm.net.listener import Listener, ListenerFactory, Server, TlsListener, server_socket
 from swarm.net.sockets import check_unix_path, listen_tcp
-from swarm.notify import Notifier
+from swarm.process.notify import Notifier
+from swarm.util.files import private_directory
 
 KEY_AGE_FILE: Final = "network-keys.json"
 CLEANUP_SECONDS: Final = 3600.0

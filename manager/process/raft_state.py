@@ -20,8 +20,8 @@ from manager.raft import (
     StateLostError,
 )
 from manager.replication import LogIdentity, SavedState
-from swarm.files import replace_file
 from swarm.identity.ids import new_id
+from swarm.util.files import replace_file
 
 UNUSABLE: Final = "refused"
 """File that marks a state directory as unusable; it contains the reason."""

@@ -18,7 +18,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from manager.raft.errors import CorruptStateError, RaftLockedError, remedy
-from swarm.files import replace_file
+from swarm.util.files import replace_file
 
 KEY_BYTES = 32
 NONCE_BYTES = 12

@@ -36,7 +36,7 @@ from manager.raft.messages import EntryKind, RaftEntry, RaftSnapshot
 from manager.raft.ready import HardState, StoredState, WriteBatch
 from manager.replication import LogIdentity
 from swarm.errors import HostError, WireError
-from swarm.files import sync_directory
+from swarm.util.files import sync_directory
 
 DATABASE = "raft.db"
 KEY_FILE = "raft.key"

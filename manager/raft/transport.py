@@ -22,8 +22,8 @@ from manager.raft.codec import from_wire_untrusted, to_wire
 from manager.raft.messages import Append, Body, RaftMessage, SnapshotChunk
 from manager.replication import LogMember
 from swarm.api.overswarm.v1 import raft_pb2
-from swarm.backoff import Backoff
 from swarm.errors import SwarmError, UnavailableError, WireError
+from swarm.util.backoff import Backoff
 
 log = structlog.get_logger("manager.raft.transport")
 

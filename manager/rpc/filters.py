@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 from manager.store import ObjectTable, TableId, name_of
 from swarm.errors import InvalidArgumentError
 from swarm.model import Cluster, Config, Network, Node, Secret, Service, Task
-from swarm.policy import STACK_LABEL
+from swarm.settings.policy import STACK_LABEL
 
 MAX_VALUES: Final = 1024
 """Values per filter."""

@@ -9,10 +9,10 @@ from manager.rpc.access import Caller
 from manager.rpc.ports import PortFeeds
 from manager.rpc.requests import StoreClient
 from manager.store import Commit, View, holds_addresses
-from swarm import policy
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.errors import StaleError, UnavailableError
 from swarm.model import Annotations, Network, Node, Service, TaskSpec
+from swarm.settings import policy
 from swarm.specs import container_of
 
 

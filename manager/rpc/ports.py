@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping
 from manager.cluster.service_addressing import addressing_of
 from manager.cluster.service_spec import is_job
 from manager.store import View, holds_addresses
-from swarm import client_lists
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.model import PortConfig, PublishMode, Service, Task
+from swarm.settings import allowlists as client_lists
 
 
 class PortFeeds:

@@ -13,8 +13,8 @@ from manager.cluster.tasks import is_active, is_live
 from manager.scheduler.executor import write_slots
 from manager.scheduler.planner import plan_service
 from manager.store import Transaction, View
-from swarm.local_data import is_sticky, unprotected_data
 from swarm.model import NodeAvailability, Service, Task
+from swarm.settings.local_data import is_sticky, unprotected_data
 
 
 class Effect(NamedTuple):

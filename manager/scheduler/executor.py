@@ -21,7 +21,6 @@ from manager.cluster.tasks import (
 from manager.scheduler.slots import NewTask, Slot, SlotKey, group_by_slot
 from manager.store import Transaction
 from swarm.errors import InvariantError, SwarmError
-from swarm.local_data import is_sticky
 from swarm.model import (
     Annotations,
     Endpoint,
@@ -34,6 +33,7 @@ from swarm.model import (
     UpdateStatus,
 )
 from swarm.scheduler.model import TaskPlacement
+from swarm.settings.local_data import is_sticky
 
 
 @dataclass(slots=True, kw_only=True)

@@ -34,11 +34,11 @@ from manager.scheduler.starts import Starter
 from manager.scheduler.updates import Update
 from manager.store import View
 from swarm.docker.jobs import job_size
-from swarm.local_data import is_sticky
 from swarm.model import Node, NodeAvailability, NodeState, Service, SlotState, Task, TaskState
+from swarm.reports.writers import must_stop_first
 from swarm.scheduler.constraints import is_well_formed, satisfies
+from swarm.settings.local_data import is_sticky
 from swarm.specs import resources_of, restart_policy_of
-from swarm.writers import must_stop_first
 
 MAX_NEW_SLOTS: Final = 2000
 """Slots that one plan adds, and that may wait for a node. A plan's cost does not depend on the number asked for."""

@@ -15,8 +15,8 @@ from manager.scheduler.slots import Slot, group_by_slot
 from manager.store import Transaction, View
 from swarm.contract import STICKY_LABEL
 from swarm.errors import PreconditionError
-from swarm.local_data import is_sticky, unprotected_data
 from swarm.model import Service, SlotState, Task, TaskState, UpdateState, UpdateStatus
+from swarm.settings.local_data import is_sticky, unprotected_data
 
 MAX_MOVES: Final = 500
 """Slots that one rebalance moves."""

@@ -11,10 +11,10 @@ from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import Slot, is_global
 from manager.store import View, name_of
 from swarm.contract import TIMEOUT_LABEL
-from swarm.cron import SECOND
 from swarm.docker.jobs import job_size
-from swarm.job_health import is_scheduled
 from swarm.model import JobStatus, NodeState, Service, SlotState, Task, TaskState
+from swarm.reports.job_health import is_scheduled
+from swarm.settings.cron import SECOND
 from swarm.specs import restart_policy_of
 
 MAX_SLEEP: Final = 60 * SECOND

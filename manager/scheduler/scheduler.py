@@ -29,7 +29,7 @@ from manager.store import Change, Store, StoreObject
 from swarm.errors import InvariantError, SwarmError
 from swarm.identity.ids import new_id
 from swarm.model import Cluster, Network, Node, Service, SlotState, Task, TaskState
-from swarm.policy import Mode, mode_of
+from swarm.settings.policy import Mode, mode_of
 
 REFUSAL_PAUSE: Final = 5 * SECOND
 """How long a node that could not get a service's task is not asked again."""

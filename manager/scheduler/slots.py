@@ -15,8 +15,8 @@ from manager.cluster.tasks import (
     status_time,
 )
 from manager.store import View
-from swarm.local_data import is_sticky
 from swarm.model import GenericResource, Service, SlotHome, SlotState, Task, TaskState, UpdateState
+from swarm.settings.local_data import is_sticky
 
 EMPTY_STATE: Final = SlotState()
 

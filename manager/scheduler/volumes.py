@@ -7,11 +7,11 @@ from collections.abc import Callable
 from manager.cluster.tasks import is_assigned
 from manager.scheduler.slots import Slot
 from manager.store import View, name_of
-from swarm.caching import bytes_cache
-from swarm.homes import status_of
-from swarm.local_data import is_sticky
 from swarm.model import Node, Service, SlotHome, Task, TaskSpec
+from swarm.reports.homes import status_of
+from swarm.settings.local_data import is_sticky
 from swarm.specs import container_of
+from swarm.util.caching import bytes_cache
 
 
 def why_wait(

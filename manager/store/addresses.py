@@ -11,8 +11,8 @@ from typing import NamedTuple, TypeAlias
 
 from manager.store.undo import UndoLog
 from swarm.errors import InvalidArgumentError
-from swarm.ip import IPAddress, IPNetwork
 from swarm.model import IPAMConfig
+from swarm.util.ip import IPAddress, IPNetwork
 
 Address: TypeAlias = IPAddress
 Subnet: TypeAlias = IPNetwork

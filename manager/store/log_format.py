@@ -24,7 +24,6 @@ from manager.store.tables import StoreObject, TableId
 from swarm.api import codec
 from swarm.api.docker.swarmkit import objects_pb2
 from swarm.api.overswarm.v1 import store_pb2
-from swarm.caching import bytes_cache
 from swarm.errors import InvariantError, WireError
 from swarm.model import (
     Annotations,
@@ -44,6 +43,7 @@ from swarm.model import (
     TaskStatus,
 )
 from swarm.release import version
+from swarm.util.caching import bytes_cache
 
 MAX_ID_BYTES = 128
 """Length of object, request and transaction ids."""

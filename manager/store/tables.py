@@ -7,12 +7,7 @@ from collections.abc import Collection, Hashable, Iterator, Mapping
 from enum import IntEnum
 from typing import Generic, TypeAlias, TypeVar
 
-from swarm import addressing
-from swarm.caching import bytes_cache
 from swarm.errors import NotFoundError, WireError
-from swarm.ip import IPAddress
-from swarm.local_data import is_sticky
-from swarm.lookup import lookup
 from swarm.model import (
     Cluster,
     Config,
@@ -28,8 +23,13 @@ from swarm.model import (
     TaskState,
     UpdateState,
 )
-from swarm.policy import STACK_LABEL
+from swarm.settings import addressing
+from swarm.settings.local_data import is_sticky
+from swarm.settings.policy import STACK_LABEL
 from swarm.specs import container_of
+from swarm.util.caching import bytes_cache
+from swarm.util.ip import IPAddress
+from swarm.util.lookup import lookup
 
 StoreObject: TypeAlias = Cluster | Node | Network | Service | Task | Secret | Config
 T = TypeVar("T", Cluster, Node, Network, Service, Task, Secret, Config)

@@ -23,12 +23,12 @@ from google.protobuf.message import DecodeError, Message
 
 from swarm.api.docker.swarmkit import objects_pb2, specs_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
-from swarm.caching import bytes_cache
 from swarm.contract import PROCESS_KIND
 from swarm.docker import times
 from swarm.docker.jobs import job_size, take_literally
 from swarm.docker.json_fields import FORMS, OTHER_KEYS
 from swarm.errors import InvalidArgumentError, UnimplementedError
+from swarm.util.caching import bytes_cache
 
 Json = dict[str, Any]
 M = TypeVar("M", bound=Message)

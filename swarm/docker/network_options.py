@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from swarm.contract import ENCRYPTED_OPTION, LAYER2_OPTION, MTU_OPTION, VNI_OPTION
-from swarm.network_options import OPTIONS
+from swarm.settings.network_options import OPTIONS
 
 OVERLAY_OPTIONS: Final = (ENCRYPTED_OPTION, MTU_OPTION, VNI_OPTION, LAYER2_OPTION, "dsr", *OPTIONS)
 """``dsr`` makes Docker engines keep the address of a service's client, which our nodes always do."""

@@ -20,7 +20,6 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from swarm import text
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.identity.certs import (
     MAX_PEM,
@@ -44,6 +43,7 @@ from swarm.identity.certs import (
     weakness_of,
 )
 from swarm.identity.token import root_digest
+from swarm.util import text
 
 ROOT_VALIDITY: Final = timedelta(seconds=630_720_000)
 MIN_ROOT_VALIDITY: Final = timedelta(days=365)

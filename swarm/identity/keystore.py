@@ -22,7 +22,6 @@ from typing import Final
 from cryptography.hazmat.primitives import serialization
 
 from swarm.errors import HostError, PreconditionError
-from swarm.files import private_directory, replace_file, sync_directory
 from swarm.identity.certs import (
     CertificateError,
     Credentials,
@@ -33,6 +32,7 @@ from swarm.identity.certs import (
     key_pem_of,
     load_key,
 )
+from swarm.util.files import private_directory, replace_file, sync_directory
 
 ROOT_FILE: Final = "swarm-root-ca.crt"
 CERT_FILE: Final = "swarm-node.crt"

@@ -19,7 +19,7 @@ from typing import Final
 
 from swarm.errors import InvalidArgumentError
 from swarm.identity.ids import base36
-from swarm.text import unwrap
+from swarm.util.text import unwrap
 
 DIGEST_LENGTH: Final = 50
 SECRET_LENGTH: Final = 25

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from swarm.errors import InvalidArgumentError
-from swarm.text import unwrap
+from swarm.util.text import unwrap
 
 KEY_BYTES: Final = 32
 PREFIX: Final = "SWMKEY-1-"

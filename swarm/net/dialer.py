@@ -28,7 +28,6 @@ import grpc.aio
 import structlog
 
 from swarm.errors import ExhaustedError, PreconditionError, UnavailableError
-from swarm.files import private_directory
 from swarm.identity.certs import MANAGER_NAME, CertificateError, Credentials
 from swarm.net import grpc_options
 from swarm.net.channel import ClosingChannel
@@ -43,6 +42,7 @@ from swarm.net.tls import (
     is_self_signed,
     unverified_context,
 )
+from swarm.util.files import private_directory
 
 MAX_ROUTES: Final = 256
 """Open channels; the oldest one without connections makes room for a new one."""

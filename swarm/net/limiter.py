@@ -8,7 +8,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 _SUBNET_BITS: Final = {4: 24, 6: 48}
 """Prefix length of a subnet by IP version. One attacker can easily hold all addresses of one."""

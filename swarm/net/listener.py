@@ -35,7 +35,6 @@ from cryptography import x509
 
 from swarm.contract import MANAGER_PORT
 from swarm.errors import HostError, UnavailableError
-from swarm.files import private_directory
 from swarm.identity.authority import NODE_BACKDATE
 from swarm.identity.certs import (
     CertificateError,
@@ -58,6 +57,7 @@ from swarm.net.sockets import (
     split_target,
 )
 from swarm.net.tls import RAFT_PROTOCOL, TlsFault, classify, server_context
+from swarm.util.files import private_directory
 
 LOG_INTERVAL: Final = 10.0
 """Seconds between two warnings with the same reason; rejections in between are only counted."""

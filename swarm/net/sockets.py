@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from swarm.errors import HostError, InvalidArgumentError
-from swarm.files import private_directory as private_directory  # noqa: PLC0414  # was public here
+from swarm.util.files import private_directory as private_directory  # noqa: PLC0414  # was public here
 
 BACKLOG: Final = 512
 MAX_UNIX_PATH: Final = 107

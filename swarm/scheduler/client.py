@@ -16,14 +16,13 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
-from swarm import errors, text
+from swarm import errors
 from swarm.aliases import renamed_arguments
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.api.docker.swarmkit.control_pb2_grpc import ControlStub
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import SchedulerStub
-from swarm.backoff import Backoff
 from swarm.contract import REQUEST_ID_KEY
 from swarm.identity.certs import Credentials
 from swarm.model import Network, Node, Service, ServiceSpec, TaskState, Version
@@ -43,6 +42,8 @@ from swarm.scheduler.model import (
     WatchKind,
     WatchUpdate,
 )
+from swarm.util import text
+from swarm.util.backoff import Backoff
 
 CALL_TIMEOUT: Final = 30.0
 """Seconds a call is retried for; an election takes one or two."""

@@ -11,12 +11,12 @@ from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Final
 
-from swarm.caching import bytes_cache
 from swarm.contract import FORMER_MANAGER_LABEL
 from swarm.errors import InvalidArgumentError
-from swarm.ip import IPAddress
 from swarm.model import Node, Platform
 from swarm.specs import parse_placement
+from swarm.util.caching import bytes_cache
+from swarm.util.ip import IPAddress
 
 MAX_PREFERENCES: Final = 16
 """Of one service. The cost of ranking a node grows with the square of their number."""

@@ -13,7 +13,6 @@ from typing import Any, BinaryIO, Final
 from urllib.parse import quote, urlencode
 
 from swarm.contract import DOCKER_SOCKET
-from swarm.daemon_socket import DaemonUnreachableError, socket_path
 from swarm.errors import (
     ConflictError,
     InvalidArgumentError,
@@ -23,6 +22,7 @@ from swarm.errors import (
     UnavailableError,
     error_of,
 )
+from swarm.process.daemon_socket import DaemonUnreachableError, socket_path
 
 CALL_TIMEOUT: Final = 60.0
 """In seconds. The first call also waits until the process that answers has started."""
@@ -42,7 +42,7 @@ _ERRORS: Final[Mapping[int, type[SwarmError]]] = {
 
 
 class Api:
-    """The API of the daemon at ``unix:///path``, by default as :func:`swarm.daemon_socket.socket_path` finds it.
+    """The API of the daemon at ``unix:///path``, by default as :func:`swarm.process.daemon_socket.socket_path` finds it.
 
     All methods raise DaemonUnreachableError if the daemon is not running, and another SwarmError if the call is refused.
     """

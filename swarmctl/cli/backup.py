@@ -12,8 +12,8 @@ import click
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
-from swarm.files import replace_file
-from swarm.text import first_line
+from swarm.util.files import replace_file
+from swarm.util.text import first_line
 from swarmctl.cli.cluster import (
     JOIN_TIMEOUT,
     LOG_OPTIONS,

@@ -16,7 +16,7 @@ from swarm.client import Client
 from swarm.errors import StaleError, SwarmError
 from swarm.identity.certs import issuer_id
 from swarm.model import CAConfig, Cluster, Node
-from swarm.text import pem
+from swarm.util.text import pem
 from swarmctl.cli.options import DURATION, flag, option, pass_client
 from swarmctl.cli.retry import retry_if_changed
 

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import click
 
-from swarm import client_lists
-from swarm.client_lists import CLIENTS, ClientList
+from swarm.settings import allowlists as client_lists
+from swarm.settings.allowlists import CLIENTS, ClientList
 from swarmctl.cli.options import repeatable
 from swarmctl.cli.output import print_warning
 

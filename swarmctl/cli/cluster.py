@@ -11,7 +11,7 @@ from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
 from swarm.errors import PreconditionError
-from swarm.text import first_line
+from swarm.util.text import first_line
 from swarmctl.cli.options import (
     AVAILABILITY,
     add_options,

@@ -15,8 +15,8 @@ from click.core import ParameterSource
 
 from swarm.contract import DAEMON_CONFIG, RUN_DIR, SOCKET_GROUP, STATE_DIR, SWARM_CONFIG
 from swarm.errors import HostError
-from swarm.files import public_directory, replace_file
-from swarm.log import LEVELS
+from swarm.process.log import LEVELS
+from swarm.util.files import public_directory, replace_file
 from swarmctl.cli.options import flag, option, repeatable
 
 _AGENT: Final = (sys.executable, "-P", "-m", "agent")

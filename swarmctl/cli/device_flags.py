@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from swarm import devices
+from swarm.settings import devices
 from swarmctl.cli.options import repeatable, switch
 
 

@@ -9,7 +9,7 @@ import click
 
 from swarm.client import Client, connect
 from swarm.contract import STATE_DIR
-from swarm.daemon_socket import socket_path
+from swarm.process.daemon_socket import socket_path
 from swarmctl.cli.options import DIRECTORY, option, pass_client
 from swarmctl.cli.output import print_objects
 from swarmctl.cli.progress import ProgressLine

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from swarm.errors import NotFoundError, PreconditionError, SwarmError
-from swarm.flows import ALLOWED, AUDITED, CONTAINER, REFUSED, FlowFacts
-from swarm.lookup import lookup
+from swarm.reports.flows import ALLOWED, AUDITED, CONTAINER, REFUSED, FlowFacts
+from swarm.util.lookup import lookup
 from swarmctl.cli.groups import Group
 from swarmctl.cli.options import (
     FORMAT_HELP,
@@ -137,7 +137,7 @@ def suggest(
 
     The exit status is 1 if flows are missing, or a rule cannot be written. The output then says why.
     """
-    from swarm.policy import STACK_LABEL, Mode, mode_of
+    from swarm.settings.policy import STACK_LABEL, Mode, mode_of
     from swarmctl.flows import stack_file
     from swarmctl.flows.collect import Collector
     from swarmctl.flows.suggest import suggest as derive
@@ -240,7 +240,7 @@ def _audit(network: str) -> str:
 
 def _why_nothing(observed: Observed, network_ids: Sequence[str] | None) -> str:
     """Return a hint if none of the networks is recorded."""
-    from swarm.policy import Mode, mode_of
+    from swarm.settings.policy import Mode, mode_of
 
     networks = [
         each

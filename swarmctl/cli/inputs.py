@@ -10,7 +10,7 @@ from typing import Final
 import click
 
 from swarm.errors import InvalidArgumentError
-from swarm.text import decode
+from swarm.util.text import decode
 
 MAX_ENV_FILE: Final = 1 << 20
 

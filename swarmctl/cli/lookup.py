@@ -5,8 +5,8 @@ from __future__ import annotations
 from swarm.client import Client
 from swarm.contract import PREDEFINED_LABEL
 from swarm.errors import NotFoundError
-from swarm.lookup import lookup
 from swarm.model import Network
+from swarm.util.lookup import lookup
 from swarmctl.cli.output import natural
 
 

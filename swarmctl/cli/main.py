@@ -8,7 +8,7 @@ import os
 import sys
 
 from swarm.errors import SwarmError
-from swarm.footprint import GC_THRESHOLDS
+from swarm.process.footprint import GC_THRESHOLDS
 from swarmctl.cli import legacy
 from swarmctl.cli.api import Api
 from swarmctl.cli.output import print_error

@@ -14,10 +14,10 @@ from typing import Any, BinaryIO, Final, NoReturn
 import click
 
 from swarm.client import connect
-from swarm.daemon_socket import DaemonUnreachableError, socket_path
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
-from swarm.log import configure
-from swarm.text import first_line
+from swarm.process.daemon_socket import DaemonUnreachableError, socket_path
+from swarm.process.log import configure
+from swarm.util.text import first_line
 from swarmctl.cli.groups import Group
 from swarmctl.cli.options import add_options, flag, option
 from swarmctl.cli.output import printable

@@ -12,7 +12,7 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
 from swarm.errors import DeadlineError, PreconditionError, SwarmError
 from swarm.model import Node, NodeRole, NodeState, Reachability
-from swarm.text import first_line
+from swarm.util.text import first_line
 from swarmctl.cli.cluster import UNLOCK_TIMEOUT
 from swarmctl.cli.options import option, pass_client
 

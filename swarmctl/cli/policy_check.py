@@ -56,7 +56,7 @@ def warn_before_deploying(host: str | None, arguments: Sequence[str], stdin: byt
     """Print the warnings of ``docker stack deploy ARGUMENTS`` that the docker command does not print."""
     from swarm.api import codec
     from swarm.model import ServiceSpec
-    from swarm.writers import sticky_warnings
+    from swarm.reports.writers import sticky_warnings
     from swarmctl.policy.dry_run import read_stack
     from swarmctl.policy.findings import SERVICE
 

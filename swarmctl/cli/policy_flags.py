@@ -44,7 +44,7 @@ def edit_rules(spec: dict[str, Any], flags: Mapping[str, Any], suffix: str) -> N
         added, removed = flags.get(name + suffix, ()), flags.get(f"{name}-rm", ())
         if not added and not removed:
             continue
-        from swarm import policy
+        from swarm.settings import policy
 
         label = policy.ALLOW if name == _ALLOW.option else policy.OUTBOUND
         parse: Callable[[str], Sequence[Any]] = (

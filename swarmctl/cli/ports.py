@@ -102,7 +102,7 @@ def _parse_long(text: str) -> Port:
 def _restricted(port: Port, addresses: list[str]) -> Port:
     if not addresses:
         return port
-    from swarm.addressing import parse_prefixes, show_prefix
+    from swarm.settings.addressing import parse_prefixes, show_prefix
 
     try:
         prefixes = parse_prefixes(",".join(address.strip("[]") for address in addresses))

@@ -1,4 +1,4 @@
-"""The options of ``swarm service create`` and ``update`` that set the labels of :mod:`swarm.addressing`."""
+"""The options of ``swarm service create`` and ``update`` that set the labels of :mod:`swarm.settings.addressing`."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from typing import Any
 
 import click
 
-from swarm import addressing, client_lists
-from swarm.addressing import ADDRESS, DISCOVERY, PUBLISH, SRV, VIP
+from swarm.settings import addressing
+from swarm.settings import allowlists as client_lists
+from swarm.settings.addressing import ADDRESS, DISCOVERY, PUBLISH, SRV, VIP
 from swarmctl.cli.options import option, repeatable
 from swarmctl.cli.ports import Port, matches_target, service_ports
 from swarmctl.cli.service_values import Json

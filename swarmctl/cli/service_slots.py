@@ -9,9 +9,9 @@ import click
 from swarm.api.overswarm.v1 import slots_pb2
 from swarm.client import Client
 from swarm.errors import NotFoundError
-from swarm.homes import status_of
-from swarm.lookup import lookup
 from swarm.model import NodeState
+from swarm.reports.homes import status_of
+from swarm.util.lookup import lookup
 from swarmctl.cli.api import Api
 from swarmctl.cli.completion import complete_nodes
 from swarmctl.cli.options import flag, list_options, option, pass_api, pass_client

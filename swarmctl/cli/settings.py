@@ -178,7 +178,7 @@ def _rotate(api: Api, key: str) -> None:
 def _move_log(client: Any, log: str, directory: str | None) -> None:
     """Move the managers to another log, and wait until they use it."""
     from swarm.api.overswarm.v1 import log_pb2
-    from swarm.files import read_texts
+    from swarm.util.files import read_texts
 
     certificates = read_texts(Path(directory), ETCD_CERTIFICATES) if directory else ()
     request = log_pb2.MoveLogRequest(log=log, certificates=certificates)

@@ -10,8 +10,8 @@ from typing import Final
 import click
 
 from swarm.client import connect
-from swarm.daemon_socket import socket_path
 from swarm.errors import HostError, PreconditionError
+from swarm.process.daemon_socket import socket_path
 from swarmctl.cli.options import option
 
 _LISTEN: Final = "127.0.0.1:8377"

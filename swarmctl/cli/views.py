@@ -245,7 +245,7 @@ def _with_addresses(service: Row, ports: Sequence[dict[str, Any]]) -> Sequence[R
 
 
 def _addressing(labels: Mapping[str, str]) -> Iterable[tuple[str, str]]:
-    from swarm.addressing import parse_lenient
+    from swarm.settings.addressing import parse_lenient
 
     settings = parse_lenient(labels)
     for slot, addresses in sorted(settings.slots.items()):

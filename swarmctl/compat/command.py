@@ -11,9 +11,9 @@ from pathlib import Path
 import click
 
 from swarm.contract import SCHEDULER_LABEL
-from swarm.daemon_socket import socket_path
 from swarm.errors import first_error
-from swarm.log import LEVELS, configure
+from swarm.process.daemon_socket import socket_path
+from swarm.process.log import LEVELS, configure
 from swarm.scheduler import SchedulerClient, connect, connect_local, load_credentials, load_managers
 from swarmctl.compat.keeper import Keeper
 

@@ -1,6 +1,6 @@
 """Finds out why a cluster does not work: ``swarm trace``, ``swarm doctor`` and ``swarm connectivity``.
 
-Each node answers questions about its own part of the network (:mod:`~swarm.facts`). A manager passes the
+Each node answers questions about its own part of the network (:mod:`~swarm.reports.facts`). A manager passes the
 questions on, so only users of a manager get answers about other nodes. Pure functions evaluate the answers:
 
 - :mod:`~swarmctl.diagnose.trace`: the hops between two containers, and the first one that fails. ``names`` evaluates

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from ipaddress import ip_address
 
-from swarm import addressing
-from swarm.ip import IPAddress
 from swarm.model import Service
+from swarm.settings import addressing
+from swarm.util.ip import IPAddress
 from swarmctl.diagnose.check import Check, failed
 from swarmctl.diagnose.names import Names
 

@@ -24,9 +24,9 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
 from swarm.contract import DAEMON_CONFIG, SWARM_CONFIG
 from swarm.errors import SwarmError
-from swarm.files import replace_file
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
+from swarm.util.files import replace_file
 from swarmctl.diagnose import netstate
 from swarmctl.diagnose.check import Check
 from swarmctl.diagnose.output import as_json

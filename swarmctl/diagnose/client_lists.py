@@ -8,10 +8,10 @@ from dataclasses import replace
 from ipaddress import ip_address
 from typing import Final
 
-from swarm import client_lists
-from swarm.client_lists import CLIENTS
-from swarm.ip import IPAddress
 from swarm.model import Node, Service
+from swarm.settings import allowlists as client_lists
+from swarm.settings.allowlists import CLIENTS
+from swarm.util.ip import IPAddress
 from swarmctl.diagnose.check import Check, failed, passed, unknown
 from swarmctl.diagnose.names import Names
 

@@ -10,8 +10,8 @@ from dataclasses import replace
 from itertools import chain
 from typing import Final
 
-from swarm.facts import DiskFacts
 from swarm.model import NodeState
+from swarm.reports.facts import DiskFacts
 from swarmctl.diagnose.check import Check, Status, failed, note, passed, warning
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.diagnose.confinement import judge_confinement

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from swarm.docker.jobs import job_size
-from swarm.facts import NodeFacts, ProbeFacts
-from swarm.local_data import is_sticky
 from swarm.model import ClientCertificate, Node, NodeState, Service, SlotHome, Task, TaskState
+from swarm.reports.facts import NodeFacts, ProbeFacts
+from swarm.settings.local_data import is_sticky
 from swarmctl.policy.findings import Finding
 
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 from typing import Final
 
 from swarm.client import Client
-from swarm.facts import NodeFacts, NodeQuestion, Question
 from swarm.model import NodeState
+from swarm.reports.facts import NodeFacts, NodeQuestion, Question
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.diagnose.nodes import Nodes
 from swarmctl.text import natural

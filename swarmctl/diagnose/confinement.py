@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Mapping
 
-from swarm.facts import NodeFacts
+from swarm.reports.facts import NodeFacts
 from swarmctl.diagnose.check import Check, warning
 
 

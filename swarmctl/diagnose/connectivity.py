@@ -10,7 +10,9 @@ from typing import Final
 
 from swarm.client import Client
 from swarm.errors import PreconditionError, SwarmError
-from swarm.facts import (
+from swarm.model import NodeAvailability, NodeState
+from swarm.net.sockets import split_target
+from swarm.reports.facts import (
     ConnectQuestion,
     EndpointFacts,
     ProbeQuestion,
@@ -18,8 +20,6 @@ from swarm.facts import (
     StatusQuestion,
     Target,
 )
-from swarm.model import NodeAvailability, NodeState
-from swarm.net.sockets import split_target
 from swarmctl.diagnose import echo
 from swarmctl.diagnose.check import Check, first_failure, unknown
 from swarmctl.diagnose.encryption import judge_encrypted_paths

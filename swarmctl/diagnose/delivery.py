@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from swarm.facts import ConnectionFacts, DeliveryFacts, PathFacts
-from swarm.network_options import MULTICAST_OPTION, RATE_OPTION, Scope
+from swarm.reports.facts import ConnectionFacts, DeliveryFacts, PathFacts
+from swarm.settings.network_options import MULTICAST_OPTION, RATE_OPTION, Scope
 from swarmctl.diagnose.check import Check, failed, passed, warning
 from swarmctl.diagnose.names import Located
 

@@ -12,7 +12,8 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
 from swarm.contract import ENGINE_PROBLEM_PREFIX, GOSSIP_PORT, MANAGER_PORT
 from swarm.errors import SwarmError
-from swarm.facts import (
+from swarm.net.sockets import split_target
+from swarm.reports.facts import (
     ConnectQuestion,
     NodeFacts,
     NodeQuestion,
@@ -21,7 +22,6 @@ from swarm.facts import (
     Question,
     Target,
 )
-from swarm.net.sockets import split_target
 from swarmctl.diagnose.check import Check, failed, passed, warning
 from swarmctl.diagnose.cluster import judge_cluster
 from swarmctl.diagnose.cluster_facts import ClusterFacts, Connection

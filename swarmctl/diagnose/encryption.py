@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Final
 
-from swarm.facts import ProbeFacts
+from swarm.reports.facts import ProbeFacts
 from swarmctl.diagnose.check import Check, Status, failed, passed, unknown, warning
 
 NAME: Final = "encryption"

@@ -18,7 +18,7 @@ from typing import Final
 from swarm.errors import HostError
 from swarm.linux.firewall import ACCEPT, DROP, RETURN, Filter, Packet, Rule
 from swarm.linux.firewall_reader import read_filters
-from swarm.mesh import MESH_ADDRESSES
+from swarm.reports.mesh import MESH_ADDRESSES
 from swarmctl.diagnose.check import Check, passed, unknown, warning
 
 MESH_ADDRESS: Final = str(MESH_ADDRESSES[4])

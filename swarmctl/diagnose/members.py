@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from typing import Final
 
 from swarm.contract import AGENT_VERSION_LABEL, CLONE_PREFIX, ENGINE_PROBLEM_LABEL, REFUSED_PREFIX
-from swarm.homes import status_of
-from swarm.local_data import unprotected_data
 from swarm.model import Node, NodeState, Reachability, SlotHome, Task, TaskState
+from swarm.reports.homes import status_of
+from swarm.settings.local_data import unprotected_data
 from swarmctl.diagnose.check import Check, failed, note, passed, warning
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.text import listed

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from swarm.facts import ConnectionFacts, EndpointFacts
+from swarm.reports.facts import ConnectionFacts, EndpointFacts
 from swarmctl.diagnose.check import Check, failed, passed
 
 

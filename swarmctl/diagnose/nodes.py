@@ -13,8 +13,8 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
 from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import PreconditionError, SwarmError
-from swarm.facts import ConnectionFacts, Facts, Question
 from swarm.model import Node
+from swarm.reports.facts import ConnectionFacts, Facts, Question
 
 TIMEOUT: Final = 15.0
 """Seconds a node has for an answer. Probing a path that is blocked takes seven."""

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from swarm.facts import ConnectionFacts, ListenerFacts, PathFacts, PolicyFacts, ProbeFacts
+from swarm.reports.facts import ConnectionFacts, ListenerFacts, PathFacts, PolicyFacts, ProbeFacts
 from swarmctl.diagnose.check import Check, Status, failed, passed, unknown, warning
 from swarmctl.diagnose.encryption import judge_encrypted_path
 from swarmctl.diagnose.names import Located, Names

@@ -5,8 +5,8 @@ from __future__ import annotations
 from ipaddress import ip_address
 
 from swarm.errors import InvalidArgumentError
-from swarm.facts import ConnectionFacts, PolicyFacts
-from swarm.policy import Mode, can_be_named, is_host_name, names_in, parse_outbound
+from swarm.reports.facts import ConnectionFacts, PolicyFacts
+from swarm.settings.policy import Mode, can_be_named, is_host_name, names_in, parse_outbound
 from swarmctl.diagnose.check import Check, failed, passed, warning
 
 

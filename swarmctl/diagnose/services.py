@@ -7,16 +7,16 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 
-from swarm.client_lists import effective_key
 from swarm.contract import PAUSED_LABEL, SCHEDULER_LABEL, STICKY_LABEL, TIMEOUT_LABEL
-from swarm.cron import SECOND
 from swarm.features import FEATURES_LABEL, Feature
-from swarm.homes import status_of
-from swarm.job_health import failure_of, is_scheduled, last_success
-from swarm.local_data import risk_of
 from swarm.model import JobStatus, Service, TaskState, UpdateState
-from swarm.policy import STACK_LABEL
-from swarm.writers import two_writers
+from swarm.reports.homes import status_of
+from swarm.reports.job_health import failure_of, is_scheduled, last_success
+from swarm.reports.writers import two_writers
+from swarm.settings.allowlists import effective_key
+from swarm.settings.cron import SECOND
+from swarm.settings.local_data import risk_of
+from swarm.settings.policy import STACK_LABEL
 from swarmctl.diagnose.check import Check, note, quoted_command, warning
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.text import listed

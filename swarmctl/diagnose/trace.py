@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from swarm.client import Client
-from swarm.facts import (
+from swarm.reports.facts import (
     INGRESS_MODE,
     ConnectionFacts,
     ConnectQuestion,

@@ -19,7 +19,6 @@ from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.client import Client
 from swarm.contract import PROCESS_KIND, SCHEDULER_LABEL
 from swarm.errors import NotFoundError, SwarmError
-from swarm.facts import EndpointFacts, FindQuestion, Question
 from swarm.model import (
     Annotations,
     EndpointSpec,
@@ -35,6 +34,7 @@ from swarm.model import (
     TaskSpec,
     TaskState,
 )
+from swarm.reports.facts import EndpointFacts, FindQuestion, Question
 from swarmctl.diagnose import echo
 from swarmctl.diagnose.nodes import Nodes
 

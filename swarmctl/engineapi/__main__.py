@@ -3,7 +3,7 @@
 import os
 import sys
 
-from swarm.footprint import prepare
+from swarm.process.footprint import prepare
 
 if __name__ == "__main__":
     prepare()

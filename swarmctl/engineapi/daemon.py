@@ -19,9 +19,9 @@ from swarm.api.overswarm.v1.events_pb2_grpc import EventsStub
 from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub
 from swarm.identity.ids import ID_LENGTH
-from swarm.lookup import lookup
 from swarm.net import grpc_options
 from swarm.net.grpc_errors import explain
+from swarm.util.lookup import lookup
 from swarmctl.engineapi.errors import (
     manager_refusal,
     not_found,

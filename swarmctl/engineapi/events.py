@@ -13,8 +13,8 @@ from typing import Final
 from aiohttp import web
 
 from swarm.api.overswarm.v1 import events_pb2
-from swarm.backoff import Backoff
 from swarm.errors import SwarmError, UnavailableError
+from swarm.util.backoff import Backoff
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.network_filters import has_labels
 from swarmctl.engineapi.networks import ENGINE_DRIVER, names_by_id, shown_ids

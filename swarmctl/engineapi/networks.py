@@ -19,8 +19,8 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.convert import Json, fields
 from swarm.docker.predefined import PREDEFINED
-from swarm.lookup import lookup
-from swarm.policy import STACK_LABEL, is_policy_label
+from swarm.settings.policy import STACK_LABEL, is_policy_label
+from swarm.util.lookup import lookup
 from swarmctl.engineapi import network_filters
 from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.objects import is_node_local, network_json, network_spec, services_json

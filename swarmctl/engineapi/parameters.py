@@ -6,7 +6,7 @@ import json
 from typing import Final
 
 from swarm.docker.convert import Json
-from swarm.untrusted import json_untrusted
+from swarm.util.untrusted import json_untrusted
 from swarmctl.engineapi.errors import RefusedError
 
 _FALSE: Final = frozenset({"", "0", "no", "false", "none"})

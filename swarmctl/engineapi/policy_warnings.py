@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Final
 
 from swarm.api.docker.swarmkit import objects_pb2, specs_pb2, types_pb2
-from swarm.policy import ALLOW, STACK_LABEL
+from swarm.settings.policy import ALLOW, STACK_LABEL
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
 from swarmctl.policy.findings import Fault, Specs, selected_by

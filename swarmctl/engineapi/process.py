@@ -12,9 +12,9 @@ from pathlib import Path
 
 import uvloop
 
-from swarm.footprint import imported
 from swarm.linux import libc
-from swarm.log import LEVELS, configure
+from swarm.process.footprint import imported
+from swarm.process.log import LEVELS, configure
 from swarmctl.engineapi.server import ApiServer
 
 

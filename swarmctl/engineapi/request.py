@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.docker.convert import Json, fields, from_json, unknown_keys
-from swarm.untrusted import json_untrusted
+from swarm.util.untrusted import json_untrusted
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.host import VERSION, HostEngine

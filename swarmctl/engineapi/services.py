@@ -12,7 +12,7 @@ from swarm.api.docker.swarmkit import control_pb2, objects_pb2, specs_pb2, types
 from swarm.contract import PAUSED_LABEL, PROCESS_KIND
 from swarm.docker.convert import Json, to_json, to_text
 from swarm.docker.jobs import job_size
-from swarm.label_values import is_on
+from swarm.settings.label_values import is_on
 from swarmctl.engineapi.daemon import MAX_VALUES
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.names import random_name, unused_name

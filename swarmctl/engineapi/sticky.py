@@ -5,11 +5,11 @@ from __future__ import annotations
 from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.contract import STICKY_LABEL
-from swarm.label_values import is_on
-from swarm.local_data import is_sticky, risk_of
 from swarm.model import Node, ServiceSpec
-from swarm.policy import STACK_LABEL
-from swarm.writers import inherited_data, sticky_warnings
+from swarm.reports.writers import inherited_data, sticky_warnings
+from swarm.settings.label_values import is_on
+from swarm.settings.local_data import is_sticky, risk_of
+from swarm.settings.policy import STACK_LABEL
 from swarmctl.engineapi.request import Call
 
 

@@ -8,11 +8,11 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from swarm.client import Client
-from swarm.facts import Question
 from swarm.features import FEATURES_LABEL, Feature
-from swarm.flows import FlowFacts, FlowKey, FlowsQuestion, RecordingFacts
 from swarm.model import Network, Node, TaskState
-from swarm.policy import Mode, mode_of
+from swarm.reports.facts import Question
+from swarm.reports.flows import FlowFacts, FlowKey, FlowsQuestion, RecordingFacts
+from swarm.settings.policy import Mode, mode_of
 from swarmctl.diagnose.nodes import TIMEOUT, Answer, Nodes
 from swarmctl.text import natural, printable
 

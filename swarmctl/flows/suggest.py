@@ -14,10 +14,9 @@ from dataclasses import dataclass, field, replace
 from typing import Final, TypeVar
 
 from swarm.errors import InvalidArgumentError
-from swarm.flows import ALLOWED, CONTAINER, OUTSIDE, REFUSED, SERVICE, FlowKey
-from swarm.ip import IPNetwork
 from swarm.model import Network, Service
-from swarm.policy import (
+from swarm.reports.flows import ALLOWED, CONTAINER, OUTSIDE, REFUSED, SERVICE, FlowKey
+from swarm.settings.policy import (
     ALLOW,
     MAX_ITEMS,
     OUTBOUND,
@@ -39,6 +38,7 @@ from swarm.policy import (
     parse_target,
     targets_of,
 )
+from swarm.util.ip import IPNetwork
 from swarmctl.flows.collect import Observed, port_text, server_text
 from swarmctl.text import printable
 

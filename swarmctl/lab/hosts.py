@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import TypeVar
 
 from swarm.errors import HostError
-from swarm.files import legacy_memory_dir
-from swarm.ip import IPNetwork
 from swarm.linux import libc
 from swarm.linux.netns import in_netns, open_netns
 from swarm.linux.nftables import Nftables
+from swarm.util.files import legacy_memory_dir
+from swarm.util.ip import IPNetwork
 from swarmctl.lab import links
 from swarmctl.lab.state import BRIDGE, GATEWAY, PRIVATE_SUBNET, SUBNET, SUBNET6, Host, LabState, Nat
 

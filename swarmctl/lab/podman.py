@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from swarm.errors import HostError
-from swarm.files import replace_file
+from swarm.util.files import replace_file
 from swarmctl.lab import processes
 from swarmctl.lab.image import IMAGE, busybox_image
 from swarmctl.lab.state import LabState

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from swarm.contract import DAEMON_SOCKET
 from swarm.errors import InvalidArgumentError, NotFoundError
-from swarm.files import read_json, write_json
+from swarm.util.files import read_json, write_json
 
 DEFAULT_NAME: Final = "lab"
 SUBNET: Final = IPv4Network("192.0.2.0/24")  # TEST-NET-1, RFC 5737

@@ -12,7 +12,7 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.contract import DERIVED_MAC_OPTION
 from swarm.docker.client import EngineError
 from swarm.errors import DeadlineError, HostError
-from swarm.files import read_json
+from swarm.util.files import read_json
 from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.inventory import TASK_LABEL

@@ -26,7 +26,7 @@ from swarm.docker.process import (
     read_strings,
 )
 from swarm.errors import HostError
-from swarm.files import replace_file
+from swarm.util.files import replace_file
 from swarmctl.migrate.docker import CALL_TIMEOUT, Docker
 
 LIVE_RESTORE: Final = "live-restore"

@@ -15,11 +15,11 @@ import grpc.aio
 from swarm.api.overswarm.v1 import migration_pb2, migration_pb2_grpc
 from swarm.contract import CERTIFICATES
 from swarm.errors import DeadlineError, SwarmError, UnavailableError, error_of
-from swarm.files import read_texts
 from swarm.identity.certs import Credentials, key_pem_of, load_key, verify_chain
 from swarm.identity.keystore import CERT_FILE, KEY_FILE, ROOT_FILE
 from swarm.net.dialer import TlsDialer
 from swarm.net.grpc_errors import explain
+from swarm.util.files import read_texts
 from swarmctl.migrate.host import Host
 
 CALL_TIMEOUT: Final = 15.0

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from swarm.errors import HostError, PreconditionError
-from swarm.files import load, read_json, sync_directory, write_json
+from swarm.util.files import load, read_json, sync_directory, write_json
 from swarmctl.migrate.dockerd import Config
 from swarmctl.migrate.inventory import Inventory
 

@@ -14,14 +14,14 @@ from functools import partial
 from typing import Any, Final
 
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.client_lists import effective_key
 from swarm.contract import AGENT_VERSION_LABEL, CERTIFICATES
 from swarm.docker.client import EngineError
 from swarm.errors import DeadlineError, PreconditionError, SwarmError, UnimplementedError
-from swarm.files import read_texts
 from swarm.identity.certs import CertificateError, verify_chain
 from swarm.identity.keystore import CERT_FILE, ROOT_FILE
 from swarm.model import NodeRole
+from swarm.settings.allowlists import effective_key
+from swarm.util.files import read_texts
 from swarmctl.migrate import adoption, attached, pauses, plain_docker, takeover, worker
 from swarmctl.migrate.changes import inventory, lost_changes
 from swarmctl.migrate.check import require_active

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from swarm.policy import Client, Identity, Kind
+from swarm.settings.policy import Client, Identity, Kind
 
 
 class AttachedService(NamedTuple):

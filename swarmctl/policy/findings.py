@@ -9,13 +9,15 @@ from enum import StrEnum
 from functools import cached_property
 from typing import Final, NamedTuple
 
-from swarm import client_lists, model, policy
+from swarm import model
 from swarm.api import codec
 from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
 from swarm.api.docker.swarmkit.types_pb2 import PortConfig
 from swarm.errors import InvalidArgumentError
-from swarm.labels import Place, invalid_values, mode_errors
-from swarm.policy import ALLOW, STACK_LABEL, Client, Kind, Mode, Rule
+from swarm.settings import allowlists as client_lists
+from swarm.settings import policy
+from swarm.settings.labels import Place, invalid_values, mode_errors
+from swarm.settings.policy import ALLOW, STACK_LABEL, Client, Kind, Mode, Rule
 from swarmctl.label_warnings import (
     IgnoredLabel,
     ignored_network_labels,

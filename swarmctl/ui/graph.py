@@ -8,9 +8,18 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from swarm.errors import InvalidArgumentError
-from swarm.flows import ALLOWED, AUDITED, CONTAINER, OUTSIDE, REFUSED, SERVICE, FlowFacts, FlowKey
 from swarm.model import Service
-from swarm.policy import ALLOW, STACK_LABEL, parse_allow, service_identity
+from swarm.reports.flows import (
+    ALLOWED,
+    AUDITED,
+    CONTAINER,
+    OUTSIDE,
+    REFUSED,
+    SERVICE,
+    FlowFacts,
+    FlowKey,
+)
+from swarm.settings.policy import ALLOW, STACK_LABEL, parse_allow, service_identity
 from swarmctl.flows.collect import Observed, port_text, server_text
 from swarmctl.ui.state import Json
 

@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from swarm.flows import CONTAINER, OUTSIDE, REFUSED
+from swarm.reports.flows import CONTAINER, OUTSIDE, REFUSED
 from swarmctl.ui.state import Json
 
 MAX_PROBLEMS: Final = 50

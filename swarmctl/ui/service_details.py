@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any, Final
 
 from swarm.contract import SCHEDULE_LABEL, TIMEZONE_LABEL
-from swarm.cron import SECOND
-from swarm.homes import status_of
-from swarm.job_health import failure_of, is_scheduled, last_success
 from swarm.model import JobStatus, Service, Task, TaskState
+from swarm.reports.homes import status_of
+from swarm.reports.job_health import failure_of, is_scheduled, last_success
+from swarm.settings.cron import SECOND
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 
 MAX_TASKS: Final = 20

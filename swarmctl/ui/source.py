@@ -13,7 +13,7 @@ import structlog
 
 from swarm.client import connect
 from swarm.errors import NotFoundError, SwarmError
-from swarm.facts import Question, StatusFacts, StatusQuestion
+from swarm.reports.facts import Question, StatusFacts, StatusQuestion
 from swarm.scheduler import ClusterState, connect_local
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.diagnose.collect import read_cluster, with_answers

@@ -21,8 +21,8 @@ from swarm.model import (
     Task,
     TaskState,
 )
-from swarm.policy import ALLOW, OUTBOUND, STACK_LABEL, Mode, mode_of
 from swarm.scheduler import ClusterState
+from swarm.settings.policy import ALLOW, OUTBOUND, STACK_LABEL, Mode, mode_of
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.diagnose.encryption import FORMATS
 from swarmctl.ui.service_details import details_of, task_name

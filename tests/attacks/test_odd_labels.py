@@ -6,7 +6,7 @@ import pytest
 
 from manager.cluster.annotations import MAX_LABEL
 from swarm.errors import InvalidArgumentError
-from swarm.labels import LABELS
+from swarm.settings.labels import LABELS
 
 DISTINCT = "".join(map(chr, range(0x20000, 0x20000 + MAX_LABEL)))
 FILLINGS = ["1", "²", "\0", " ", "a/", "a.", "../", ",", ":", "1h", "1-", DISTINCT]

@@ -26,7 +26,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parents[1]))  # for ``support`` and ``bench``
 
 from bench.table import Row, SkippedError, render
-from swarm.log import configure
+from swarm.process.log import configure
 from swarmctl.lab.engine import installed_version, missing_programs
 
 INTERRUPTED = 128 + signal.SIGINT

@@ -21,8 +21,8 @@ from agent.balancer.rules import VIRTUAL_ADDRESSES
 from agent.nft.keeper import TableKeeper
 from agent.places import HOST
 from bench.table import Row
-from swarm.ip import IPAddress
 from swarm.linux.nftables import Nftables
+from swarm.util.ip import IPAddress
 
 SIZES = (10, 1000, 5000)
 BACKENDS = 3

@@ -29,7 +29,7 @@ from support.namespaces.world import World, network_of
 
 from bench.table import Row, SkippedError, progress
 from swarm.linux.netns import in_netns
-from swarm.network_options import MAX_RATE, parse_options
+from swarm.settings.network_options import MAX_RATE, parse_options
 from swarmctl.lab.processes import wait_until
 
 GROUP, FLOATING = "239.1.2.3", "10.79.0.100"

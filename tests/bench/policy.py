@@ -22,7 +22,7 @@ from support.policy_routers import Routers, routers_in, task
 from agent.endpoints import NetworkMember
 from bench.table import Row, of_times, progress
 from swarm.api.docker.swarmkit import control_pb2
-from swarm.policy import ALLOW
+from swarm.settings.policy import ALLOW
 
 CONTAINERS = 5000
 SERVICES = 100

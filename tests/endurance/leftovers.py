@@ -19,7 +19,7 @@ from endurance.snapshot import Snapshot
 from endurance.testbed import HOSTS, MANAGERS, Testbed
 from endurance.workload import PUBLISHED
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.files import memory_dir
+from swarm.util.files import memory_dir
 from swarmctl.lab.hosts import run_in_netns
 
 _KERNEL = {

@@ -31,9 +31,9 @@ from swarm.docker.task_templates import expand_sample
 from swarm.docker.template import TemplateError
 from swarm.docker.template_functions import FUNCTIONS
 from swarm.errors import InvariantError, SwarmError
-from swarm.facts import ConnectionFacts, Question
 from swarm.model import Annotations
-from swarm.untrusted import json_untrusted
+from swarm.reports.facts import ConnectionFacts, Question
+from swarm.util.untrusted import json_untrusted
 
 ENDPOINT: Final = "e" * 64
 POOL: Final = f"{network().id}/10.0.1.0/24"

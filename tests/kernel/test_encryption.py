@@ -17,7 +17,7 @@ from support.waiting import eventually
 from agent.dataplane import IpsecKey, WantedState
 from agent.dataplane.names import TUNNEL_TABLE
 from agent.dataplane.plan.ipsec_keys import spi
-from swarm.facts import EndpointFacts
+from swarm.reports.facts import EndpointFacts
 from swarmctl.diagnose.names import Located
 from swarmctl.diagnose.path import Path, judge_path
 

@@ -7,7 +7,7 @@ from support import wire
 from support.groups import listeners, send
 from support.namespaces import packets
 
-from swarm.network_options import parse_options
+from swarm.settings.network_options import parse_options
 
 
 def test_copies_for_other_nodes_are_encrypted(world, network):

@@ -12,7 +12,7 @@ from agent.nft.table import replace_commands
 from agent.policy import outbound
 from agent.policy.directory import Description
 from agent.policy.network import NetworkTable
-from swarm.policy import Mode, parse_allow, parse_outbound
+from swarm.settings.policy import Mode, parse_allow, parse_outbound
 
 
 def test_rules_allow_and_refuse(nodes, tmp_path):

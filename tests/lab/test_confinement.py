@@ -15,8 +15,8 @@ from support.labs import clean_lab
 from support.releases import LAST, Release, upgrade
 from support.waiting import eventually
 
-from swarm.files import legacy_memory_dir, memory_dir
 from swarm.linux import libc
+from swarm.util.files import legacy_memory_dir, memory_dir
 from swarmctl.lab.engine import destroy_engines, require_engine, start_engines
 from swarmctl.lab.hosts import unmount_below
 from swarmctl.lab.image import IMAGE

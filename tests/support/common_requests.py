@@ -14,7 +14,7 @@ import grpc.aio
 from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc
 from swarm.api.overswarm.v1 import slots_pb2, slots_pb2_grpc
 from swarm.contract import SCHEDULE_LABEL, STICKY_LABEL, UPDATABLE_LABEL
-from swarm.policy import ALLOW, MODE, STACK_LABEL
+from swarm.settings.policy import ALLOW, MODE, STACK_LABEL
 
 STACK = "app0"
 """The stack that the requests are about."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from swarm.flows import FlowFacts, FlowKey
 from swarm.model import (
     Annotations,
     IPAMConfig,
@@ -14,7 +13,8 @@ from swarm.model import (
     ServiceSpec,
     TaskSpec,
 )
-from swarm.policy import MODE, STACK_LABEL
+from swarm.reports.flows import FlowFacts, FlowKey
+from swarm.settings.policy import MODE, STACK_LABEL
 
 
 def flow(

@@ -25,7 +25,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
-from swarm import footprint
+from swarm.process import footprint
 
 TESTS = Path(__file__).parents[1]
 PRELOADED = {

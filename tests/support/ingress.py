@@ -9,8 +9,8 @@ from agent.dataplane import RemoteEndpoint
 from agent.dataplane.names import vxlan_mac
 from agent.gossip.records import EndpointRecord
 from support.namespaces import balancers, service_traffic
-from swarm.balancing import Balancing
 from swarm.model import PortConfig, PortProtocol
+from swarm.settings.balancing import Balancing
 
 CLIENT = "198.51.100.9"
 SCTP = PortConfig(protocol=PortProtocol.SCTP, target_port=3868, published_port=30868)

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from swarm.labels import LABELS, SETTINGS, Place
+from swarm.settings.labels import LABELS, SETTINGS, Place
 
 PAGE = Path(__file__).parents[2] / "docs/reference/labels.md"
 MARK = "<!-- The rest is written by: python -m tests.support.label_manual -->\n"

@@ -38,7 +38,6 @@ from swarm.errors import (
     SwarmError,
     UnimplementedError,
 )
-from swarm.ip import IPAddress
 from swarm.linux.nftables import Nftables
 from swarm.model import (
     Annotations,
@@ -54,6 +53,7 @@ from swarm.model import (
     TaskState,
     TaskStatus,
 )
+from swarm.util.ip import IPAddress
 
 VTEP = ipaddress.ip_address("192.0.2.10")
 CONTAINER = "c" * 64

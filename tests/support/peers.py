@@ -8,7 +8,7 @@ from agent.dataplane.model import ReconcileFailure, RemoteEndpoint
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.remote import change_remote_endpoints
 from swarm.errors import HostError
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 
 def put_peer(reconciler: Reconciler, peer: RemoteEndpoint) -> None:

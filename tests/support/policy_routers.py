@@ -18,7 +18,7 @@ from support.namespaces import balancers, policing, policy_traffic
 from support.namespaces.world import Child, Node, World, network_of
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.model import Annotations, Network, NetworkSpec, TaskSpec
-from swarm.policy import MODE
+from swarm.settings.policy import MODE
 
 PORTS = (80, 81, 5432)
 """Every container echoes on these, by TCP and UDP."""

@@ -1,6 +1,6 @@
 """Pauses double up to a limit, and start over after a success."""
 
-from swarm.backoff import Backoff
+from swarm.util.backoff import Backoff
 
 
 def test_pauses_double_up_to_the_limit():

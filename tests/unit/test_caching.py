@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarm.caching import bytes_cache
+from swarm.util.caching import bytes_cache
 
 
 def computed(maxsize, *arguments):
@@ -23,7 +23,7 @@ def test_the_least_recently_used_entry_goes_first():
 
 
 def test_large_arguments_empty_the_cache_which_then_fills_again(monkeypatch):
-    monkeypatch.setattr("swarm.caching.MAX_CACHED_BYTES", 8)
+    monkeypatch.setattr("swarm.util.caching.MAX_CACHED_BYTES", 8)
     one, two, three = b"1111", b"2222", b"3333"
     calls = computed(100, one, two, one, two, three, one, three, one)
     assert calls == [one, two, three, one]

@@ -7,8 +7,8 @@ import pytest
 
 from agent.networks import Attachment, ServiceConfig, Stage
 from agent.networks.files import NetworkFiles
-from swarm import files
 from swarm.errors import HostError
+from swarm.util import files
 
 TEXTS = ("attachment_id", "network_id", "target", "container_id", "container_name", "netns", "mac")
 ENDPOINT = Attachment(

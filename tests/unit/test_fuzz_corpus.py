@@ -2,7 +2,7 @@
 
 from fuzz import corpus
 
-from swarm.lookup import lookup
+from swarm.util.lookup import lookup
 
 
 def test_the_corpus_and_the_findings_fit_their_limit():

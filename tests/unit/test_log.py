@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 import structlog
 
-from swarm.log import configure
+from swarm.process.log import configure
 
 
 class Terminal(io.StringIO):

@@ -3,7 +3,7 @@
 import pytest
 
 from swarm.errors import InvalidArgumentError
-from swarm.lookup import lookup
+from swarm.util.lookup import lookup
 
 OBJECTS = [("abc1", "xyz"), ("abc2", "twin"), ("def", "x"), ("xyz", "twin"), ("unnamed", "")]
 

@@ -7,12 +7,12 @@ from datetime import UTC, datetime
 
 import pytest
 
-from swarm import text
 from swarm.errors import HostError, InvalidArgumentError
-from swarm.files import read_texts
 from swarm.identity.authority import import_root_untrusted, new_root
 from swarm.identity.token import JoinToken, new_token
 from swarm.identity.unlock import format_unlock_key, parse_unlock_key
+from swarm.util import text
+from swarm.util.files import read_texts
 
 NOW = datetime.now(UTC)
 ROOT = new_root(NOW)

@@ -30,9 +30,9 @@ from agent.linux.rtnetlink import (
 from agent.linux.sysctl import IpSysctls
 from agent.nft import compare
 from swarm.errors import HostError, InvalidArgumentError, NotFoundError
-from swarm.ip import IPAddress, IPInterface, IPNetwork
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
+from swarm.util.ip import IPAddress, IPInterface, IPNetwork
 
 REPLY_TABLE: Final = 6007
 """Routing table, and priority of its rule, for replies into the routing mesh: the default route leads elsewhere."""

@@ -17,8 +17,8 @@ from typing import Final
 from agent.linux import subscription
 from agent.linux.netlink import NETLINK_NETFILTER, attributes, split, to_text
 from agent.nft.table import delete_commands
-from swarm.ip import IPAddress
 from swarm.linux.nftables import Nftables, NftablesError
+from swarm.util.ip import IPAddress
 
 TABLE: Final = "inet overswarm-trace"
 

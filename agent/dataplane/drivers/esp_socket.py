@@ -13,7 +13,7 @@ from typing import Final
 
 from agent.linux.rtnetlink import FAMILY
 from swarm.errors import HostError
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 PORTS: Final = range(61400, 61440)
 """The socket takes the first free one. They are not ephemeral ports, and never on the wire."""

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from agent.linux.netlink import attributes
 from agent.linux.rtnetlink import FAMILY
-from swarm.ip import IPAddress, IPNetwork
+from swarm.util.ip import IPAddress, IPNetwork
 
 _POLICY: Final = struct.Struct("=16s16s 2s2s 2xH HBBB 11x 96x I4xBB6x")  # xfrm_userpolicy_info
 _XFRMA_TMPL, _XFRMA_MARK, _XFRMA_IF_ID = 5, 21, 31

@@ -6,7 +6,7 @@ from typing import Final
 
 from agent.dataplane.names import DEVICE_GROUP, MESH_DEVICE
 from agent.linux.rtnetlink import LOOPBACK, RTN_UNICAST, Link, RouteEntry, RouteSocket
-from swarm.routes import HostRoute, encode_routes
+from swarm.settings.routes import HostRoute, encode_routes
 
 MIN_PREFIX: Final = 8
 """Wider routes stand for the default route, such as the two /1 routes of a VPN client."""
@@ -28,7 +28,7 @@ def host_routes() -> tuple[HostRoute, ...]:
 
 
 def routes_label() -> str:
-    """Return what this host reports to the managers (:mod:`swarm.routes`)."""
+    """Return what this host reports to the managers (:mod:`swarm.settings.routes`)."""
     return encode_routes(host_routes())
 
 

@@ -15,9 +15,9 @@ from agent.dataplane.plan import firewall, ipsec_keys
 from agent.dataplane.plan.objects import Delete, IpsecPolicy, Operation, Put, SecurityAssociation
 from agent.linux.netlink import NETLINK_XFRM, Message, NetlinkError, NetlinkSocket
 from swarm.errors import ConflictError, HostError, InvariantError
-from swarm.ip import IPAddress
 from swarm.linux.netns import in_new_netns
 from swarm.linux.nftables import Nftables
+from swarm.util.ip import IPAddress
 
 _UNSUPPORTED: Final = frozenset(
     {

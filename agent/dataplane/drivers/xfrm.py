@@ -19,7 +19,7 @@ from agent.dataplane.plan.objects import IpsecPolicy, SecurityAssociation
 from agent.linux.netlink import CREATE, NOT_FOUND, Message, attribute, attributes, to_int
 from agent.linux.rtnetlink import FAMILY
 from swarm.errors import WireError
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 NEWSA, DELSA, GETSA = 0x10, 0x11, 0x12
 DELPOLICY, GETPOLICY, UPDPOLICY = 0x14, 0x15, 0x19

@@ -38,8 +38,8 @@ from agent.dataplane.plan.objects import (
 from agent.dataplane.plan.planner import plan
 from agent.dataplane.plan.wanted import WantedNetwork, WantedNetworks
 from swarm.errors import HostError, SwarmError
-from swarm.facts import DifferenceFacts, KeyFacts
-from swarm.ip import IPAddress
+from swarm.reports.facts import DifferenceFacts, KeyFacts
+from swarm.util.ip import IPAddress
 
 
 def peer_formats(*networks: WantedNetwork) -> set[tuple[bool, bool, IPAddress]]:

@@ -12,8 +12,8 @@ from agent.dataplane.plan.objects import MESH, KernelObject, MeshLink, ScopeStat
 from agent.dataplane.plan.wanted import WantedNetworks
 from agent.linux.rtnetlink import RouteSocket
 from swarm.errors import HostError, InvalidArgumentError, NotFoundError
-from swarm.ip import IPAddress, IPInterface
 from swarm.linux.netns import in_netns
+from swarm.util.ip import IPAddress, IPInterface
 
 
 class MeshConnection:

@@ -31,8 +31,8 @@ from agent.dataplane.plan.objects import (
     keyed,
 )
 from swarm.errors import ConflictError, ExhaustedError, SwarmError
-from swarm.ip import IPAddress, IPNetwork
-from swarm.routes import HostRoute
+from swarm.settings.routes import HostRoute
+from swarm.util.ip import IPAddress, IPNetwork
 
 IFNAME: Final = "gw0"
 """Name of the interface in the container; endpoints never have it."""

@@ -9,7 +9,7 @@ from agent.dataplane.host.outbound import OutboundAccess
 from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.model import OverlayNetwork
 from swarm.errors import ConflictError
-from swarm.ip import IPNetwork
+from swarm.util.ip import IPNetwork
 
 ENGINE_BRIDGE: Final = re.compile(r"br-[0-9a-f]{12}|docker_gwbridge|(docker|(cni-)?podman|cni)\d+")
 """Engines create these all the time, from pools of their own, so managers are not notified."""

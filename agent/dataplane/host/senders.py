@@ -30,7 +30,7 @@ from agent.dataplane.plan.objects import (
 )
 from agent.dataplane.plan.wanted import WantedNetworks
 from swarm.errors import HostError, SwarmError
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 
 class Senders:

@@ -11,7 +11,7 @@ from agent.dataplane.model import DataplaneSettings, OverlayNetwork
 from agent.dataplane.mtu import ESP_IN_UDP_EXTRA, ETHERNET_MTU, VXLAN_OVERHEAD, network_mtu
 from agent.dataplane.plan.wanted import WantedNetworks
 from swarm.errors import HostError
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 MAX_EXAMINED: Final = 1024
 """Nodes without endpoints on our networks whose paths can be probed."""

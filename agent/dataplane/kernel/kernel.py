@@ -56,11 +56,11 @@ from agent.linux.netlink import NetlinkError
 from agent.linux.rtnetlink import LOOPBACK, Link, RouteSocket, delete_link_group, loopback_up
 from agent.nft.table import delete_commands
 from swarm.errors import NotFoundError, SwarmError
-from swarm.facts import FAST_PATH_DISABLED
-from swarm.ip import IPAddress
 from swarm.linux.netns import NetnsDirectory, in_netns, netns_exists, own_netns
 from swarm.linux.nftables import Nftables, NftablesError
-from swarm.routes import HostRoute
+from swarm.reports.facts import FAST_PATH_DISABLED
+from swarm.settings.routes import HostRoute
+from swarm.util.ip import IPAddress
 
 T = TypeVar("T")
 

@@ -47,8 +47,8 @@ from agent.linux.rtnetlink import (
 )
 from agent.linux.sysctl import IpSysctls
 from agent.nft import Chain, Table, compare
-from swarm.ip import IPAddress
 from swarm.linux.nftables import Listing, Nftables
+from swarm.util.ip import IPAddress
 
 _MAIN_PRIORITY = 32766
 _TABLES = {

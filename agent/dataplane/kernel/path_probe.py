@@ -34,8 +34,8 @@ from agent.dataplane.plan import probe_packet
 from agent.dataplane.plan.objects import VxlanDevice
 from agent.linux import rtnetlink
 from agent.linux.rtnetlink import RouteSocket, loopback_up
-from swarm.ip import IPAddress
 from swarm.linux.netns import in_new_netns
+from swarm.util.ip import IPAddress
 
 PROBE_VNI: Final = 0xFF6F76
 """Managers allocate upwards from 4096."""

@@ -7,8 +7,8 @@ from ipaddress import IPv4Address
 from agent.dataplane.plan import gateways
 from agent.dataplane.plan.objects import host_network
 from agent.dataplane.plan.wanted import WantedNetwork
-from swarm.facts import DeliveryFacts
-from swarm.ip import IPAddress, IPNetwork
+from swarm.reports.facts import DeliveryFacts
+from swarm.util.ip import IPAddress, IPNetwork
 
 
 def delivery_facts(network: WantedNetwork, endpoint_id: str, ip: IPAddress) -> DeliveryFacts | None:

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from agent.dataplane.model import IpsecKey
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 VALUE_SIZE: Final = 16
 """Random bytes that each side contributes."""

@@ -30,7 +30,7 @@ from agent.dataplane.plan import ipsec_keys
 from agent.dataplane.plan.esp_keys import VALUE_SIZE, derive, key_id
 from agent.dataplane.plan.ipsec_keys import IpsecKeyring
 from agent.dataplane.plan.objects import IpsecPolicy, KernelObject, Key, SecurityAssociation
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 RETRY_PAUSE: Final = (0.25, 2.0)
 """First and longest pause before an unanswered announcement is repeated, in seconds."""

@@ -12,8 +12,8 @@ from agent.dataplane.plan.delivery import delivery_facts
 from agent.dataplane.plan.objects import KernelObject, Operation, Put, ScopeState
 from agent.dataplane.plan.planner import plan
 from agent.dataplane.plan.wanted import WantedNetwork
-from swarm.facts import DifferenceFacts, KeyFacts, PathFacts
-from swarm.ip import IPAddress
+from swarm.reports.facts import DifferenceFacts, KeyFacts, PathFacts
+from swarm.util.ip import IPAddress
 
 _FINGERPRINT: Final = 8
 """Digits of a key's hash that are shown."""

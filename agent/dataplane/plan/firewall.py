@@ -42,7 +42,7 @@ from agent.dataplane.names import (
 )
 from agent.dataplane.plan.objects import PlannedTable, SetElement
 from agent.nft.table import Chain, change_commands, delete_commands, replace_commands, set_command
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 _CLAMP: Final = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"
 """Limit a TCP connection's segment size to what both sides of the router can carry."""

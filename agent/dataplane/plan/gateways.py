@@ -13,8 +13,8 @@ from typing import Final
 from agent.dataplane import names
 from agent.dataplane.model import LocalEndpoint, OverlayNetwork
 from agent.dataplane.plan.objects import host_network
-from swarm.ip import IPAddress, IPNetwork
-from swarm.network_options import GatewayRoute, NetworkOptions, Scope
+from swarm.settings.network_options import GatewayRoute, NetworkOptions, Scope
+from swarm.util.ip import IPAddress, IPNetwork
 
 _GROUPS: Final = (IPv4Network("224.0.0.0/4"), IPv4Network("255.255.255.255/32"))
 

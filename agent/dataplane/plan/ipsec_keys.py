@@ -21,7 +21,7 @@ from typing import Final
 from agent.dataplane.model import MAX_KEYS, IpsecKey
 from agent.dataplane.plan.objects import IpsecPolicy, SecurityAssociation
 from swarm.errors import InvalidArgumentError
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 GRACE: Final = 60.0
 """Seconds for which a withdrawn key still decrypts, because slow nodes still use it."""

@@ -34,9 +34,9 @@ from agent.dataplane.plan.objects import (
 )
 from agent.nft import Chain
 from swarm.errors import HostError
-from swarm.ip import IPAddress
 from swarm.linux.nftables import Listing
-from swarm.network_options import Scope
+from swarm.settings.network_options import Scope
+from swarm.util.ip import IPAddress
 
 FAMILIES: Final = {4: "ip", 6: "ip6"}
 

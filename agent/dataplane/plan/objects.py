@@ -15,7 +15,7 @@ from agent import nft
 from agent.dataplane import names
 from agent.dataplane.model import DataplaneSettings
 from agent.linux.rtnetlink import RT_TABLE_MAIN, Rule
-from swarm.ip import IPAddress, IPInterface, IPNetwork
+from swarm.util.ip import IPAddress, IPInterface, IPNetwork
 
 TUNNEL: Final = "/tunnel"
 """Scope: nftables rules for the VXLAN packets of all networks."""

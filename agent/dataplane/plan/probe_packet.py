@@ -11,7 +11,7 @@ import struct
 from typing import Final
 
 from agent.dataplane.names import vxlan_mac
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 _UDP, _HOP_LIMIT = 17, 64
 _HAS_VNI: Final = 0x08 << 24

@@ -14,7 +14,7 @@ from typing import Final
 
 from agent.dataplane import names
 from agent.dataplane.plan.wanted import WantedNetwork
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 _VXLAN: Final = struct.Struct("!II")  # flags, VNI
 _HAS_VNI: Final = 0x08 << 24

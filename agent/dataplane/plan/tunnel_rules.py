@@ -22,8 +22,8 @@ from agent.dataplane.names import TUNNEL_TABLE, TUNNEL_ZONE
 from agent.dataplane.plan.firewall import build_table
 from agent.dataplane.plan.objects import PlannedTable, SetElement
 from agent.nft.table import Chain
-from swarm.ip import IPAddress
 from swarm.linux.nftables import Listing
+from swarm.util.ip import IPAddress
 
 _VNI: Final = "@th,96,24"
 _IS_VXLAN: Final = "@th,64,8 & 0x08 != 0"

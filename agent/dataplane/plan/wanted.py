@@ -39,7 +39,7 @@ from agent.dataplane.plan.objects import (
     keyed,
 )
 from swarm.errors import ConflictError, InvalidArgumentError, NotFoundError
-from swarm.ip import IPAddress, IPNetwork
+from swarm.util.ip import IPAddress, IPNetwork
 
 HALF_CLOSE_TIMEOUT: Final = 3600
 """Seconds for which a half-closed TCP connection may be silent. The kernel's 60 lose slow answers."""

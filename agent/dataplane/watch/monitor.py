@@ -74,9 +74,9 @@ from agent.linux.subscription import (
     subscribe,
 )
 from swarm.errors import NotFoundError
-from swarm.ip import IPAddress
 from swarm.linux.netns import in_netns, own_netns
-from swarm.mesh import MESH_ADDRESSES
+from swarm.reports.mesh import MESH_ADDRESSES
+from swarm.util.ip import IPAddress
 
 THREAD_NAME: Final = "swarm-dataplane"
 

@@ -23,8 +23,8 @@ import structlog
 from agent.engines.cni import plugin
 from agent.engines.cni.requests import CAPABILITIES, VERSIONS
 from swarm.contract import RUN_DIR
-from swarm.files import public_directory, replace_file
 from swarm.model import Network
+from swarm.util.files import public_directory, replace_file
 
 ROOT: Final = Path("/")
 SOCKET: Final = "cni.sock"

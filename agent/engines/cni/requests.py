@@ -17,8 +17,8 @@ from typing import Any, Final
 from agent.networks import Attachment, AttachRequest, NetnsOwner
 from agent.ports.hostports import MAX_PORTS
 from swarm.errors import InvalidArgumentError, SwarmError, UnavailableError, WireError
-from swarm.ip import IPAddress, IPInterface, IPNetwork
-from swarm.untrusted import json_untrusted
+from swarm.util.ip import IPAddress, IPInterface, IPNetwork
+from swarm.util.untrusted import json_untrusted
 
 MAX_REQUEST: Final = 1 << 20
 NAME_SERVER: Final = "127.0.0.11"

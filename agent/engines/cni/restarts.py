@@ -22,7 +22,7 @@ from agent.engines.restarts import ATTEMPTS, after_outages
 from agent.processes import UNPROTECTED, output
 from agent.session.service import Session
 from swarm.errors import HostError, SwarmError
-from swarm.untrusted import json_untrusted
+from swarm.util.untrusted import json_untrusted
 
 MAX_REFUSED: Final = 4096
 """Containers that are noted; Kubernetes tries again by itself, each time with another id."""

@@ -25,9 +25,9 @@ from swarm.errors import (
     UnavailableError,
     first_error,
 )
-from swarm.ip import IPInterface, IPNetwork
 from swarm.linux.netns import in_netns
 from swarm.net.sockets import check_unix_path
+from swarm.util.ip import IPInterface, IPNetwork
 
 MAX_CALLS: Final = 256
 """Requests that are answered at the same time; others wait."""

@@ -8,7 +8,7 @@ import os
 import pytest
 
 from agent.diagnostics.connections import Place, connect
-from swarm.facts import Target
+from swarm.reports.facts import Target
 
 
 async def test_a_port_is_open_until_it_is_closed() -> None:

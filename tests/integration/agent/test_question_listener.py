@@ -16,7 +16,7 @@ from agent.diagnostics.listener import listen
 from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
 from swarm.api.overswarm.v1 import diagnostics_pb2_grpc
 from swarm.errors import NotFoundError
-from swarm.facts import Facts, NodeFacts, Question
+from swarm.reports.facts import Facts, NodeFacts, Question
 
 
 class Manager(diagnostics_pb2_grpc.DiagnosticsServicer):

@@ -36,7 +36,7 @@ async def deploy_and_remove(swarm: Any, name: str) -> None:
 
 @pytest.mark.long
 async def test_large_specs_of_removed_services_do_not_add_up(swarm, monkeypatch) -> None:
-    monkeypatch.setattr("swarm.caching.MAX_CACHED_BYTES", MIB)
+    monkeypatch.setattr("swarm.util.caching.MAX_CACHED_BYTES", MIB)
     monkeypatch.setattr("swarm.api.codec._MAX_SHARED", 4)
     monkeypatch.setattr("manager.store.watch.HISTORY_BYTES", 2 * MIB)
     monkeypatch.setattr("manager.raft.log.MAX_TRAILING_BYTES", MIB)

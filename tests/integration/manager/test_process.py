@@ -19,7 +19,7 @@ import pytest
 from support.ports import free_port
 
 from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc
-from swarm.notify import Notifier
+from swarm.process.notify import Notifier
 
 
 class Process:

@@ -28,8 +28,8 @@ from swarm.errors import PreconditionError
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.identity.ids import new_id
 from swarm.net.sockets import listen_unix
-from swarm.policy import ALLOW, STACK_LABEL
 from swarm.release import version
+from swarm.settings.policy import ALLOW, STACK_LABEL
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.server import ApiServer
 from swarmctl.policy.findings import Specs

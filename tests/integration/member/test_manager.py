@@ -18,7 +18,7 @@ from agent import processes
 from agent.member import manager as module
 from agent.member.manager import ManagerProcess
 from swarm.errors import DeadlineError, HostError
-from swarm.notify import Notifier
+from swarm.process.notify import Notifier
 
 NOTIFY = (
     "import os, socket, sys, time\n"

@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 from support.waiting import until
 
 from swarm.errors import HostError, InvalidArgumentError
-from swarm.files import private_directory
 from swarm.net.sockets import (
     READY_PAUSE,
     connect_unix,
@@ -25,6 +24,7 @@ from swarm.net.sockets import (
     serve,
     split_target,
 )
+from swarm.util.files import private_directory
 
 
 @pytest.mark.parametrize(

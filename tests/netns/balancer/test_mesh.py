@@ -17,9 +17,9 @@ from agent.dataplane import RemoteEndpoint
 from agent.dataplane.names import vxlan_mac
 from agent.gossip.records import EndpointRecord
 from agent.places import HOST
-from swarm.balancing import Balancing
 from swarm.linux.netns import in_netns
 from swarm.model import PortConfig, PortProtocol
+from swarm.settings.balancing import Balancing
 
 pytestmark = pytest.mark.netns
 

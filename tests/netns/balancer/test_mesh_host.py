@@ -11,7 +11,7 @@ from support.namespaces.balanced import Nodes
 from support.waiting import eventually
 
 from agent.gossip.records import EndpointRecord, RestrictedPorts
-from swarm.balancing import Balancing
+from swarm.settings.balancing import Balancing
 from swarmctl.lab.processes import wait_until
 
 pytestmark = pytest.mark.netns

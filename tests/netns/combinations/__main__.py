@@ -28,7 +28,7 @@ from netns.combinations.traffic import Result, Traffic
 
 from agent.dataplane.kernel import path_probe
 from agent.diagnostics import connections
-from swarm.log import configure
+from swarm.process.log import configure
 from swarmctl.diagnose.trace import trace
 from swarmctl.flows.collect import Collector
 

@@ -37,11 +37,11 @@ from swarm.api import codec
 from swarm.api.overswarm.v1 import diagnostics_pb2, local_pb2, policy_pb2
 from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import SwarmError
-from swarm.facts import Question
 from swarm.features import FEATURES_LABEL, Feature
 from swarm.linux import nftables
 from swarm.linux.netns import NetnsDirectory, in_netns, in_new_netns, own_netns
-from swarm.policy import ALLOW, MODE, OUTBOUND
+from swarm.reports.facts import Question
+from swarm.settings.policy import ALLOW, MODE, OUTBOUND
 
 PATIENCE = 60.0
 

@@ -29,8 +29,8 @@ from support.waiting import eventually
 from agent.dataplane.names import router_mac
 from agent.fastpath import UPLINK, libbpf, underlay, uplink_name
 from agent.places import HOST
-from swarm.facts import FAST_PATH_DISABLED
 from swarm.linux.netns import in_netns
+from swarm.reports.facts import FAST_PATH_DISABLED
 from swarmctl.lab.processes import wait_until
 
 pytestmark = pytest.mark.netns

@@ -10,7 +10,7 @@ from support.groups import listeners, send
 from support.namespaces import packets
 from support.peers import remove_peer
 
-from swarm.network_options import parse_options
+from swarm.settings.network_options import parse_options
 from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.long]

@@ -11,7 +11,7 @@ from support.namespaces import packets, shell
 from support.peers import put_peer, set_peers
 
 from agent.dataplane.plan.multicast import MAX_RECEIVERS, link_local
-from swarm.network_options import parse_options
+from swarm.settings.network_options import parse_options
 from swarmctl.lab.processes import wait_until
 
 pytestmark = pytest.mark.netns

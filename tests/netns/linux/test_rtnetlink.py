@@ -15,7 +15,7 @@ from agent.dataplane.drivers import host_routes
 from agent.linux import rtnetlink
 from agent.linux.rtnetlink import RouteSocket, Rule
 from swarm.linux.netns import in_new_netns, own_netns
-from swarm.routes import HostRoute
+from swarm.settings.routes import HostRoute
 
 pytestmark = pytest.mark.netns
 

@@ -6,7 +6,7 @@ import pytest
 from support.conversations import Conversation
 from support.policy_routers import routers_in, task
 
-from swarm.policy import ALLOW
+from swarm.settings.policy import ALLOW
 
 pytestmark = pytest.mark.long
 

@@ -13,8 +13,8 @@ from agent.dataplane.names import outbound_name
 from agent.endpoints import NetworkMember
 from agent.gossip.records import Owner
 from agent.policy.matches import MAX_FLOWS
-from swarm import policy
-from swarm.policy import ALLOW, OUTBOUND
+from swarm.settings import policy
+from swarm.settings.policy import ALLOW, OUTBOUND
 from swarmctl.lab.processes import wait_until
 
 pytestmark = pytest.mark.long

@@ -11,7 +11,7 @@ from support.namespaces import policing
 from support.policy_routers import PORTS, routers_in
 
 from agent.gossip.records import Owner
-from swarm.policy import ALLOW, STACK_LABEL, label_digest
+from swarm.settings.policy import ALLOW, STACK_LABEL, label_digest
 
 SERVICES = {"shop_api": "shop", "shop_db": "shop", "blog_api": "blog", "api": "", "proxy": ""}
 CONTAINERS = ("api", "tool")

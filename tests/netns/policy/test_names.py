@@ -14,7 +14,7 @@ from agent.dns.messages import Answer
 from agent.policy.gate import MAX_TTL
 from agent.policy.outbound import resolved_set, used_set
 from agent.policy.rules import OUTBOUND_TABLE
-from swarm.policy import OUTBOUND
+from swarm.settings.policy import OUTBOUND
 
 pytestmark = pytest.mark.long
 

@@ -19,8 +19,8 @@ from agent.member.member import Lifecycle
 from agent.metrics import Metrics
 from agent.session.events import SessionPhase
 from swarm.errors import HostError
-from swarm.facts import PeerFacts
-from swarm.flows import RecordingFacts
+from swarm.reports.facts import PeerFacts
+from swarm.reports.flows import RecordingFacts
 
 KEYS = [GossipKey(lamport=tag, key=bytes((tag,)) * 16) for tag in (1, 2, 3)]
 

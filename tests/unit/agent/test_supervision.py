@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from agent.supervision import first_of, supervise
-from swarm.backoff import Backoff
 from swarm.errors import HostError, InvariantError
+from swarm.util.backoff import Backoff
 
 
 async def test_a_part_runs_again_until_a_failure_is_final():

@@ -24,7 +24,7 @@ from agent.balancer.backends import (
     Target,
     sticky_slots,
 )
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 VIPS = [ipaddress.ip_address(f"10.0.1.{200 + i}") for i in range(3)]
 IPS = [ipaddress.ip_address(f"10.0.1.{10 + i}") for i in range(5)]

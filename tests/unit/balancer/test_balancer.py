@@ -16,8 +16,8 @@ from agent.balancer.backends import PortTarget, PublishedPort
 from agent.linux import conntrack
 from agent.nft.keeper import TableKeeper
 from agent.places import HOST
-from swarm.ip import IPAddress
 from swarm.linux.nftables import NftablesError
+from swarm.util.ip import IPAddress
 
 
 class FakeDataplane:

@@ -9,10 +9,10 @@ import pytest
 from agent.balancer.backends import OTHERS, PREFERRED, SILENT, backend_of_record
 from agent.gossip.records import EndpointRecord, decode_endpoint_untrusted
 from agent.tasks import spec
-from swarm import balancing
-from swarm.balancing import Balancing
 from swarm.errors import InvalidArgumentError
 from swarm.model import Annotations, Network, NetworkAttachment, Task
+from swarm.settings import balancing
+from swarm.settings.balancing import Balancing
 
 VIP, IP = ipaddress.ip_address("10.0.1.200"), ipaddress.ip_address("10.0.1.11")
 PLAIN = EndpointRecord(name="c", endpoint_ip=str(IP))

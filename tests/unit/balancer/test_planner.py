@@ -13,7 +13,7 @@ from agent.balancer.planner import ServiceTable, Update
 from agent.balancer.rules import VIRTUAL_ADDRESSES
 from agent.nft.keeper import TableKeeper
 from agent.nft.table import Elements, Table, change_commands
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 TABLE = VIRTUAL_ADDRESSES.table.name
 VIPS: list[IPAddress] = [

@@ -20,7 +20,7 @@ from swarm.model import (
     Node,
     NodeDescription,
 )
-from swarm.network_options import MAX_ITEMS, MAX_RATE, Scope, parse_options
+from swarm.settings.network_options import MAX_ITEMS, MAX_RATE, Scope, parse_options
 
 SUBNET = IPAMConfig(subnet="10.5.0.0/24", range="10.5.0.0/25")
 

@@ -11,11 +11,11 @@ from support.managers.scheduling.services import labelled, make_spec
 from manager.cluster.schedules import after_update
 from manager.cluster.service_spec import check_service_spec
 from manager.cluster.tasks import is_current
-from swarm import devices
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.labels import LABELS, SETTINGS, Change, Place, invalid_values
-from swarm.local_data import is_sticky
 from swarm.model import Endpoint, EndpointSpec, JobStatus, PortConfig, Service, Task
+from swarm.settings import devices
+from swarm.settings.labels import LABELS, SETTINGS, Change, Place, invalid_values
+from swarm.settings.local_data import is_sticky
 from swarmctl.label_warnings import unknown_labels
 from swarmctl.policy.findings import Specs
 

@@ -22,16 +22,17 @@ from manager.cluster.services import (
 from manager.cluster.tasks import is_current
 from manager.rpc.ports import PortFeeds
 from manager.store.log_format import CLIENT_LISTS_FORMAT, FEATURES_FORMAT
-from swarm import addressing, model
+from swarm import model
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.overswarm.v1 import store_pb2
-from swarm.client_lists import MAX_CLIENTS
 from swarm.contract import AGENT_VERSION_LABEL
 from swarm.docker.predefined import PREDEFINED
 from swarm.errors import ConflictError, ExhaustedError, InvalidArgumentError, PreconditionError
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.model import NetworkAttachmentConfig, PortConfig, PortProtocol, PublishMode, TaskState
 from swarm.scheduler.model import RefusalReason, TaskPlacement
+from swarm.settings import addressing
+from swarm.settings.allowlists import MAX_CLIENTS
 
 PORT = PortConfig(target_port=80, published_port=8080)
 HOST_PORT = replace(PORT, publish_mode=PublishMode.HOST)

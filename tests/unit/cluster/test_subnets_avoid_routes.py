@@ -20,7 +20,7 @@ from swarm.model import (
     NodeDescription,
     NodeStatus,
 )
-from swarm.routes import MAX_ROUTES, ROUTES_LABEL, HostRoute, decode_routes, encode_routes
+from swarm.settings.routes import MAX_ROUTES, ROUTES_LABEL, HostRoute, decode_routes, encode_routes
 
 
 def add_node(replicas: Replicas, name: str, routes: str, address: str = "") -> None:

@@ -49,7 +49,7 @@ from agent.dataplane.plan.objects import (
     VxlanDevice,
 )
 from swarm.errors import ConflictError, HostError, NotFoundError
-from swarm.routes import HostRoute
+from swarm.settings.routes import HostRoute
 
 VTEP = ipaddress.ip_address("192.0.2.1")
 

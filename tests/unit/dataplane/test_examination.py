@@ -14,7 +14,7 @@ from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.plan.objects import ContainerInterface, FdbEntry, Neighbour, PlannedTable
 from agent.dataplane.reconciler import Reconciler
 from swarm.errors import NotFoundError
-from swarm.facts import EndpointFacts, PathFacts
+from swarm.reports.facts import EndpointFacts, PathFacts
 from swarmctl.diagnose.check import Status, first_failure
 from swarmctl.diagnose.names import Located
 from swarmctl.diagnose.path import Path, judge_path

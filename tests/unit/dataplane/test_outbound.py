@@ -24,7 +24,7 @@ from agent.dataplane.plan.planner import plan
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.takeover import reconcile
 from swarm.errors import ConflictError, ExhaustedError, InvalidArgumentError
-from swarm.routes import HostRoute
+from swarm.settings.routes import HostRoute
 
 
 @pytest.fixture

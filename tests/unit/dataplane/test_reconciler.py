@@ -38,8 +38,8 @@ from swarm.errors import (
     SwarmError,
     UnimplementedError,
 )
-from swarm.network_options import parse_options
-from swarm.routes import HostRoute
+from swarm.settings.network_options import parse_options
+from swarm.settings.routes import HostRoute
 
 
 def assert_in_wanted_state(reconciler: Reconciler, kernel: Any) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from swarm import model
-from swarm.facts import EndpointFacts
 from swarm.features import FEATURES_LABEL, SUPPORTED
+from swarm.reports.facts import EndpointFacts
 from swarmctl.diagnose.addressing import explain
 from swarmctl.diagnose.check import failed
 from swarmctl.diagnose.client_lists import explain_refusal

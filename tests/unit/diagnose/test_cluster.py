@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from swarm.contract import ENGINE_PROBLEM_LABEL
-from swarm.facts import DiskFacts, NodeFacts, ProbeFacts
 from swarm.model import (
     ClientCertificate,
     EngineDescription,
@@ -19,6 +18,7 @@ from swarm.model import (
     NodeStatus,
     Reachability,
 )
+from swarm.reports.facts import DiskFacts, NodeFacts, ProbeFacts
 from swarmctl.diagnose.check import Check, Status
 from swarmctl.diagnose.cluster import DAY, SECOND, judge_cluster
 from swarmctl.diagnose.cluster_facts import ClusterFacts, Connection

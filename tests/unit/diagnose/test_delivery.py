@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarm.facts import DeliveryFacts, DifferenceFacts, EndpointFacts, PathFacts
+from swarm.reports.facts import DeliveryFacts, DifferenceFacts, EndpointFacts, PathFacts
 from swarmctl.diagnose.delivery import choose, judge_delivery, judge_holder
 from swarmctl.diagnose.names import Located
 

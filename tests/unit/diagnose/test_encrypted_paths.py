@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from swarm.facts import ProbeFacts
+from swarm.reports.facts import ProbeFacts
 from swarmctl.diagnose.encryption import judge_encrypted_paths
 
 WORKS = ProbeFacts(answered=True, encryption="esp-in-udp")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from swarm.facts import (
+from swarm.reports.facts import (
     ConnectionFacts,
     DifferenceFacts,
     EndpointFacts,

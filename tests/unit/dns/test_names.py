@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from support.examples import examples
 
 from agent.dns.names import Family, NameRecord, NameTable, _Network, fold
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 NETWORKS = ("n1", "n2")
 

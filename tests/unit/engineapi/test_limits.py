@@ -10,7 +10,7 @@ from manager.store.addresses import parse_address
 from swarm.api.docker.swarmkit import logbroker_pb2, specs_pb2
 from swarm.docker.convert import from_json
 from swarm.errors import InvalidArgumentError
-from swarm.untrusted import MAX_OBJECTS, json_untrusted
+from swarm.util.untrusted import MAX_OBJECTS, json_untrusted
 from swarmctl.engineapi import logs
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.text import natural

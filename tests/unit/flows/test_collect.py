@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 from support.flows import flow, network, service
 
-from swarm.facts import Facts
-from swarm.flows import RecordingFacts
+from swarm.reports.facts import Facts
+from swarm.reports.flows import RecordingFacts
 from swarmctl.diagnose.nodes import Answer
 from swarmctl.flows.collect import Collector, Observed, by_name
 from swarmctl.ui.graph import RECENT, describe_flows

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from support.examples import examples
 from support.flows import flow, network, service
 
-from swarm.policy import (
+from swarm.settings.policy import (
     ALLOW,
     MAX_RULES,
     OUTBOUND,

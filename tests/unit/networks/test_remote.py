@@ -13,7 +13,7 @@ from agent.dataplane.names import vxlan_mac
 from agent.endpoints.remote import RemoteEndpoints
 from agent.gossip.records import PeerRecord
 from swarm.errors import WireError
-from swarm.ip import IPAddress
+from swarm.util.ip import IPAddress
 
 VTEP = ipaddress.ip_address("192.0.2.10")
 IP = ipaddress.ip_address("10.0.1.9")

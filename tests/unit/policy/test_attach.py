@@ -13,7 +13,7 @@ from agent.policy import policies
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.errors import HostError, UnavailableError, WireError
 from swarm.model import Meta, Version
-from swarm.policy import ALLOW, MODE, Identity, label_digest
+from swarm.settings.policy import ALLOW, MODE, Identity, label_digest
 
 NET = network().id
 ENFORCE = pb.WatchPoliciesResponse(

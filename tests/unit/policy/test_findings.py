@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
-from swarm.policy import ALLOW, MODE, STACK_LABEL
+from swarm.settings.policy import ALLOW, MODE, STACK_LABEL
 from swarmctl.diagnose.policy_findings import as_checks
 from swarmctl.policy.findings import Specs
 from swarmctl.spec_warnings import network_warnings, service_warnings

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarm import policy
 from swarm.errors import InvalidArgumentError
-from swarm.policy import Identity, Mode, format_rules, parse_allow, parse_outbound
+from swarm.settings import policy
+from swarm.settings.policy import Identity, Mode, format_rules, parse_allow, parse_outbound
 
 API = policy.service_identity("shop_api", {policy.STACK_LABEL: "shop", "role": "backend"})
 ADDRESS = ip_address("10.0.1.5")

@@ -27,8 +27,8 @@ from swarm.model import (
     ServiceSpec,
     TaskSpec,
 )
-from swarm.policy import ALLOW, OUTBOUND, label_digest
 from swarm.scheduler.model import TaskPlacement
+from swarm.settings.policy import ALLOW, OUTBOUND, label_digest
 
 PLUGINS = (
     PluginDescription(type="Network", name="overlay"),

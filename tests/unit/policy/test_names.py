@@ -17,9 +17,9 @@ from agent.dns.messages import Answer
 from agent.policy import gate, resolved
 from agent.policy.gate import NameGate
 from agent.policy.resolved import Resolved
-from swarm import policy
 from swarm.errors import InvalidArgumentError
-from swarm.policy import format_rules, parse_outbound
+from swarm.settings import policy
+from swarm.settings.policy import format_rules, parse_outbound
 
 ONE, TWO, SIX = map(ip_address, ("192.0.2.1", "192.0.2.2", "2001:db8::1"))
 

@@ -11,7 +11,7 @@ from manager.cluster.errors import SequenceError
 from manager.cluster.runtime_spec import files_of
 from manager.cluster.services import roll_back_service
 from swarm.contract import SCHEDULE_LABEL
-from swarm.policy import STACK_LABEL
+from swarm.settings.policy import STACK_LABEL
 
 
 def in_stack(spec, labels=None):

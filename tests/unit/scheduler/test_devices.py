@@ -8,10 +8,10 @@ from support.managers.scheduling.queries import deploy, load, reasons, running, 
 from manager.cluster.devices import check_devices
 from manager.cluster.service_spec import check_service_spec
 from swarm.contract import AGENT_VERSION_LABEL, RUNTIME_PLUGIN
-from swarm.devices import DEVICES, PRIVILEGED
 from swarm.errors import InvalidArgumentError
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.model import EngineDescription, GenericRuntimeSpec, NodeRole, PluginDescription
+from swarm.settings.devices import DEVICES, PRIVILEGED
 
 CURRENT = {AGENT_VERSION_LABEL: "0.3.0", FEATURES_LABEL: SUPPORTED}
 FUSE = {DEVICES: "/dev/fuse"}

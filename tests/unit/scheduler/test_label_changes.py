@@ -13,10 +13,11 @@ from manager.cluster.policy import set_policy
 from manager.dispatcher.assignments import AssignmentFeed
 from manager.rpc.policies import PolicyFeed
 from manager.rpc.ports import PortFeeds
-from swarm import contract, devices, model
+from swarm import contract, model
 from swarm.features import FEATURES_LABEL, SUPPORTED
-from swarm.labels import SETTINGS, Change, Place, find
 from swarm.release import version
+from swarm.settings import devices
+from swarm.settings.labels import SETTINGS, Change, Place, find
 
 YEARLY = {contract.SCHEDULE_LABEL: "0 0 1 1 *"}
 MINUTELY = {contract.SCHEDULE_LABEL: "* * * * *"}

@@ -21,8 +21,8 @@ from manager.cluster.services import create_service, remove_service
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import AGENT_VERSION_LABEL, SCHEDULE_LABEL, STICKY_LABEL
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
-from swarm.local_data import risk_of
 from swarm.model import EngineDescription, NodeAvailability, NodeDescription, NodeRole
+from swarm.settings.local_data import risk_of
 
 STICKY = {STICKY_LABEL: "true"}
 

@@ -9,10 +9,10 @@ from support.managers.scheduling.services import labelled
 from manager.cluster.service_spec import check_own_settings
 from manager.cluster.services import update_service
 from manager.cluster.stored_labels import check_changes
-from swarm import devices
 from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.model import EngineDescription, NodeRole
+from swarm.settings import devices
 
 
 def store_unchecked(world, spec, labels):

@@ -6,7 +6,7 @@ from support.managers.scheduling.services import labelled
 
 from manager.cluster.services import roll_back_service
 from swarm.contract import STICKY_LABEL
-from swarm.writers import two_writers
+from swarm.reports.writers import two_writers
 
 STICKY = {STICKY_LABEL: "true"}
 

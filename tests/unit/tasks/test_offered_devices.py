@@ -10,10 +10,10 @@ from support.waiting import until
 
 from agent import config
 from agent.tasks import devices as offered
-from swarm import devices
-from swarm.devices import DEVICES, PRIVILEGED, Device
 from swarm.errors import InvalidArgumentError, PermissionDeniedError
 from swarm.model import Annotations, Task
+from swarm.settings import devices
+from swarm.settings.devices import DEVICES, PRIVILEGED, Device
 
 
 def test_entries_of_the_label() -> None:

@@ -16,9 +16,9 @@ from agent.session.events import AssignmentsUpdate
 from agent.tasks.secrets import TaskFiles, remove_others
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
-from swarm.files import legacy_memory_dir, memory_dir
 from swarm.linux import libc
 from swarm.linux.mounts import is_on_tmpfs
+from swarm.util.files import legacy_memory_dir, memory_dir
 from swarmctl.lab.hosts import unmount_below
 
 DATA = {("secret", "s"): b"pass", ("config", "c"): b"page"}

@@ -30,7 +30,7 @@ from swarm import model
 from swarm.contract import UPDATABLE_LABEL
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
 from swarm.model import NodeState
-from swarm.policy import STACK_LABEL
+from swarm.settings.policy import STACK_LABEL
 
 EPOCH = 1_700_000_000 * SECOND
 

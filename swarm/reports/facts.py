@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from swarm.flows import FlowFacts, FlowsQuestion, RecordingFacts
+from swarm.reports.flows import FlowFacts, FlowsQuestion, RecordingFacts
 
 INGRESS_MODE: Final = "ingress"
 """The ``mode`` of PolicyFacts about an address on the ingress network. With ``outbound``, the connection is refused."""

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from ipaddress import IPv4Network, collapse_addresses
 from typing import Final, NamedTuple
 
-from swarm.ip import IPNetwork
+from swarm.util.ip import IPNetwork
 
 ROUTES_LABEL: Final = "overswarm.routes"
 

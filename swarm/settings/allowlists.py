@@ -12,10 +12,10 @@ from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Final, TypeAlias
 
-from swarm.addressing import is_address_like, port_key, show_prefix
 from swarm.errors import InvalidArgumentError
-from swarm.ip import IPAddress, IPNetwork
 from swarm.model import Endpoint, PortConfig, PublishMode, ServiceSpec
+from swarm.settings.addressing import is_address_like, port_key, show_prefix
+from swarm.util.ip import IPAddress, IPNetwork
 
 CLIENTS: Final = "overswarm.clients"
 ANY: Final = "any"

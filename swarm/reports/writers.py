@@ -6,8 +6,8 @@ import re
 from typing import Final, NamedTuple
 
 from swarm.contract import SCHEDULER_LABEL, STICKY_LABEL
-from swarm.local_data import is_data, is_sticky
 from swarm.model import ServiceSpec
+from swarm.settings.local_data import is_data, is_sticky
 from swarm.specs import container_of, placement_of, update_config_of
 
 _PER_TASK: Final = re.compile(r"\.Task\.(ID|Name)\b")

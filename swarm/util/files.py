@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 from swarm.errors import HostError, InvalidArgumentError
-from swarm.text import pem
+from swarm.util.text import pem
 
 MAX_FILE: Final = 16 << 20
 

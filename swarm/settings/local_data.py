@@ -7,9 +7,9 @@ from typing import Final
 
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import SCHEDULER_LABEL, STICKY_LABEL
-from swarm.label_values import boolean_of, is_on
 from swarm.model import Node, ServiceSpec
 from swarm.scheduler.constraints import satisfies
+from swarm.settings.label_values import boolean_of, is_on
 from swarm.specs import container_of
 
 _SYSTEM_PATHS: Final = ("/dev/", "/etc/", "/proc/", "/run/", "/sys/", "/var/run/")

@@ -12,20 +12,13 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final, TypeAlias
 
-from swarm import (
-    addressing,
-    balancing,
-    client_lists,
-    contract,
-    cron,
-    devices,
-    network_options,
-    policy,
-)
+from swarm import contract
 from swarm.errors import InvalidArgumentError
 from swarm.features import FEATURES_LABEL
-from swarm.label_values import boolean_of, parse_boolean, parse_duration
-from swarm.routes import ROUTES_LABEL
+from swarm.settings import addressing, balancing, cron, devices, network_options, policy
+from swarm.settings import allowlists as client_lists
+from swarm.settings.label_values import boolean_of, parse_boolean, parse_duration
+from swarm.settings.routes import ROUTES_LABEL
 
 PREFIX: Final = "overswarm."
 

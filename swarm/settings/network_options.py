@@ -18,7 +18,7 @@ from enum import StrEnum
 from typing import Final
 
 from swarm.errors import InvalidArgumentError
-from swarm.ip import IPAddress, IPNetwork
+from swarm.util.ip import IPAddress, IPNetwork
 
 MULTICAST_OPTION: Final = "overswarm.multicast"
 RATE_OPTION: Final = "overswarm.multicast.rate"

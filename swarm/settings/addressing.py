@@ -16,8 +16,8 @@ from ipaddress import ip_address, ip_network
 from typing import Final
 
 from swarm.errors import InvalidArgumentError
-from swarm.ip import IPAddress, IPNetwork
 from swarm.model import PortConfig
+from swarm.util.ip import IPAddress, IPNetwork
 
 PUBLISH: Final = "overswarm.publish"
 VIP: Final = "overswarm.vip"

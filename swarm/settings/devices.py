@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from swarm.errors import InvalidArgumentError
-from swarm.label_values import parse_boolean
+from swarm.settings.label_values import parse_boolean
 
 DEVICES: Final = "overswarm.devices"
 PRIVILEGED: Final = "overswarm.privileged"

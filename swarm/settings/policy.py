@@ -24,7 +24,7 @@ from enum import StrEnum
 from typing import Final, TypeVar
 
 from swarm.errors import InvalidArgumentError
-from swarm.ip import IPAddress, IPNetwork
+from swarm.util.ip import IPAddress, IPNetwork
 
 MODE: Final = "overswarm.policy"
 ALLOW: Final = "overswarm.allow"

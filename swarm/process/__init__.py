@@ -1,0 +1,1 @@
+"""Logging, readiness notifications and other basics of our processes."""

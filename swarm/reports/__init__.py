@@ -1,0 +1,1 @@
+"""Facts and assessments that the daemons share with the diagnostic commands."""

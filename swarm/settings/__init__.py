@@ -1,0 +1,1 @@
+"""Overswarm's own labels and driver options, and their parsers."""
