@@ -9,9 +9,9 @@ import sys
 
 from swarm.errors import SwarmError
 from swarm.process.footprint import GC_THRESHOLDS
-from swarmctl.cli import legacy
 from swarmctl.cli.api import Api
-from swarmctl.cli.output import print_error
+from swarmctl.cli.printing import compat_output as legacy
+from swarmctl.cli.printing.output import print_error
 from swarmctl.cli.views import VIEWS, VIEWS_OF
 
 

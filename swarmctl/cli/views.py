@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from swarm.contract import AGENT_VERSION_LABEL, CLONE_PREFIX, REFUSED_PREFIX
-from swarmctl.cli import legacy
 from swarmctl.cli.api import NODE_INFO, SWARM_INFO, Api, path
-from swarmctl.cli.output import (
+from swarmctl.cli.printing import compat_output as legacy
+from swarmctl.cli.printing.output import (
     Labels,
     ListOptions,
     Row,
@@ -25,7 +25,7 @@ from swarmctl.cli.output import (
     short_image,
     show_ports,
 )
-from swarmctl.cli.tasks import ENDED, print_tasks
+from swarmctl.cli.printing.tasks import ENDED, print_tasks
 
 _NODE_COLUMNS: Final = columns(
     "ID", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion"
@@ -228,7 +228,7 @@ def _with_addresses(service: Row, ports: Sequence[dict[str, Any]]) -> Sequence[R
     """Add ``Addresses`` and ``Clients`` to the ports of a service or its tasks that have such limits."""
     spec, families = service["Spec"], ("overswarm.publish", "overswarm.clients")
     if any(key.startswith(families) for key in spec.get("Labels") or ()):
-        from swarmctl.cli.service_addressing import clients_of, published_on  # slow to import
+        from swarmctl.cli.services.addressing import clients_of, published_on  # slow to import
 
         chosen = {
             (each["Protocol"], each.get("PublishedPort"))

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from agent import config
 from swarm.errors import InvalidArgumentError
-from swarmctl.cli.daemon import daemon, docker_socket
+from swarmctl.cli.admin.daemon import daemon, docker_socket
 
 TEXT = """\
 # Tröllaskagi

@@ -11,8 +11,8 @@ import click
 import pytest
 
 from swarmctl.cli.main import invoke
-from swarmctl.cli.network import ipam_configs
-from swarmctl.cli.options import DURATION, KEY_VALUE, parse_filters
+from swarmctl.cli.networking.network import ipam_configs
+from swarmctl.cli.parsing.options import DURATION, KEY_VALUE, parse_filters
 from swarmctl.cli.tree import swarm
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from swarm.errors import HostError
-from swarmctl.cli.registry import registry_auth, registry_of
+from swarmctl.cli.services.registry import registry_auth, registry_of
 
 
 def test_the_login_for_an_images_registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

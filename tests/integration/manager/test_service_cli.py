@@ -23,7 +23,7 @@ from swarm.contract import DOCKER_SOCKET, MANAGER_SOCKET, SCHEDULER_LABEL, SWARM
 from swarm.net.sockets import listen_unix
 from swarm.scheduler import TaskPlacement, connect_local
 from swarm.specs import resources_of, restart_policy_of
-from swarmctl.cli import node_drain
+from swarmctl.cli.admin import node_drain
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.main import invoke
 from swarmctl.engineapi.daemon import Daemon

@@ -21,7 +21,7 @@ from agent.ports import hostports
 from agent.ports.held_ports import HeldPorts
 from agent.ports.hostports import HostPort, HostPorts
 from swarm.errors import ConflictError, InvalidArgumentError
-from swarmctl.cli.ports import container_ports, show_container_port
+from swarmctl.cli.parsing.ports import container_ports, show_container_port
 
 parse = HostPort.parse
 ADDRESS = ipaddress.IPv4Address("172.30.0.2")

@@ -11,7 +11,7 @@ import pytest
 from swarm.identity.authority import new_root
 from swarm.identity.certs import issuer_id
 from swarm.model import Cluster, Node, NodeDescription, NodeTLSInfo, RootCA, RootRotation
-from swarmctl.cli.ca import rotation_progress
+from swarmctl.cli.admin.ca import rotation_progress
 from swarmctl.cli.main import invoke
 
 OLD, NEW = (new_root(datetime.now(UTC)) for _ in range(2))

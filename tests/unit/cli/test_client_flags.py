@@ -3,8 +3,8 @@
 import click
 import pytest
 
-from swarmctl.cli.client_flags import edit_clients
-from swarmctl.cli.service_addressing import edit_ports
+from swarmctl.cli.services.addressing import edit_ports
+from swarmctl.cli.services.allowlist_flags import edit_clients
 
 ALL, PORT = "overswarm.clients", "overswarm.clients.80"
 

@@ -11,9 +11,9 @@ from click.testing import CliRunner
 
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.errors import StaleError
+from swarmctl.cli.admin.cluster import join
+from swarmctl.cli.admin.settings import join_token, update
 from swarmctl.cli.api import Api
-from swarmctl.cli.cluster import join
-from swarmctl.cli.settings import join_token, update
 
 
 def test_the_token_need_not_be_in_the_command_line(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,7 +3,7 @@
 import click
 import pytest
 
-from swarmctl.cli.service import service
+from swarmctl.cli.services.commands import service
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import click
 import pytest
 
 from agent.config import Options
-from swarmctl.cli.image_hint import looks_like_image
+from swarmctl.cli.containers.image_hint import looks_like_image
 from swarmctl.cli.tree import swarm
 
 

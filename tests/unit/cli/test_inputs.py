@@ -3,7 +3,7 @@
 import click
 import pytest
 
-from swarmctl.cli.inputs import MAX_ENV_FILE, environment
+from swarmctl.cli.parsing.inputs import MAX_ENV_FILE, environment
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])

@@ -4,7 +4,7 @@ import pytest
 
 from swarm.errors import DeadlineError
 from swarm.model import ManagerStatus, Node, NodeRole, NodeSpec, NodeState, NodeStatus, Reachability
-from swarmctl.cli.node_wait import absent_managers
+from swarmctl.cli.admin.node_wait import absent_managers
 from swarmctl.cli.tree import call
 
 

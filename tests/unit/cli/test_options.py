@@ -3,8 +3,8 @@
 import click
 from click.testing import CliRunner
 
-from swarmctl.cli.options import list_options
-from swarmctl.cli.output import ListOptions
+from swarmctl.cli.parsing.options import list_options
+from swarmctl.cli.printing.output import ListOptions
 
 ROWS = [{"ID": "1", "Name": "web"}, {"ID": "2", "Name": "db"}]
 COLUMNS = {"ID": "ID", "Name": "NAME"}

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from swarmctl.cli.output import (
+from swarmctl.cli.printing.output import (
     Labels,
     ago,
     harmless,

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmctl.cli.ports import matches_target, service_ports
+from swarmctl.cli.parsing.ports import matches_target, service_ports
 
 TCP, UDP, SCTP = "tcp", "udp", "sctp"
 

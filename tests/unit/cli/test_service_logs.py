@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 import pytest
 
-from swarmctl.cli.service_logs import _Prefixes, _since, _tail
+from swarmctl.cli.services.logs import _Prefixes, _since, _tail
 
 
 def test_tail() -> None:

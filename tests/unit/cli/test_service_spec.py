@@ -13,9 +13,9 @@ from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.convert import from_json, to_json
 from swarm.errors import SwarmError
 from swarmctl.cli.api import Api
-from swarmctl.cli.container import volume
-from swarmctl.cli.mounts import mount
-from swarmctl.cli.service_flags import COLLECTIONS, SETTINGS
+from swarmctl.cli.containers.commands import volume
+from swarmctl.cli.services.flags import COLLECTIONS, SETTINGS
+from swarmctl.cli.services.mounts import mount
 from swarmctl.cli.tree import swarm
 
 

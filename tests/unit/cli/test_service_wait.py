@@ -3,7 +3,7 @@
 import pytest
 
 from swarm.errors import PreconditionError
-from swarmctl.cli.service_wait import progress
+from swarmctl.cli.services.wait import progress
 
 
 def service(desired, mode=None, update=None, completed=0):

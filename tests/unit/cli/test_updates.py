@@ -9,9 +9,11 @@ import pytest
 from click.testing import CliRunner
 
 from swarm.errors import StaleError
-from swarmctl.cli import node, service, service_edit
+from swarmctl.cli.admin import node
 from swarmctl.cli.api import Api
 from swarmctl.cli.retry import UPDATE_ATTEMPTS
+from swarmctl.cli.services import commands as service
+from swarmctl.cli.services import edit as service_edit
 
 
 @pytest.mark.parametrize("conflicts", [UPDATE_ATTEMPTS - 1, UPDATE_ATTEMPTS])

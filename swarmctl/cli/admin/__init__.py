@@ -1,0 +1,1 @@
+"""Commands that manage the swarm, its nodes and its certificates."""

@@ -1,0 +1,123 @@
+"""``swarm backup`` and ``swarm restore``."""
+
+from __future__ import annotations
+
+import warnings
+from getpass import GetPassWarning
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.client import Client
+from swarm.errors import HostError, InvalidArgumentError, PreconditionError
+from swarm.util.files import replace_file
+from swarm.util.text import first_line
+from swarmctl.cli.admin.cluster import (
+    JOIN_TIMEOUT,
+    LOG_OPTIONS,
+    NODE_OPTIONS,
+    availability_value,
+)
+from swarmctl.cli.admin.settings import check_log_options
+from swarmctl.cli.parsing.options import add_options, option, pass_client
+from swarmctl.cli.printing.progress import spinner
+
+BACKUP_TIMEOUT: Final = 120
+
+_MAX_FILE: Final = 1 << 30
+"""Twice the size of the largest snapshot."""
+
+_FILE: Final = click.Path(dir_okay=False, path_type=Path)
+_PASSPHRASE_FILE: Final = option(
+    "--passphrase-file",
+    "File with the passphrase, for scripts (default: ask for it)",
+    type=click.File("rb"),
+    default=None,
+    show_default=False,
+)
+
+
+@click.command()
+@click.argument("file", type=_FILE)
+@_PASSPHRASE_FILE
+@pass_client
+def backup(client: Client, file: Path, passphrase_file: Any) -> None:
+    """Write the state of the swarm to FILE, encrypted with a passphrase.
+
+    It contains networks, services, secrets, configs, tokens, keys and the root CA, but no volumes.
+    Everything keeps running. Run this on a manager, and 'swarm restore' on a new host if all managers are lost.
+
+    \b
+    Example:
+      swarm backup --passphrase-file /root/passphrase swarm.backup
+    """  # noqa: D301
+    passphrase = _passphrase(passphrase_file, confirm=True)
+    with spinner("Backing up the swarm"):
+        answer = client.local.Backup(
+            local_pb2.BackupRequest(passphrase=passphrase), timeout=BACKUP_TIMEOUT
+        )
+        replace_file(file, answer.backup, durable=True)
+    click.echo(
+        f"Wrote {len(answer.backup) / 1000:.0f} kB to {file}. Keep the passphrase elsewhere."
+    )
+
+
+@click.command()
+@click.argument("file", type=_FILE)
+@add_options(NODE_OPTIONS)
+@add_options(LOG_OPTIONS)
+@_PASSPHRASE_FILE
+@pass_client
+def restore(
+    client: Client, file: Path, passphrase_file: Any, availability: str, **flags: Any
+) -> None:
+    """Continue the swarm of a backup, with this host as its only manager.
+
+    Do this only if all managers are lost. The other nodes reconnect on their own, and former managers become workers.
+    """
+    check_log_options(flags["log"], flags["log_cert"])
+    data = _read(file)
+    request = local_pb2.RestoreRequest(
+        backup=data,
+        passphrase=_passphrase(passphrase_file, confirm=False),
+        availability=availability_value(availability),
+        **flags,
+    )
+    with spinner("Restoring the swarm"):
+        answer = client.local.Restore(request, timeout=JOIN_TIMEOUT)
+        networks, services, nodes = client.networks(), client.services(), client.nodes()
+    click.echo(
+        f"Swarm restored: current node ({answer.node_id}) is now its manager.\n\n"
+        f"It has {len(networks)} networks, {len(services)} services and {len(nodes)} nodes. The nodes reconnect within "
+        "a minute: see 'swarm node ls'.\nTo add a manager, run 'swarm node promote NODE'."
+    )
+
+
+def _read(file: Path) -> bytes:
+    try:
+        with file.open("rb") as opened:  # it may be a pipe
+            data = bytearray()
+            while len(data) < _MAX_FILE and (chunk := opened.read(1 << 20)):
+                data += chunk
+    except OSError as error:
+        raise HostError(f"cannot read {file}: {error.strerror}") from error
+    if len(data) >= _MAX_FILE:
+        raise InvalidArgumentError(f"{file} is too large for a backup")
+    return bytes(data)
+
+
+def _passphrase(file: Any, *, confirm: bool) -> str:
+    if file is not None:
+        return first_line(file, "the passphrase file")
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("error", GetPassWarning)  # it would show the passphrase
+            return str(
+                click.prompt("Passphrase", hide_input=True, confirmation_prompt=confirm, err=True)
+            )
+    except GetPassWarning as warning:
+        raise PreconditionError(
+            "there is no terminal to ask for the passphrase: use --passphrase-file"
+        ) from warning

@@ -1,0 +1,109 @@
+"""``swarm client-cert``."""
+
+from __future__ import annotations
+
+import os
+import stat
+from pathlib import Path
+from typing import Final
+
+import click
+
+from swarm.api.overswarm.v1 import scheduler_pb2
+from swarm.client import Client
+from swarm.errors import HostError
+from swarm.identity.authority import new_key_and_csr
+from swarmctl.cli.parsing.groups import Group, for_each
+from swarmctl.cli.parsing.options import (
+    DIRECTORY,
+    DURATION,
+    flag,
+    list_options,
+    option,
+    pass_client,
+)
+from swarmctl.cli.printing.output import ListOptions, columns, rfc3339, since
+
+_COLUMNS: Final = columns(
+    "Name", "ID", "Created", "Expires", "Deploy", "Docker", Docker="DOCKER API"
+)
+
+
+@click.group("client-cert", cls=Group)
+def client_cert() -> None:
+    """Manage client certificates, for schedulers and other programs.
+
+    A client certificate grants the right to place the tasks of services, and to read nodes, services and networks. With
+    --docker, it grants remote access to the Docker API instead.
+    """
+
+
+@client_cert.command()
+@click.argument("name")
+@option("-o, --out", "Directory for the certificate and its key (default: ./NAME)", type=DIRECTORY)
+@option("--expiry", "Validity period (default: 90 days)", type=DURATION, default=0)
+@flag("--deploy", "Also allow creating services, and thus running any command on any node")
+@option(
+    "--docker",
+    "Grant access to the Docker API instead (see 'swarm daemon --api-addr')",
+    type=click.Choice(["read-only", "full"]),
+)
+@pass_client
+def create(
+    client: Client, name: str, out: Path | None, expiry: int, deploy: bool, docker: str | None
+) -> None:
+    """Create a client certificate. Its private key stays on this host."""
+    directory = out or Path(name)
+    if directory.exists() and any(directory.iterdir()):
+        raise HostError(f"{directory} exists and is not empty; choose another with --out")
+    key, csr = new_key_and_csr()
+    request = scheduler_pb2.CreateClientCertificateRequest(
+        name=name, csr=csr, validity_ns=expiry, deploy=deploy, docker=docker or ""
+    )
+    answer = client.client_certificates.CreateClientCertificate(request)
+    directory.mkdir(mode=stat.S_IRWXU, parents=True, exist_ok=True)
+    for file, content, mode in (
+        ("key.pem", key, 0o600),
+        ("cert.pem", answer.certificate, 0o644),
+        ("ca.pem", answer.root, 0o644),
+        ("managers", "".join(f"{each}\n" for each in answer.managers).encode(), 0o644),
+    ):
+        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
+        with os.fdopen(os.open(directory / file, flags, mode), "wb") as output:
+            os.fchmod(output.fileno(), mode)  # the file may have existed
+            output.write(content)
+    click.echo(str(directory))
+
+
+@client_cert.command()
+@list_options(quiet="Only display names")
+@pass_client
+def ls(client: Client, options: ListOptions) -> None:
+    """List client certificates."""
+    request = scheduler_pb2.ListClientCertificatesRequest()
+    answer = client.client_certificates.ListClientCertificates(request)
+    rows = [
+        {
+            "Name": each.name,
+            "ID": each.cn,
+            "Created": f"{since(each.issued_at.ToNanoseconds())} ago",
+            "Expires": rfc3339(each.expiry.ToNanoseconds()),
+            "Deploy": "yes" if each.deploy else "no",
+            "Docker": each.docker or "no",
+        }
+        for each in sorted(answer.clients, key=lambda each: each.name)
+    ]
+    options.print(rows, _COLUMNS, key="Name")
+
+
+@client_cert.command()
+@click.argument("names", metavar="NAME...", nargs=-1, required=True)
+@pass_client
+def revoke(client: Client, names: tuple[str, ...]) -> int:
+    """Revoke client certificates and close their connections."""
+
+    def revoke_one(name: str) -> None:
+        request = scheduler_pb2.RevokeClientCertificateRequest(name=name)
+        client.client_certificates.RevokeClientCertificate(request)
+
+    return for_each(names, revoke_one)

@@ -1,0 +1,236 @@
+"""``swarm init``, ``join``, ``leave``, ``unlock`` and ``info``."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any, Final
+
+import click
+
+from swarm.api.docker.swarmkit import types_pb2
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.client import Client
+from swarm.errors import PreconditionError
+from swarm.util.text import first_line
+from swarmctl.cli.admin.settings import (
+    LOG_CERT,
+    SETTINGS,
+    check_log_options,
+    print_join_command,
+    print_unlock_key,
+    warn_of_max_snapshots,
+)
+from swarmctl.cli.parsing.options import (
+    AVAILABILITY,
+    add_options,
+    flag,
+    format_option,
+    option,
+    pass_client,
+    repeatable,
+)
+from swarmctl.cli.printing.output import print_objects
+from swarmctl.cli.printing.progress import spinner
+
+JOIN_TIMEOUT: Final = 180
+UNLOCK_TIMEOUT: Final = 60
+
+_LIFECYCLES: Final = {
+    local_pb2.NODE_LIFECYCLE_INACTIVE: "inactive",
+    local_pb2.NODE_LIFECYCLE_PENDING: "pending",
+    local_pb2.NODE_LIFECYCLE_ACTIVE: "active",
+    local_pb2.NODE_LIFECYCLE_ERROR: "error",
+    local_pb2.NODE_LIFECYCLE_LOCKED: "locked",
+}
+
+
+_MASK: Final = click.IntRange(0, 29)
+_ADDRESS: Final = "IP|INTERFACE[:PORT]"
+NODE_OPTIONS: Final = (
+    option("--listen-addr", "Listen address", default="0.0.0.0:2377", metavar=_ADDRESS),
+    option("--data-path-addr", "Address to use for data path traffic", metavar="IP|INTERFACE"),
+    option("--availability", "Availability of the node", type=AVAILABILITY, default="active"),
+    option("--advertise-addr", "Advertised address", metavar=_ADDRESS),
+)
+"""Options of ``init``, ``join`` and ``restore``."""
+
+LOG_OPTIONS: Final = (
+    LOG_CERT,
+    option(
+        "--log",
+        "Keep the managers' state in an etcd cluster instead of on their disks",
+        metavar="etcd://HOST:PORT,.../PREFIX",
+    ),
+)
+"""Options of ``init`` and ``restore``."""
+
+
+def availability_value(text: str) -> types_pb2.NodeAvailability.ValueType:
+    return types_pb2.NodeAvailability.Value(f"NODE_AVAILABILITY_{text.upper()}")
+
+
+@click.command()
+@add_options(NODE_OPTIONS)
+@flag("--autolock", "Enable manager autolocking (requiring an unlock key after a restart)")
+@option("--data-path-port", "Port for data path traffic, 1024 to 49151 (0 = 4789)", default=0)
+@repeatable("--default-addr-pool, default_addr_pools", "Default address pool", "CIDR")
+@option("--default-addr-pool-mask-length", "Subnet mask length (0 = 24)", type=_MASK, default=0)
+@flag("--force-new-cluster", "Force create a new cluster from current state")
+@add_options(LOG_OPTIONS)
+@add_options(option(name, text, type=kind, default=value) for name, text, kind, value in SETTINGS)
+@pass_client
+def init(client: Client, availability: str, data_path_port: int, **flags: Any) -> None:
+    """Initialize a swarm.
+
+    \b
+    Example:
+      swarm init --advertise-addr 192.0.2.10
+    """  # noqa: D301
+    if data_path_port and not 1024 <= data_path_port <= 49151:
+        raise click.BadParameter(
+            f"{data_path_port} is not between 1024 and 49151", param_hint="--data-path-port"
+        )
+    check_log_options(flags["log"], flags["log_cert"])
+    warn_of_max_snapshots(flags["max_snapshots"])
+    request = local_pb2.InitRequest(
+        availability=availability_value(availability),
+        data_path_port=data_path_port,
+        cert_expiry_ns=flags.pop("cert_expiry"),
+        dispatcher_heartbeat_ns=flags.pop("dispatcher_heartbeat"),
+        **flags,
+    )
+    request.spec.orchestration.task_history_retention_limit = request.task_history_limit  # also 0
+    with spinner("Initializing the swarm"):
+        answer = client.local.Init(request, timeout=JOIN_TIMEOUT)
+        cluster, address = client.cluster(), _manager_address(client)
+    click.echo(f"Swarm initialized: current node ({answer.node_id}) is now a manager.\n")
+    print_join_command("worker", cluster.root_ca.join_tokens.worker, address)
+    click.echo(
+        "To add a manager to this swarm, run 'swarm join-token manager' and follow the instructions."
+    )
+    if answer.unlock_key:
+        click.echo()
+        print_unlock_key(answer.unlock_key)
+    print_address_notes(client.info())
+
+
+@click.command()
+@click.argument("remote", metavar="HOST[:PORT]", nargs=-1, required=True)
+@add_options(NODE_OPTIONS)
+@option(
+    "--token",
+    "Token for entry into the swarm, or '-' to read it from standard input",
+    required=True,
+)
+@pass_client
+def join(client: Client, remote: tuple[str, ...], availability: str, **flags: Any) -> None:
+    """Join a swarm as a node and/or manager.
+
+    On a manager, 'swarm join-token worker' prints the whole command.
+
+    \b
+    Example:
+      swarm join --token SWMTKN-1-... 192.0.2.10:2377
+    """  # noqa: D301
+    if flags["token"] == "-":  # noqa: S105  # other users of the host can read command lines
+        flags["token"] = first_line(sys.stdin.buffer, "the token on standard input")
+    request = local_pb2.JoinRequest(
+        remote_addrs=remote, availability=availability_value(availability), **flags
+    )
+    with spinner(f"Joining the swarm at {remote[0]}"):
+        answer = client.local.Join(request, timeout=JOIN_TIMEOUT)
+    click.echo(f"This node joined a swarm as a {'manager' if answer.manager else 'worker'}.")
+    print_address_notes(answer.info)
+
+
+def print_address_notes(node: local_pb2.InfoResponse) -> None:
+    """Say if this node gets no tasks, or else which NAT it assumes, so that a mistyped address is noticed."""
+    if node.problem:
+        click.echo(
+            f"Warning: no tasks are assigned to this node, because {node.problem}.", err=True
+        )
+        return
+    pairs = {
+        node.advertise_addr: node.local_advertise_addr,
+        node.data_path_addr: node.local_data_path_addr,
+    }
+    for public, local in pairs.items():
+        if local:
+            click.echo(
+                f"Note: {public} is not an address of this host; assuming 1:1 NAT to {local}.",
+                err=True,
+            )
+
+
+@click.command()
+@flag("-f, --force", "Force this node to leave the swarm, ignoring warnings")
+@pass_client
+def leave(client: Client, force: bool) -> None:
+    """Leave the swarm."""
+    with spinner("Leaving the swarm"):
+        client.local.Leave(local_pb2.LeaveRequest(force=force), timeout=JOIN_TIMEOUT)
+    click.echo("Node left the swarm.")
+
+
+def _manager_address(client: Client) -> str:
+    """Return ``host:port`` of this manager, for nodes that join."""
+    info = client.info()
+    for peer in info.managers:
+        if peer.node_id == info.node_id:
+            return str(peer.addr)
+    host = f"[{info.advertise_addr}]" if ":" in info.advertise_addr else info.advertise_addr
+    return f"{host}:{info.listen_addr.rpartition(':')[2]}"
+
+
+@click.command()
+@pass_client
+def unlock(client: Client) -> None:
+    """Unlock swarm."""
+    lifecycle = client.info().lifecycle
+    if lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
+        raise PreconditionError("This node is not part of a swarm")
+    if lifecycle != local_pb2.NODE_LIFECYCLE_LOCKED:
+        raise PreconditionError("swarm is not locked")
+    if sys.stdin.isatty():
+        key = click.prompt("Please enter unlock key", hide_input=True, err=True)
+    else:
+        key = first_line(sys.stdin.buffer, "the unlock key on standard input")
+    with spinner("Unlocking the manager"):
+        client.local.Unlock(local_pb2.UnlockRequest(unlock_key=key), timeout=UNLOCK_TIMEOUT)
+
+
+@click.command()
+@format_option
+@pass_client
+def info(client: Client, form: str) -> None:
+    """Display information about this node."""
+    answer = client.info()
+    fields = {
+        "Version": answer.version,
+        "Name": answer.hostname,
+        "Swarm": _LIFECYCLES.get(answer.lifecycle, "unknown"),
+        "Error": answer.error,
+        "NodeID": answer.node_id,
+        "ClusterID": answer.cluster_id,
+        "IsManager": answer.manager,
+        "Log": answer.log,
+        "ListenAddress": answer.listen_addr,
+        "NodeAddress": answer.advertise_addr,
+        "DataPathAddress": answer.data_path_addr,
+        "LocalNodeAddress": answer.local_advertise_addr,
+        "LocalDataPathAddress": answer.local_data_path_addr,
+        "DataPathPort": answer.data_path_port,
+        "FastPath": answer.fast_path,
+        "Managers": [{"NodeID": peer.node_id, "Addr": peer.addr} for peer in answer.managers],
+        "Containers": answer.containers_total,
+        "ContainersRunning": answer.containers_running,
+        "Networks": answer.networks,
+    }
+    if form not in {"", "table"}:
+        print_objects([fields], form=form)
+        return
+    for name, value in fields.items():
+        if name == "Managers":
+            click.echo("Managers:" + "".join(f" {peer.addr}" for peer in answer.managers))
+        elif value != "" and not (name == "DataPathPort" and not value):
+            click.echo(f"{name}: {str(value).lower() if isinstance(value, bool) else value}")

@@ -1,0 +1,367 @@
+"""``swarm migrate``, with ``check``, ``status`` and ``undo``."""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, BinaryIO, Final, NoReturn
+
+import click
+
+from swarm.client import connect
+from swarm.errors import HostError, InvalidArgumentError, PreconditionError
+from swarm.process.daemon_socket import DaemonUnreachableError, socket_path
+from swarm.process.log import configure
+from swarm.util.text import first_line
+from swarmctl.cli.parsing.groups import Group
+from swarmctl.cli.parsing.options import add_options, flag, option
+from swarmctl.cli.printing.output import printable
+from swarmctl.migrate import forward, worker
+from swarmctl.migrate.check import (
+    CheckFailedError,
+    check_files,
+    check_swarm,
+    firewall_findings,
+    require_active,
+)
+from swarmctl.migrate.converter import Report
+from swarmctl.migrate.docker import Docker
+from swarmctl.migrate.host import Host
+from swarmctl.migrate.journal import Journal, Record
+from swarmctl.migrate.plan import announce, make_plan
+from swarmctl.migrate.status import host_status
+from swarmctl.migrate.undo import undo as undo_migration
+from swarmctl.migrate.verify import DiffersError
+
+NOT_READY: Final = 2
+"""Exit status if the check has found errors; 1 means that it could not be made."""
+
+RESTART_DOCKER: Final = 3
+"""Exit status of an undo that continues after a restart of Docker."""
+
+DIFFERS: Final = 4
+"""Exit status if all steps were taken, but not everything runs as before."""
+
+SHOWN_STEPS: Final = 12
+
+_ENGINE: Final = option(
+    "--engine", "Docker socket (default: the one that the daemon uses)", metavar="PATH"
+)
+_COMMON: Final = (
+    _ENGINE,
+    option(
+        "--unlock-key-file, key_file",
+        "File with the unlock key of a swarm with autolock, or '-' (default: ask for it)",
+        type=click.File("rb"),
+        default=None,
+        show_default=False,
+    ),
+)
+_DRAIN: Final = flag("--drain", "Replace this host's tasks instead of keeping them running")
+_FORCE: Final = flag("--force", "Drain although tasks may lose their data or have no replacement")
+_ACCEPT: Final = flag("--accept", "Finish although containers or services differ from before")
+_FORMAT: Final = option(
+    "-f, --format, form", "Output format", type=click.Choice(["text", "json"]), default="text"
+)
+_TIMEOUT: Final = option(
+    "--timeout",
+    "Seconds that each step may take",
+    type=click.IntRange(1),
+    default=300,
+    metavar="SECONDS",
+)
+
+
+@click.group(cls=Group, invoke_without_command=True, subcommand_metavar="[COMMAND]")
+@add_options((*_COMMON, _TIMEOUT, _DRAIN, _FORCE, _ACCEPT))
+@click.pass_context
+def migrate(ctx: click.Context, /, drain: bool, force: bool, accept: bool, **flags: Any) -> int:
+    """Take over a running Docker swarm.
+
+    Run this on one of Docker's managers first: the swarm continues with an Overswarm manager on that host. Then run it on
+    the other hosts whenever it suits you, to move them from Docker's swarm mode to the Swarm daemon. Containers keep running.
+
+    The exit status is 0 only if containers, services and ports are as before; otherwise it is 4.
+
+    If it is interrupted, run it again. On the manager, that also shows which steps are left.
+    """
+    if ctx.invoked_subcommand is not None:
+        default = click.core.ParameterSource.DEFAULT
+        if any(ctx.get_parameter_source(name) is not default for name in ctx.params):
+            raise click.UsageError(f"options must come after '{ctx.invoked_subcommand}'", ctx)
+        return 0
+    with _host(ctx.obj, **flags) as host:
+        try:
+            record = forward.migrate(host, drain=drain, force=force, accept=accept)
+        except DiffersError as failed:
+            _exit_with_differences(failed)
+        except CheckFailedError as failed:
+            _print_findings(failed.report)
+            click.echo(f"Error: {failed}", err=True)
+            ctx.exit(NOT_READY)
+        if not record.manager or not host.daemon.info().manager:
+            click.echo(
+                f"This node ({record.node_id}) now runs on the Swarm daemon.\n"
+                "To see which steps are left, run 'swarm migrate' on the host that took the swarm over."
+            )
+            if host.journal.load_plan().awaits_promotion:
+                click.echo(
+                    "\nContainers with Docker's socket see no changes until this node is a manager"
+                    f" again. Next:\n\n  on a manager: swarm node promote {record.node_id}\n"
+                    "  on this host: swarm migrate"
+                )
+            return 0
+        click.echo(f"The swarm runs on Overswarm, with this node ({record.node_id}) as a manager.")
+        _print_steps(forward.next_steps(host.daemon.nodes(), record))
+    return 0
+
+
+@migrate.command()
+@add_options((*_COMMON, _DRAIN, _FORCE))
+@option(
+    "--docker-dir",
+    "Check this copy of /var/lib/docker/swarm, without asking Docker",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    default=None,
+    show_default=False,
+)
+@_FORMAT
+@click.pass_obj
+def check(
+    daemon: str | None,
+    engine: str,
+    key_file: BinaryIO | None,
+    drain: bool,
+    force: bool,
+    docker_dir: Path | None,
+    form: str,
+) -> int:
+    """Find out whether this host can be migrated, and what that interrupts. Nothing is changed.
+
+    The exit status is 0 if it can, 2 if there are errors to resolve, and 1 if the check could not be made.
+    """
+    ask_key = _key_source(key_file)
+    if docker_dir is not None:
+        report = check_files(docker_dir, ask_key)
+    else:
+        _require_root()
+        docker = Docker(engine or _engine_of(daemon))
+        journal, swarm = Journal(docker.root()), docker.swarm()
+        record = journal.load()
+        if record and not record.is_obsolete(swarm) and (record.undoing or journal.aside.exists()):
+            raise PreconditionError(_progress_of(record))
+        require_active(swarm)
+        plan = make_plan(docker, drain=drain)
+        if swarm["ControlAvailable"]:
+            report = check_swarm(
+                docker, ask_key if key_file else docker.unlock_key, plan, force=force
+            )
+        else:
+            risks = worker.check(journal, worker.manager_addresses(swarm), plan, force=force)
+            findings = list(firewall_findings(docker))
+            report = {"Ready": True, "Findings": findings, "Plan": [*announce(plan), *risks]}
+    if form == "json":
+        click.echo(json.dumps(report, indent=2))
+    else:
+        _print_report(report, drain=drain)
+    return 0 if report["Ready"] else NOT_READY
+
+
+@migrate.command()
+@add_options((_ENGINE, _DRAIN, _FORMAT))
+@click.pass_obj
+def status(daemon: str | None, engine: str, drain: bool, form: str) -> int:
+    """Show how far this host's migration is, and what would stop it. Nothing is changed.
+
+    Unlike 'check', this works on every node before the takeover, and after a migration.
+    The exit status is 2 if there are errors to resolve.
+    """
+    _require_root()
+    report = host_status(Docker(engine or _engine_of(daemon)), drain=drain)
+    if form == "json":
+        click.echo(json.dumps(report, indent=2))
+    else:
+        _print_findings(report)
+        for key in ("NodeID", "TakesOver", "Ready", "Started", "Finished"):
+            click.echo(printable(f"{key}: {str(report[key]).lower()}"))
+    return 0 if report["Ready"] else NOT_READY
+
+
+@migrate.command()
+@add_options((*_COMMON, _TIMEOUT, _ACCEPT))
+@flag("-y, --yes", "Do not ask for confirmation")
+@flag("--force", "Continue even if the managers are unreachable or tasks have no replacement")
+@click.pass_obj
+def undo(daemon: str | None, /, yes: bool, force: bool, accept: bool, **flags: Any) -> int:
+    """Give this host back to Docker, and the swarm too if this host took it over.
+
+    It first lists the changes that will be lost. Docker must then be restarted (exit status 3), and a second run finishes.
+    """
+
+    def confirm(losses: list[str]) -> None:
+        click.echo("Going back to Docker will lose:" if losses else "No changes will be lost.")
+        for line in losses:
+            click.echo(f"  {printable(line)}")
+        if yes:
+            return
+        if not sys.stdin.isatty():
+            raise PreconditionError("there is no terminal to ask for confirmation: use --yes")
+        click.confirm("Go back to Docker?", abort=True)
+
+    with _host(daemon, **flags) as host:
+        try:
+            is_back = undo_migration(host, confirm, force=force, accept=accept)
+        except DiffersError as failed:
+            _exit_with_differences(failed)
+        if is_back:
+            click.echo("This host is back in Docker's swarm mode.")
+            return 0
+    click.echo(
+        "Docker has its files back, and reads them when it starts. Next, on this host:\n\n"
+        "  systemctl restart docker\n  swarm migrate undo"
+    )
+    return RESTART_DOCKER
+
+
+class _Progress:
+    """Prints each step as a line on standard error, so that all of them stay visible."""
+
+    def step(self, text: str) -> None:
+        click.echo(f"==> {printable(text)}", err=True)
+
+    def detail(self, text: str) -> None:
+        click.echo(f"    {printable(text)}", err=True)
+
+    def warn(self, text: str) -> None:
+        click.echo(f"Warning: {printable(text)}", err=True)
+
+
+@contextmanager
+def _host(
+    daemon: str | None, engine: str, key_file: BinaryIO | None, timeout: int
+) -> Iterator[Host]:
+    _require_root()
+    configure(level="error")
+    with connect(daemon) as client:
+        found = client.info().engine
+        docker = Docker(engine or found) if engine or found else None
+        if docker is None or not docker.answers():
+            raise HostError(
+                "Docker does not answer on this host: start it, and run 'swarm migrate' again"
+            )
+        journal = Journal(docker.root())
+        with journal.locked():
+            yield Host(
+                docker=docker,
+                daemon=client,
+                run_dir=Path(socket_path(daemon)).parent,
+                journal=journal,
+                progress=_Progress(),
+                unlock_key=_key_source(key_file),
+                timeout=timeout,
+            )
+
+
+def _progress_of(record: Record) -> str:
+    if record.undoing:
+        return forward.UNDOING
+    if record.finished:
+        return "this host has been migrated: 'swarm migrate' shows which steps are left"
+    return forward.UNFINISHED
+
+
+def _exit_with_differences(failed: DiffersError) -> NoReturn:
+    for each in failed.differences:
+        click.echo(printable(f"differs: {each.problem}"))
+        click.echo(f"  What to do: {printable(each.repair)}\n")
+    click.echo(f"Error: {failed}", err=True)
+    click.get_current_context().exit(DIFFERS)
+
+
+def _require_root() -> None:
+    if os.geteuid() != 0:
+        raise HostError("only root can read Docker's files: use sudo")
+
+
+def _engine_of(daemon: str | None) -> str:
+    try:
+        with connect(daemon) as client:
+            return str(client.info().engine)
+    except DaemonUnreachableError:  # a check needs none
+        return ""
+
+
+def _key_source(file: BinaryIO | None) -> Callable[[], str]:
+    """Return a function that gets the unlock key from the user.
+
+    A migration does not fetch it from Docker: whoever does not have it could not continue after an interruption.
+    """
+
+    @functools.cache
+    def unlock_key() -> str:
+        if file is not None:
+            return first_line(file, "the unlock key file")
+        if not sys.stdin.isatty():
+            raise InvalidArgumentError(
+                "this swarm uses autolock: give its key with --unlock-key-file"
+                " ('docker swarm unlock-key -q' shows it)"
+            )
+        return str(click.prompt("Please enter unlock key", hide_input=True, err=True)).strip()
+
+    return unlock_key
+
+
+def _print_report(report: Report, *, drain: bool) -> None:
+    others = _print_swarm(report) if "Counts" in report else []
+    _print_findings(report)
+    if not report["Ready"]:
+        click.echo("The swarm cannot be taken over until these errors are resolved.")
+        return
+    click.echo(f"Ready. Next, on this host: swarm migrate{' --drain' * drain}")
+    if others:
+        click.echo(printable(f"It demotes {', '.join(others)}; their containers keep running."))
+        click.echo(
+            "Until they are migrated and promoted again, nothing there can manage the swarm."
+        )
+    for line in report.get("Plan", ()):
+        click.echo(printable(line))
+
+
+def _print_swarm(report: Report) -> list[str]:
+    """Return the names of the other managers."""
+    names = {"RunningTasks": "running task"}
+    counts = [
+        f"{count} {names.get(kind, kind.lower()[:-1])}{'s' * (count != 1)}"
+        for kind, count in report["Counts"].items()
+    ]
+    managers = [node for node in report["Nodes"] if node["Role"] == "manager"]
+    others = sorted(node["Hostname"] for node in managers if node["ID"] != report["NodeID"])
+    click.echo(f"Swarm {printable(report['ClusterID'])}: {', '.join(counts)}")
+    click.echo(printable(f"Managers: {', '.join(['this host', *others])}"))
+    click.echo(f"Autolock: {'on; have the unlock key ready' if report['Autolock'] else 'off'}\n")
+    return others
+
+
+def _print_findings(report: Report) -> None:
+    for finding in report["Findings"]:
+        click.echo(printable("{Severity}: {Kind} {Name}: {Problem}".format_map(finding)))
+        click.echo(f"  What to do: {printable(finding['Advice'])}\n")
+
+
+def _print_steps(steps: list[tuple[str, str, str]]) -> None:
+    if not steps:
+        click.echo("All nodes run on the Swarm daemon; no steps remain.")
+        return
+    click.echo("\nNext, one at a time, with the Swarm daemon running on each host:\n")
+    shown = [(printable(f"on {where}: {command}"), why) for where, command, why in steps]
+    width = max(len(step) for step, _ in shown[:SHOWN_STEPS])
+    for step, why in shown[:SHOWN_STEPS]:
+        click.echo(f"  {step:<{width}}  # {why}")
+    if len(steps) > SHOWN_STEPS:
+        click.echo(f"  and {len(steps) - SHOWN_STEPS} more")
+    click.echo("\nEngines may also stay in swarm mode as workers. To go back: swarm migrate undo")

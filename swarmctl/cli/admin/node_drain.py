@@ -1,0 +1,52 @@
+"""What ``swarm node update --availability drain`` says before it acts."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import Final
+
+import click
+
+from swarm.errors import UnimplementedError
+from swarmctl.cli.api import Api, path
+from swarmctl.cli.printing.output import print_list, print_warning
+from swarmctl.cli.views import hostname
+
+PAUSE_SECONDS: Final = 10
+"""In which a user can cancel. A question would block scripts that run in a terminal."""
+
+_COLUMNS: Final = {"Name": "NAME", "Action": "WOULD", "Node": "TO", "Detail": "NOTE"}
+
+
+def warn(api: Api, node_id: str, *, pauses: bool) -> None:
+    """Print the warnings about the node's data; in a terminal, leave time to cancel."""
+    warnings = api.get(path("nodes", node_id, warnings=1)).get("DrainWarnings", ())
+    for warning in warnings:
+        print_warning(warning)
+    if warnings and pauses and sys.stderr.isatty():
+        click.echo(f"The drain begins in {PAUSE_SECONDS} seconds; Ctrl-C cancels it.", err=True)
+        time.sleep(PAUSE_SECONDS)
+
+
+def print_effects(api: Api, host: str | None, node_id: str) -> None:
+    """List what would move, stop or wait."""
+    from swarm.api.overswarm.v1 import slots_pb2  # other commands do without protobuf
+    from swarm.client import connect
+
+    try:
+        with connect(host) as client:
+            answer = client.slots.ExplainDrain(slots_pb2.ExplainDrainRequest(node_id=node_id))
+    except UnimplementedError as error:
+        raise UnimplementedError("--dry-run needs Overswarm 0.4: upgrade the managers") from error
+    hostnames = {node["ID"]: hostname(node) for node in api.get("/nodes")}
+    rows = [
+        {
+            "Name": effect.name,
+            "Action": effect.action,
+            "Node": hostnames.get(effect.to_node_id, effect.to_node_id),
+            "Detail": effect.detail,
+        }
+        for effect in answer.effects
+    ]
+    print_list(rows, _COLUMNS, form="table")

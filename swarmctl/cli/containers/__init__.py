@@ -1,0 +1,1 @@
+"""Commands for containers without an image."""

@@ -1,0 +1,1 @@
+"""Commands for networks, endpoints, gossip and policies."""

@@ -1,0 +1,40 @@
+"""Finds networks for the commands that use gRPC."""
+
+from __future__ import annotations
+
+from swarm.client import Client
+from swarm.contract import PREDEFINED_LABEL
+from swarm.errors import NotFoundError
+from swarm.model import Network
+from swarm.util.lookup import lookup
+from swarmctl.cli.printing.output import natural
+
+
+def all_networks(client: Client) -> list[Network]:
+    """Return the networks that users see; on a worker, those in use on this host."""
+    return sorted(
+        (
+            each
+            for each in client.networks()
+            if PREDEFINED_LABEL not in each.spec.annotations.labels
+        ),
+        key=lambda each: natural(each.spec.annotations.name),
+    )
+
+
+def find_network(client: Client, text: str) -> Network:
+    """Return the network with this ID, name or unambiguous ID prefix.
+
+    Raises:
+        NotFoundError: there is none.
+        InvalidArgumentError: there are several.
+    """
+    found = lookup(
+        "network",
+        text,
+        all_networks(client),
+        lambda network: (network.id, network.spec.annotations.name),
+    )
+    if found is None:
+        raise NotFoundError(f"network {text} not found")
+    return found

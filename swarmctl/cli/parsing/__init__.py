@@ -1,0 +1,1 @@
+"""Options, their values, help texts and shell completion."""

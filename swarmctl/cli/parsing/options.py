@@ -1,0 +1,291 @@
+"""Options that several commands share, and the values of options."""
+
+from __future__ import annotations
+
+import functools
+import re
+import time
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import click
+
+from swarmctl.cli.api import Api
+from swarmctl.cli.printing.output import ListOptions
+
+FORMAT_HELP: Final = (
+    "Format output as 'table', 'json', 'table TEMPLATE' or with a Go template such as '{{.Name}}'"
+)
+
+BOOLEANS: Final = {"true": True, "t": True, "1": True, "false": False, "f": False, "0": False}
+"""Go's spellings, in lower case."""
+TURNED_OFF: Final = "swarm.turned_off"
+"""Key in click's ``Context.meta``: the parameters that were given as ``--NAME=false``."""
+
+_NANOSECONDS: Final = {
+    "ns": 1,
+    "us": 1_000,
+    "µs": 1_000,
+    "ms": 1_000_000,
+    "s": 10**9,
+    "m": 60 * 10**9,
+    "h": 3600 * 10**9,
+}
+FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
+_SIZE: Final = re.compile(r"(\d{1,15}(?:\.\d*)?) ?([kmgtp])?i?b?", re.IGNORECASE | re.ASCII)
+_DECIMAL: Final = re.compile(r"\d{1,6}(?:\.\d*)?|\.\d+", re.ASCII)
+_DURATION_PART: Final = re.compile(r"(\d{1,19}(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h)")
+
+
+def option(names: str, help_text: str, **settings: Any) -> Callable[[FunctionT], FunctionT]:
+    """Like :func:`click.option`, with ``names`` separated by commas; the default text is empty."""
+    if settings.keys().isdisjoint({"type", "default", "multiple", "is_flag"}):
+        settings |= {"default": "", "show_default": False}
+    return click.option(*names.split(", "), help=help_text, **settings)
+
+
+def repeatable(
+    names: str, help_text: str, metavar: str | None = None, **settings: Any
+) -> Callable[[FunctionT], FunctionT]:
+    """Like :func:`option`, for one that can be given several times."""
+    return option(names, help_text, multiple=True, metavar=metavar, **settings)
+
+
+def flag(names: str, help_text: str, **settings: Any) -> Callable[[FunctionT], FunctionT]:
+    return option(names, help_text, is_flag=True, **settings)
+
+
+def switch(names: str, help_text: str) -> Callable[[FunctionT], FunctionT]:
+    """Like :func:`flag`, but the value is False only for ``--NAME=false``, and None if the flag is absent."""
+    return flag(
+        names,
+        help_text,
+        callback=lambda ctx, param, on: on or (False if is_turned_off(ctx, param) else None),
+    )
+
+
+def is_turned_off(ctx: click.Context, param: click.Parameter) -> bool:
+    """Return whether a flag was given as ``--NAME=false``; :class:`swarmctl.cli.parsing.groups.Group` notes this."""
+    return param in ctx.meta.get(TURNED_OFF, ())
+
+
+def add_options(
+    options: Iterable[Callable[[FunctionT], FunctionT]],
+) -> Callable[[FunctionT], FunctionT]:
+    def decorate(command: FunctionT) -> FunctionT:
+        for add in options:
+            command = add(command)
+        return command
+
+    return decorate
+
+
+def _without_dashes(
+    ctx: click.Context, param: click.Parameter, value: tuple[str, ...]
+) -> tuple[str, ...]:
+    command = value[1:] if value[:1] == ("--",) else value
+    if not command:
+        raise click.MissingParameter(ctx=ctx, param=param)
+    return command
+
+
+command_argument = click.argument(
+    "argv",
+    metavar="[--] COMMAND [ARG...]",
+    nargs=-1,
+    required=True,
+    type=click.UNPROCESSED,
+    callback=_without_dashes,
+)
+format_option = option("-f, --format, form", FORMAT_HELP, default="")
+
+
+def pass_client(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Pass a :class:`swarm.client.Client` of the daemon as the command's first argument."""
+
+    @click.pass_obj
+    @functools.wraps(command)
+    def call(host: str | None, /, *args: Any, **flags: Any) -> Any:
+        from swarm.client import connect  # loads gRPC
+
+        with connect(host) as client:
+            return command(client, *args, **flags)
+
+    return call
+
+
+def pass_api(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Pass the :class:`swarmctl.cli.api.Api` of the daemon as the command's first argument."""
+
+    @click.pass_obj
+    @functools.wraps(command)
+    def call(host: str | None, /, *args: Any, **flags: Any) -> Any:
+        return command(Api(host), *args, **flags)
+
+    return call
+
+
+class _Duration(click.ParamType[int]):
+    name = "duration"
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> int:
+        if isinstance(value, int):
+            return value
+        text = str(value).strip()
+        if text == "0":
+            return 0
+        parts = _DURATION_PART.findall(text)
+        if not parts or "".join(number + unit for number, unit in parts) != text:
+            self.fail(f"{text!r} is not a duration such as 90s, 1h30m or 2160h", param, ctx)
+        return sum(round(float(number) * _NANOSECONDS[unit]) for number, unit in parts)
+
+
+DURATION: Final = _Duration()
+"""A duration as in Go (``2160h0m0s``, ``1m30s``), in nanoseconds."""
+
+
+class _Size(click.ParamType[int]):
+    name = "bytes"
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> int:
+        found = _SIZE.fullmatch(str(value).strip())
+        if found is None:
+            self.fail(f"{value!r} is not a size such as 512m or 1.5g", param, ctx)
+        return int(float(found[1]) * 1024 ** " kmgtp".index((found[2] or " ").lower()))
+
+
+SIZE: Final = _Size()
+"""A number of bytes, such as ``512m`` or ``1.5g``."""
+
+
+class _Cpus(click.ParamType[int]):
+    name = "decimal"
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> int:
+        if not _DECIMAL.fullmatch(str(value)):
+            self.fail(f"{value!r} is not a number of CPUs such as 0.5", param, ctx)
+        return round(float(str(value)) * 10**9)
+
+
+CPUS: Final = _Cpus()
+"""A number of CPUs, such as ``0.5``, in billionths."""
+
+
+class _Count(click.ParamType[int]):
+    name = "number"
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> int:
+        if not re.fullmatch(r"\+?[0-9]{1,18}", str(value).strip()):
+            self.fail(f"{value!r} is not a non-negative integer", param, ctx)
+        return int(str(value))
+
+
+COUNT: Final = _Count()
+DIRECTORY: Final = click.Path(file_okay=False, path_type=Path)
+AVAILABILITY: Final = click.Choice(["active", "pause", "drain"])
+
+
+class _KeyValue(click.ParamType[tuple[str, str]]):
+    name = "key=value"
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> tuple[str, str]:
+        key, _, text = str(value).partition("=")
+        if not key:
+            self.fail(f"{value!r} has no key before the '='", param, ctx)
+        return key, text
+
+
+KEY_VALUE: Final = _KeyValue()
+"""``KEY=VALUE`` as a pair; ``KEY`` alone has an empty value."""
+
+
+def csv_fields(text: str) -> list[tuple[str, str]]:
+    """Split ``KEY=VALUE,KEY,"KEY=A,B"`` into pairs, with the keys in lower case."""
+    import csv
+
+    try:
+        fields = [field.partition("=") for field in next(csv.reader([text]))]
+    except csv.Error as error:
+        raise click.BadParameter(f"{text!r} is not a comma-separated list") from error
+    return [(key.strip().lower(), value) for key, _, value in fields]
+
+
+def put(target: dict[str, Any], keys: Sequence[str], value: object) -> None:
+    """Set a value in nested dicts, creating those that are missing."""
+    for key in keys[:-1]:
+        target[key] = target.get(key) or {}
+        target = target[key]
+    target[keys[-1]] = value
+
+
+def parse_time(text: str) -> int:
+    """Return nanoseconds since the epoch for a Unix time, an ISO 8601 time (local unless it has a zone), or a duration before now."""
+    from datetime import datetime
+
+    if found := re.fullmatch(r"(\d{1,12})(?:\.(\d{1,9}))?", text, re.ASCII):
+        return int(found[1] + (found[2] or "").ljust(9, "0"))
+    try:
+        return round(datetime.fromisoformat(text).timestamp() * 10**6) * 1000
+    except ValueError:
+        return time.time_ns() - DURATION.convert(text, None, None)
+
+
+# Lists
+
+
+def parse_filters(texts: Iterable[str], *, known: Iterable[str]) -> dict[str, list[str]]:
+    """Parse the values of ``--filter NAME=VALUE``."""
+    result: dict[str, list[str]] = {}
+    for text in texts:
+        name, separator, value = text.partition("=")
+        if not separator:
+            raise click.BadParameter(
+                f"{text!r} is not of the form name=value", param_hint="--filter"
+            )
+        if name not in known:
+            raise click.BadParameter(
+                f"invalid filter {name!r}; use one of: {', '.join(sorted(known))}",
+                param_hint="--filter",
+            )
+        result.setdefault(name, []).append(value)
+    return result
+
+
+def list_options(
+    *filters: str, no_trunc: bool = False, quiet: str = "Only display IDs"
+) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Add ``--format``, ``--quiet``, ``--no-trunc`` and ``--filter``, passed as one argument ``options``."""
+
+    def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(command)
+        def call(*args: Any, **flags: Any) -> Any:
+            options = ListOptions(
+                filters=parse_filters(flags.pop("filter", ()), known=filters),
+                form=flags.pop("form"),
+                no_trunc=flags.pop("no_trunc", False),
+                quiet=flags.pop("quiet", False),
+            )
+            return command(*args, options=options, **flags)
+
+        if quiet:
+            call = flag("-q, --quiet", quiet)(call)
+        if no_trunc:
+            call = flag("--no-trunc", "Don't truncate output")(call)
+        call = option("--format, form", FORMAT_HELP, default="table")(call)
+        if filters:
+            text = f"Filter output based on conditions provided: {', '.join(filters)}"
+            call = repeatable("-f, --filter", text, "NAME=VALUE")(call)
+        return call
+
+    return decorate

@@ -1,0 +1,1 @@
+"""Tables, JSON, templates and progress indicators."""

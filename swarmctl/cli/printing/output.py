@@ -1,0 +1,327 @@
+"""Prints lists and objects as tables, JSON or with a template, as docker does."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, NamedTuple, Self
+
+import swarmctl.text
+from swarm.docker.times import rfc3339 as rfc3339  # noqa: PLC0414
+from swarmctl.cli.printing import compat_output as legacy
+from swarmctl.text import printable as printable  # noqa: PLC0414
+
+Row = Mapping[str, Any]
+FilterTest = Callable[[str], bool]
+
+ID_LENGTH: Final = 12
+_COLUMN_GAP: Final = 3
+_NANOSECONDS: Final = 1_000_000_000
+_NOT_IN_HEADINGS: Final = ("json", "split", "join", "title", "lower", "upper", "truncate")
+
+_CONTROL: Final = rb"\x1b(?!\[[\d;]*m)|[\x00-\x08\x0b\x0c\x0e-\x1a\x1c-\x1f\x7f]|\xc2[\x80-\x9f]"
+"""Control characters in UTF-8, except for tabs, line breaks and the beginning of a colour."""
+
+
+def go_time(text: str) -> str:
+    """Return a time of the API as lists and properties show it."""
+    return text if legacy.is_selected() else swarmctl.text.go_time(text)
+
+
+def natural(name: str) -> list[Any]:
+    """Return the key by which lists are sorted."""
+    return swarmctl.text.natural(name.lower() if legacy.is_selected() else name)
+
+
+def columns(*names: str, **headings: str) -> dict[str, str]:
+    """Return headings for the fields of a table: those given, or the name as words in capitals."""
+    return {name: headings.get(name, _heading(name)) for name in names}
+
+
+def print_list(
+    rows: Sequence[Row], columns: Mapping[str, str], *, form: str, quiet: str = ""
+) -> None:
+    """Print a list.
+
+    Args:
+        rows: mappings of field names to values.
+        columns: field names and headings of the default table.
+        form: ``table``, ``json``, ``table TEMPLATE`` or a template.
+        quiet: in the default format, print only this field.
+    """
+    if quiet and form in {"", "table"}:
+        for row in rows:
+            print(row[quiet])
+    elif form == "json":
+        for row in rows:
+            print(json.dumps(row, separators=(",", ":"), sort_keys=True))
+    elif form in {"", "table"}:
+        _print_table(
+            [list(columns.values()), *[[_cell(row[name]) for name in columns] for row in rows]]
+        )
+    else:
+        _print_with_template(rows, columns, form)
+
+
+def _print_with_template(rows: Sequence[Row], columns: Mapping[str, str], form: str) -> None:
+    from swarm.docker import template  # only here, because it takes long to load
+
+    pattern = form.replace("\\t", "\t").replace("\\n", "\n")
+    if not is_table(form):
+        for row in rows:
+            _echo(_render(pattern, _Listed(row)))
+        return
+    pattern = pattern.removeprefix("table").strip(" ")
+    heading = {name: columns.get(name, _heading(name)) for name in template.fields(pattern)}
+    unchanged = dict.fromkeys(_NOT_IN_HEADINGS, lambda text, *_: text)
+    texts = [
+        template.render(pattern, {**heading, "Label": _label_heading}, functions=unchanged),
+        *(_render(pattern, _Listed(row)) for row in rows),
+    ]
+    _print_table([text.split("\t") for text in texts])
+
+
+def is_table(form: str) -> bool:
+    return form.startswith("table")
+
+
+class Labels(str):
+    """The labels in a row, as ``a=1,b=2``. Templates get one of them with ``.Label "a"``."""
+
+    __slots__ = ("by_key",)
+    by_key: Mapping[str, str]
+
+    def __new__(cls, labels: Mapping[str, str]) -> Self:
+        self = super().__new__(cls, ",".join(f"{k}={v}" for k, v in sorted(labels.items())))
+        self.by_key = labels
+        return self
+
+
+class _Listed(dict[str, Any]):
+    """A row, as templates see it."""
+
+    def __missing__(self, key: str) -> Callable[[str], str]:
+        labels = self.get("Labels")
+        if key != "Label" or not isinstance(labels, Labels):
+            raise KeyError(key)
+        return lambda name: labels.by_key.get(name, "")
+
+
+def _label_heading(key: str) -> str:
+    return re.sub("[-_]", " ", key.rpartition(".")[2])
+
+
+def print_objects(objects: Sequence[Row], *, form: str, kind: str = "") -> None:
+    """Print objects as a JSON array, or each of them with a template; ``kind`` is for those of Docker's API."""
+    if form in {"", "json"}:
+        print(json.dumps(list(objects), indent=None if form else 4))
+        return
+    if kind and not legacy.is_selected():
+        from swarmctl.cli.printing.go_types import typed
+
+        objects = [typed(kind, item) for item in objects]
+    for item in objects:
+        _echo(_render(form, item))
+
+
+def _render(pattern: str, value: Row) -> str:
+    from swarm.docker import template
+
+    if not legacy.is_selected():
+        return template.render(pattern, value)
+    from swarmctl.cli.printing.compat_templates import FUNCTIONS, untyped
+
+    return template.render(pattern, untyped(value), functions=FUNCTIONS)
+
+
+def print_properties(properties: Iterable[tuple[str, str]]) -> None:
+    """Print names and values below each other, without those that are empty."""
+    shown = [(f"{name}:", value) for name, value in properties if value]
+    width = max(len(name) for name, _ in shown) + 1
+    for name, value in shown:
+        text = "\n".join(map(printable, value.split("\n")))
+        print(f"{name:<{width}}{text}")
+
+
+def harmless(data: bytes) -> bytes:
+    """Return output of a container or another node in which colours are the only commands to the terminal."""
+    return re.sub(_CONTROL, b"?", data)
+
+
+def print_error(text: str) -> None:
+    """Print an error, perhaps with the words of another node."""
+    print(harmless(f"Error: {text}".encode()).decode(), file=sys.stderr)
+
+
+def print_warning(text: str) -> None:
+    print(f"Warning: {printable(text)}", file=sys.stderr)
+
+
+def _echo(text: str) -> None:
+    """Print a text as it is, unless it could change the terminal."""
+    text = text.encode(errors="replace").decode()  # a template may cut a character in two
+    print(harmless(text.encode()).decode() if sys.stdout.isatty() else text)
+
+
+def _cell(value: object) -> str:
+    return ("true" if value else "false") if isinstance(value, bool) else str(value)
+
+
+def _heading(name: str) -> str:
+    return re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=TLS)", " ", name).upper()
+
+
+def _print_table(rows: Iterable[Iterable[str]]) -> None:
+    lines = [list(map(printable, row)) for row in rows]
+    count = max(len(line) for line in lines)
+    widths = [
+        max((len(line[i]) for line in lines if i < len(line)), default=0) for i in range(count)
+    ]
+    for line in lines:
+        cells = [text.ljust(widths[i] + _COLUMN_GAP) for i, text in enumerate(line[:-1])]
+        print("".join([*cells, line[-1]]).rstrip())
+
+
+def timestamp(text: str) -> int:
+    """Parse what :func:`rfc3339` returns, up to microseconds; times before 1970 are negative."""
+    since_epoch = datetime.fromisoformat(text) - datetime.fromtimestamp(0, UTC)
+    return since_epoch // timedelta(microseconds=1) * 1000
+
+
+def ago(seconds: float) -> str:
+    """Return a duration as docker does: ``About a minute``, ``3 hours``."""
+    for limit, text in (
+        (1, "Less than a second"),
+        (2, "1 second"),
+        (60, f"{int(seconds)} seconds"),
+    ):
+        if seconds < limit:
+            return text
+    minutes = int(seconds // 60)
+    if minutes < 2:
+        return "About a minute"
+    if minutes < 60:
+        return f"{minutes} minutes"
+    hours = round(seconds / 3600)
+    if hours < 2:
+        return "About an hour"
+    if hours < 48:
+        return f"{hours} hours"
+    days = hours // 24
+    if days < 14:
+        return f"{days} days"
+    if days < 60:
+        return f"{days // 7} weeks"
+    return f"{days // 30} months" if days < 730 else f"{days // 365} years"
+
+
+def since(nanoseconds: int) -> str:
+    """Return the time since then, as docker does."""
+    return ago(max(0.0, time.time() - nanoseconds / _NANOSECONDS))
+
+
+def show_ports(ports: Iterable[Row], mode: str) -> str:
+    """Return a service's ports in one mode (``ingress`` or ``host``), in docker's form ``*:8080->80/tcp``.
+
+    Consecutive ports are shown as ranges. A port with ``Addresses`` has these in place of the asterisk.
+    """
+    by_address: dict[str, list[Row]] = {}
+    for port in ports:
+        for address in _addresses(port) if port["PublishMode"] == mode else ():
+            by_address.setdefault(address, []).append(port)
+    separator, ranges = (",", legacy.port_ranges) if legacy.is_selected() else (", ", _ranges)
+    return separator.join(
+        f"{address}:{_range(numbers)}->{_range(targets)}/{protocol}"
+        for address in sorted(by_address)
+        for protocol, numbers, targets in ranges(by_address[address])
+    )
+
+
+def show_task_ports(ports: Iterable[Row]) -> str:
+    """Return the ports of a task on its host, for which docker has no ranges."""
+    if legacy.is_selected():
+        return show_ports(ports, "host")
+    return ",".join(
+        f"{address}:{port.get('PublishedPort', 0)}->{port.get('TargetPort', 0)}/{port['Protocol']}"
+        for port in ports
+        for address in _addresses(port)
+    )
+
+
+def _addresses(port: Row) -> list[str]:
+    return [f"[{each}]" if ":" in each else each for each in port.get("Addresses", ["*"])]
+
+
+def _ranges(ports: Iterable[Row]) -> Iterator[tuple[str, list[int], list[int]]]:
+    """Join consecutive published ports whose targets are consecutive too, or the same."""
+    groups: list[tuple[str, list[int], list[int]]] = []
+    for protocol, published, target in sorted(
+        (port["Protocol"], port.get("PublishedPort", 0), port.get("TargetPort", 0))
+        for port in ports
+    ):
+        last, numbers, targets = groups[-1] if groups else ("", [0], [0])
+        steps = {0, 1} if targets[0] == targets[-1] else {1}
+        if last == protocol and published - numbers[-1] <= 1 and target - targets[-1] in steps:
+            numbers.append(published)
+            targets.append(target)
+        else:
+            groups.append((protocol, [published], [target]))
+    return iter(groups)
+
+
+def _range(numbers: Sequence[int]) -> str:
+    return f"{numbers[0]}" if numbers[0] == numbers[-1] else f"{numbers[0]}-{numbers[-1]}"
+
+
+def short_image(image: str) -> str:
+    """Return an image as docker's lists show it: with a tag, it loses its digest and the default registry."""
+    name = image.partition("@")[0]
+    if legacy.is_selected() or name.startswith("/") or ":" not in name.rpartition("/")[2]:
+        return image
+    return re.sub(r"^(?:(?:index\.)?docker\.io/)?(?:library/(?!.*/))?", "", name)
+
+
+def matches(filters: Mapping[str, Sequence[str]], tests: Mapping[str, FilterTest]) -> bool:
+    """Return whether an object passes the filters, each of which has a test.
+
+    Of several values for one filter, one must pass the test; for labels, all of them.
+    """
+    return all(
+        (all if "label" in name else any)(map(tests[name], values))
+        for name, values in filters.items()
+    )
+
+
+def has_label(labels: Mapping[str, str]) -> FilterTest:
+    """Return a test for ``KEY`` or ``KEY=VALUE``."""
+
+    def test(text: str) -> bool:
+        key, separator, value = text.partition("=")
+        return key in labels and (not separator or labels[key] == value)
+
+    return test
+
+
+class ListOptions(NamedTuple):
+    """The options of a command that prints a list."""
+
+    filters: Mapping[str, list[str]] = {}
+    form: str = "table"
+    no_trunc: bool = False
+    quiet: bool = False
+
+    @property
+    def is_table(self) -> bool:
+        return self.form == "table" and not self.quiet
+
+    def id(self, text: str) -> str:
+        """Return an id, shortened unless ``--no-trunc`` was given."""
+        return text if self.no_trunc else text[:ID_LENGTH]
+
+    def print(self, rows: Sequence[Row], columns: Mapping[str, str], *, key: str = "ID") -> None:
+        """Print the rows; with ``--quiet`` only the field ``key``."""
+        print_list(rows, columns, form=self.form, quiet=key if self.quiet else "")

@@ -1,0 +1,1 @@
+"""Commands for services, stacks, secrets and configs."""

@@ -1,0 +1,186 @@
+"""The options of ``swarm service create`` and ``update`` that set the labels of :mod:`swarm.settings.addressing`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import click
+
+from swarm.settings import addressing
+from swarm.settings import allowlists as client_lists
+from swarm.settings.addressing import ADDRESS, DISCOVERY, PUBLISH, SRV, VIP
+from swarmctl.cli.parsing.options import option, repeatable
+from swarmctl.cli.parsing.ports import Port, matches_target, service_ports
+from swarmctl.cli.services.values import Json
+
+
+def addressing_options(*, for_update: bool) -> Iterator[Any]:
+    """Yield the options, for :func:`~swarmctl.cli.parsing.options.add_options`."""
+    change = " (replaces all; '' for none)" if for_update else ""
+    yield repeatable("--vip", f"Fix the virtual address on one network{change}", "ADDRESS")
+    for name, noun, metavar, removed_by in (
+        ("--slot-address", "a fixed address for the task in a slot", "SLOT=ADDRESS", "SLOT"),
+        ("--srv", "a named port for SRV records", "NAME=PORT[/PROTOCOL]", "NAME[/PROTOCOL]"),
+    ):
+        if for_update:
+            yield repeatable(f"{name}-add", f"Add or update {noun}", metavar)
+            yield repeatable(f"{name}-rm", f"Remove {noun}", removed_by)
+        else:
+            yield repeatable(name, f"Add {noun}", metavar)
+    yield option(
+        "--discovery",
+        "When tasks appear in DNS (default healthy)",
+        type=click.Choice(["healthy", "early"]),
+    )
+
+
+def apply_addressing(spec: Json, flags: Mapping[str, Any], suffix: str) -> None:
+    """Change the labels of a spec; ``suffix`` ends the names of the options that add something."""
+    changes = {f"{ADDRESS}.{slot}": "" for slot in flags.get("--slot-address-rm", ())}
+    for name in flags.get("--srv-rm", ()):
+        changes |= dict.fromkeys(_srv_keys(name), "")
+    slots: dict[str, list[str]] = {}
+    for text in flags[f"--slot-address{suffix}"]:
+        slot, address = _pair(text, "SLOT=ADDRESS", f"--slot-address{suffix}")
+        slots.setdefault(f"{ADDRESS}.{slot}", []).append(address)
+    changes |= {key: ",".join(addresses) for key, addresses in slots.items()}
+    for text in flags[f"--srv{suffix}"]:
+        name, port = _pair(text, "NAME=PORT[/PROTOCOL]", f"--srv{suffix}")
+        number, _, protocol = port.partition("/")
+        keys = _srv_keys(f"{name}/{protocol or 'tcp'}")
+        changes |= dict.fromkeys(keys, "") | {keys[0]: number}
+    if flags["--vip"]:
+        changes[VIP] = ",".join(flags["--vip"])
+    if flags["--discovery"]:
+        changes[DISCOVERY] = "early" if flags["--discovery"] == "early" else ""
+    for key, value in changes.items():
+        if value:  # managers would only warn of a label that is no setting
+            addressing.check_setting(key, value)
+    _change_labels(spec, changes)
+
+
+def edit_ports(spec: Json, added: Sequence[str], removed: Sequence[str]) -> None:
+    """Remove and add published ports, with the labels that restrict them.
+
+    A port that is added again without an address keeps its restriction.
+    """
+    ports: list[Port] = spec.get("EndpointSpec", {}).get("Ports") or []
+    had_ports = bool(ports)
+    for text in removed:
+        ports = [port for port in ports if _stays(spec, port, text)]
+    if removed:
+        _drop_unused_labels(spec, ports)
+    new = _merged(service_ports(added))
+    replaced = set(map(_port_key, new))
+    ports = [*(port for port in ports if _port_key(port) not in replaced), *new]
+    for port in new:
+        if addresses := port.get("Addresses"):
+            if any(
+                _label(each) == _label(port) and each.get("Addresses") != addresses
+                for each in ports
+            ):
+                raise click.BadParameter(
+                    f"port {_number(port)[0]} is given more than once, with different addresses"
+                )
+            _change_labels(spec, {_label(port): ",".join(addresses)})
+    for port in new:
+        port.pop("Addresses", None)
+    if removed:
+        _drop_unused_lists(spec, ports, new)
+    if ports or had_ports:
+        spec.setdefault("EndpointSpec", {})["Ports"] = ports
+
+
+def _stays(spec: Json, port: Port, text: str) -> bool:
+    """Return whether a port stays after ``--publish-rm``. With addresses, that removes only these."""
+    if not matches_target(port, text):
+        return True
+    if not (given := service_ports([text])[0].get("Addresses")):
+        return False
+    current = published_on(spec.get("Labels") or {}, port)
+    if unknown := [each for each in given if each not in current]:
+        where = ", ".join(current) or "all addresses"
+        raise click.BadParameter(f"{text!r}: the port is published on {where}, not on {unknown[0]}")
+    if rest := [each for each in current if each not in given]:
+        _change_labels(spec, {_label(port): ",".join(rest)})
+    return bool(rest)
+
+
+def published_on(labels: Mapping[str, str], port: Mapping[str, Any]) -> list[str]:
+    """Return the prefixes of a port of a service's spec; empty if it is published on all addresses."""
+    settings = addressing.parse_lenient(labels)
+    return [addressing.show_prefix(each) for each in settings.prefixes_of(*_number(port))]
+
+
+def clients_of(labels: Mapping[str, str], port: Mapping[str, Any]) -> list[str] | None:
+    """Return the client list of a port of a service's spec; None if it admits everyone."""
+    clients = client_lists.clients_of(labels, *_number(port))
+    return None if clients is None else list(map(addressing.show_prefix, clients))
+
+
+def _drop_unused_labels(spec: Json, ports: Sequence[Port]) -> None:
+    used = {key for port in ports for key in (PUBLISH, _label(port), _label(port).split("/")[0])}
+    unused = set(filter(addressing.is_publish_key, spec.get("Labels") or ())) - used
+    _change_labels(spec, dict.fromkeys(unused, ""))
+
+
+def _drop_unused_lists(spec: Json, ports: Sequence[Port], new: Sequence[Port]) -> None:
+    """Remove the client lists of removed ports, unless a new port may have been meant to get them.
+
+    The managers then refuse the update, instead of opening a port that has only been renumbered.
+    """
+    labels = spec.get("Labels") or {}
+    if all(client_lists.key_of(labels, *_number(port)) for port in new):
+        used = {key for port in ports for key in client_lists.keys_for(*_number(port))}
+        lists = {key for key, value in labels.items() if client_lists.is_setting(key, value)}
+        _change_labels(spec, dict.fromkeys(lists - used - {client_lists.CLIENTS}, ""))
+
+
+def _merged(ports: Sequence[Port]) -> list[Port]:
+    """Combine the entries that publish one port on several addresses."""
+    merged: list[Port] = []
+    restricted: dict[tuple[Any, ...], Port] = {}
+    for port in ports:
+        first = port
+        if "Addresses" in port:
+            first = restricted.setdefault((*_port_key(port), port["TargetPort"]), port)
+            first["Addresses"] = list(dict.fromkeys([*first["Addresses"], *port["Addresses"]]))
+        if first is port:
+            merged.append(port)
+    return merged
+
+
+def _port_key(port: Port) -> tuple[Any, ...]:
+    return port["PublishMode"], port.get("PublishedPort", 0), *_number(port)
+
+
+def _number(port: Mapping[str, Any]) -> tuple[int, str]:
+    return port.get("PublishedPort") or port["TargetPort"], port["Protocol"]
+
+
+def _label(port: Port) -> str:
+    number, protocol = _number(port)
+    return f"{PUBLISH}.{number}/{protocol}"
+
+
+def _srv_keys(name: str) -> tuple[str, ...]:
+    """Return the labels that mean a named port; TCP may be left out."""
+    short = name.removesuffix("/tcp")
+    return (f"{SRV}.{name}",) if "/" in short else (f"{SRV}.{short}", f"{SRV}.{short}/tcp")
+
+
+def _pair(text: str, form: str, name: str) -> tuple[str, str]:
+    key, _, value = text.partition("=")
+    if not key or not value or value.startswith("/"):
+        raise click.BadParameter(f"{text!r} is not {form}", param_hint=name)
+    return key, value
+
+
+def _change_labels(spec: Json, changes: Mapping[str, str]) -> None:
+    """Set labels; an empty value removes one."""
+    if changes:
+        kept = {
+            key: value for key, value in (spec.get("Labels") or {}).items() if key not in changes
+        }
+        spec["Labels"] = kept | {key: value for key, value in changes.items() if value}

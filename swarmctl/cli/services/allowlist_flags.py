@@ -1,0 +1,76 @@
+"""The options of ``swarm service create`` and ``update`` that edit the client lists of ports."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, Final
+
+import click
+
+from swarm.settings import allowlists as client_lists
+from swarm.settings.allowlists import CLIENTS, ClientList
+from swarmctl.cli.parsing.options import repeatable
+from swarmctl.cli.printing.output import print_warning
+
+_FORM: Final = "[PORT=]PREFIX,..."
+
+
+def client_options(*, for_update: bool) -> Iterator[Any]:
+    """Yield the options, for :func:`~swarmctl.cli.parsing.options.add_options`."""
+    change = " (replaces the list)" if for_update else ""
+    text = f"Admit only these clients to a published port, or 'none' or 'any'{change}"
+    yield repeatable("--clients", text, _FORM)
+    if for_update:
+        yield repeatable("--clients-add", "Add clients to the list of a published port", _FORM)
+        yield repeatable("--clients-rm", "Remove clients from the list of a published port", _FORM)
+
+
+def edit_clients(spec: dict[str, Any], flags: Mapping[str, Any]) -> None:
+    """Apply the options to a spec. Removing the last client leaves ``none``, not an open port."""
+    labels, edited = dict(spec.get("Labels") or {}), set[str]()
+    for name in ("--clients", "--clients-rm", "--clients-add"):
+        for text in flags.get(name, ()):
+            port, _, value = text.rpartition("=")
+            key = f"{CLIENTS}.{port}" if port else CLIENTS
+            given = client_lists.parse_label(key, value)
+            if specific := next((own for own in labels if own.startswith(f"{key}/")), ""):
+                raise click.BadParameter(
+                    f"label {specific} takes precedence: name the protocol too", param_hint=name
+                )
+            replaces = name == "--clients" and key not in edited
+            edited.add(key)
+            if name == "--clients-rm":
+                given = _without(_current(labels, key), given)
+            elif given is not None and not replaces:
+                given = tuple(dict.fromkeys((*(_current(labels, key) or ()), *given)))
+            labels[key], spec["Labels"] = client_lists.show(given), labels
+    if CLIENTS in edited:
+        _warn_about_other_lists(labels, edited)
+
+
+def _warn_about_other_lists(labels: Mapping[str, str], edited: Collection[str]) -> None:
+    for key, value in sorted(labels.items()):
+        if key not in edited and client_lists.is_setting(key, value):
+            port = key.removeprefix(f"{CLIENTS}.")
+            print_warning(
+                f"port {port} keeps its own list ({value}); to change that, put '{port}=' before"
+                " the clients"
+            )
+
+
+def _current(labels: Mapping[str, str], key: str) -> ClientList:
+    """Return the list of a key, or else that of the more general one which it would override."""
+    for own in (key, key.partition("/")[0], CLIENTS):
+        if client_lists.is_setting(own, labels.get(own, "")):
+            return client_lists.parse_lenient(labels[own])
+    return None
+
+
+def _without(current: ClientList, removed: ClientList) -> ClientList:
+    if not current or not removed or not set(removed) <= set(current):
+        raise click.BadParameter(
+            f"the list does not have {client_lists.show(removed)}; it has:"
+            f" {client_lists.show(current)}",
+            param_hint="--clients-rm",
+        )
+    return tuple(prefix for prefix in current if prefix not in removed)

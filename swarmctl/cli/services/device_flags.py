@@ -1,0 +1,42 @@
+"""The options of ``swarm service create`` and ``update`` for devices and privileges, which are labels."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from swarm.settings import devices
+from swarmctl.cli.parsing.options import repeatable, switch
+
+
+def device_options(*, for_update: bool) -> list[Any]:
+    """Return the options for :func:`swarmctl.cli.parsing.options.add_options`."""
+    name = "--device-add" if for_update else "--device"
+    return [
+        repeatable(name, "Add a device of the node", "PATH[:TARGET][:rwm]"),
+        *([repeatable("--device-rm", "Remove a device", "PATH")] if for_update else ()),
+        switch("--privileged", "Give the tasks all privileges on their node"),
+    ]
+
+
+def edit_devices(spec: dict[str, Any], flags: Mapping[str, Any], suffix: str) -> None:
+    """Apply the options to a spec; ``suffix`` ends the name of the one that adds."""
+    added, removed = flags.get(f"--device{suffix}", ()), flags.get("--device-rm", ())
+    if not added and not removed and flags["--privileged"] is None:
+        return
+    labels = spec["Labels"] = spec.get("Labels") or {}
+    if flags["--privileged"]:
+        labels[devices.PRIVILEGED] = "true"
+    elif flags["--privileged"] is False:
+        labels.pop(devices.PRIVILEGED, None)
+    current = devices.parse_devices(labels.pop(devices.DEVICES, ""))
+    for path in removed:
+        kept = tuple(each for each in current if path not in {each.source, each.target, str(each)})
+        if kept == current:
+            raise click.BadParameter(f"the service has no device {path}", param_hint="--device-rm")
+        current = kept
+    new = devices.parse_devices(",".join(added))
+    if by_target := {each.target: each for each in (*current, *new)}:
+        labels[devices.DEVICES] = devices.format_devices(by_target.values())

@@ -1,0 +1,212 @@
+"""``swarm service create`` and ``update``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, Final
+
+import click
+
+from swarm.errors import NotFoundError
+from swarmctl.cli.api import Api, path
+from swarmctl.cli.containers.image_hint import looks_like_image
+from swarmctl.cli.parsing.help import SectionedCommand
+from swarmctl.cli.parsing.options import (
+    COUNT,
+    KEY_VALUE,
+    add_options,
+    flag,
+    option,
+    pass_api,
+    repeatable,
+    switch,
+)
+from swarmctl.cli.printing.output import print_warning
+from swarmctl.cli.retry import retry_if_changed
+from swarmctl.cli.services.addressing import addressing_options
+from swarmctl.cli.services.allowlist_flags import client_options
+from swarmctl.cli.services.commands import print_warnings, send_update
+from swarmctl.cli.services.device_flags import device_options
+from swarmctl.cli.services.flags import COLLECTIONS, SETTINGS
+from swarmctl.cli.services.label_flags import label_options
+from swarmctl.cli.services.policy_flags import policy_options
+from swarmctl.cli.services.spec import MODES, Flags, is_given, new_spec, update_spec
+from swarmctl.cli.services.values import Json, words
+from swarmctl.cli.services.wait import wait_options, wait_until_converged
+
+_LOCAL_NETWORKS: Final = frozenset({"host", "bridge"})
+_HEADINGS: Final = {
+    "Service": "name image args mode replicas label* with-registry-auth force rollback detach quiet",
+    "Container": "env* entrypoint workdir hostname container-label* init tty stop-* log-*",
+    "Networking": "publish* network* endpoint-mode vip slot-address* srv* discovery dns* host*",
+    "Storage": "mount* sticky secret* config*",
+    "Placement": "constraint* placement-pref* replicas-max-per-node",
+    "Resources": "limit-* reserve-* generic-resource* device* ulimit* oom-score-adj sysctl*",
+    "Health and restarts": "health-* no-healthcheck restart-*",
+    "Updates and rollbacks": "update-* rollback-*",
+    "Jobs": "schedule* max-concurrent",
+    "Security": "clients* allow* outbound* user group* read-only cap-* privileged",
+}
+
+
+def _options(*, for_update: bool) -> list[Any]:
+    """Return the options that both commands have, for :func:`add_options`."""
+    options = [
+        option(
+            "--replicas", "Number of tasks" + ("" if for_update else " (default 1)"), type=COUNT
+        ),
+        option("--max-concurrent", "Number of a job's tasks that run at a time", type=COUNT),
+        *_collection_options(for_update=for_update),
+        *label_options(),
+        *device_options(for_update=for_update),
+        *client_options(for_update=for_update),
+        *policy_options(for_update=for_update),
+        *addressing_options(for_update=for_update),
+        *(
+            switch(setting.names, setting.help)
+            if setting.type is bool
+            else option(
+                setting.names, setting.help, type=setting.type, metavar=_metavar(setting.type)
+            )
+            for setting in SETTINGS
+        ),
+        repeatable("--log-opt", "Logging driver option", type=KEY_VALUE),
+        repeatable("--cap-add", "Add a Linux capability", "NAME"),
+        repeatable("--cap-drop", "Drop a Linux capability", "NAME"),
+        switch("--no-healthcheck", "Disable the HEALTHCHECK of the image"),
+        switch("--with-registry-auth", "Send your registry credentials to the nodes"),
+        flag(
+            "--no-resolve-image",
+            "No effect: tags are never resolved to digests",
+            expose_value=False,
+        ),
+    ]
+    return options[::-1]
+
+
+def _metavar(kind: object) -> str | None:
+    return None if kind is str or isinstance(kind, click.ParamType) else "COMMAND"
+
+
+def _collection_options(*, for_update: bool) -> Iterator[Any]:
+    for collection in COLLECTIONS:
+        name, noun, metavar = collection.names.split()[-1], collection.noun, collection.metavar
+        if for_update:
+            yield repeatable(f"{name}-add", f"Add or update {noun}", metavar)
+            yield repeatable(f"{name}-rm", f"Remove {noun}", collection.removed_by or metavar)
+        else:
+            yield repeatable(collection.names, f"Add {noun}", metavar)
+
+
+@click.command(cls=SectionedCommand, headings=_HEADINGS)
+@click.argument("command", metavar="[--] [COMMAND [ARG...]]", nargs=-1)
+@option("--name", "Service name (default: the name of the command or image)")
+@option("--image", "Image to run")
+@option("--mode", "Service mode", type=click.Choice(list(MODES)), default="replicated")
+@repeatable("--env-file", "Read environment variables from a file", "FILE")
+@add_options(_options(for_update=False))
+@wait_options
+@pass_api
+def create(api: Api, command: tuple[str, ...], wait: bool, quiet: bool, **values: Any) -> None:
+    """Create a new service.
+
+    With --image, tasks are containers of Docker or Podman, and COMMAND replaces the command of the image. Without it,
+    tasks run COMMAND from the files of their node.
+
+    \b
+    Examples:
+      swarm service create --name web --replicas 3 -p 8080:80 --image nginx
+      swarm service create --name files -p 8000:8000 -- python3 -m http.server
+    """  # noqa: D301
+    flags = _by_option(values)
+    spec = new_spec(command, flags, partial(_resolve, api))
+    answer = api.call("POST", "/services/create", spec, _credentials(spec, flags))
+    print_warnings(answer)
+    service_id = answer["ID"]
+    if not flags["--image"] and looks_like_image(command[0]):
+        print_warning(
+            f"the service runs the nodes' program {command[0]}, which this host does not have."
+            f" If you meant the image, run 'swarm service rm {spec['Name']}',"
+            f" and create it again with --image {command[0]}"
+        )
+    click.echo(service_id)
+    if wait:
+        wait_until_converged(api, service_id, quiet=quiet)
+
+
+@click.command(cls=SectionedCommand, headings=_HEADINGS)
+@click.argument("name", metavar="SERVICE")
+@option("--image", "Image to run", callback=lambda _ctx, _param, image: image or None)
+@option(
+    "--args",
+    "Arguments of the image, or the whole command of a service without one",
+    type=words,
+    metavar="COMMAND",
+)
+@switch("--force", "Replace the tasks even if nothing has changed")
+@switch("--rollback", "Roll back to the previous spec")
+@add_options(_options(for_update=True))
+@wait_options
+@pass_api
+def update(
+    api: Api, name: str, rollback: bool | None, wait: bool, quiet: bool, **values: Any
+) -> None:
+    """Update a service.
+
+    Without options, it resumes a paused update, or runs a job again.
+
+    \b
+    Example:
+      swarm service update --image nginx:1.28 --update-order start-first web
+    """  # noqa: D301
+    flags = _by_option(values)
+    if rollback:
+        for each in (key for key, value in flags.items() if is_given(value)):
+            print_warning(f"{each} has no effect with --rollback")
+        send_update(api, api.get(path("services", name)), rollback="previous")
+    else:
+        _update(api, name, flags)
+    click.echo(name)
+    if wait:
+        wait_until_converged(api, name, quiet=quiet, is_rollback=bool(rollback))
+
+
+@retry_if_changed
+def _update(api: Api, name: str, flags: Flags) -> None:
+    service = api.get(path("services", name))
+    update_spec(service["Spec"], flags, partial(_resolve, api))
+    send_update(api, service, _credentials(service["Spec"], flags), registryAuthFrom="spec")
+
+
+def _by_option(values: dict[str, Any]) -> Flags:
+    return {f"--{name.replace('_', '-')}": value for name, value in values.items()}
+
+
+def _resolve(api: Api, kind: str, name: str) -> str:
+    """Return the ID of a network, secret or config."""
+    try:
+        found = api.get(path(f"{kind}s", name, scope="swarm"))
+    except NotFoundError:
+        if kind == "network" and name in _LOCAL_NETWORKS:  # the API knows them by name
+            return name
+        raise
+    return str(found.get("ID") or found["Id"])
+
+
+def _credentials(spec: Json, flags: Flags) -> dict[str, str]:
+    """Return the header for ``--with-registry-auth``."""
+    if not flags["--with-registry-auth"]:
+        return {}
+    from swarmctl.cli.services.registry import registry_auth, registry_of
+
+    container = spec["TaskTemplate"].get("ContainerSpec")
+    if container is None:
+        raise click.UsageError(
+            "--with-registry-auth applies only to services that were created with --image"
+        )
+    if encoded := registry_auth(container["Image"]):
+        return {"X-Registry-Auth": encoded}
+    registry = registry_of(container["Image"])
+    click.echo(f"Warning: no credentials for {registry}; run 'docker login' first", err=True)
+    return {}

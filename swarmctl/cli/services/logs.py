@@ -1,0 +1,139 @@
+"""``swarm service logs``."""
+
+from __future__ import annotations
+
+import contextlib
+import struct
+import sys
+from collections.abc import Iterator
+from typing import Any, BinaryIO, Final
+
+import click
+
+from swarm.docker.frames import ERROR_STREAM
+from swarm.errors import NotFoundError, SwarmError
+from swarmctl.cli.api import Api, path
+from swarmctl.cli.parsing.options import flag, option, parse_time, pass_api
+from swarmctl.cli.printing import compat_output as legacy
+from swarmctl.cli.printing.output import ID_LENGTH, harmless
+from swarmctl.cli.views import hostname
+
+_FRAME: Final = struct.Struct(">BxxxL")
+"""Stream and length of what follows, see :mod:`swarm.docker.frames`."""
+
+_STDERR: Final = 2
+_TASK: Final = b"com.docker.swarm.task.id"
+_NODE: Final = "com.docker.swarm.node.id"
+
+
+@click.command()
+@click.argument("name", metavar="SERVICE|TASK")
+@flag("-f, --follow", "Follow log output")
+@option("-n, --tail", "Number of lines to show from the end of the logs", default="all")
+@option("--since", "Show logs since timestamp (2013-01-02T13:23:37Z) or relative (42m)")
+@flag("-t, --timestamps", "Show timestamps")
+@flag("--no-trunc", "Do not truncate output")
+@flag("--raw", "Do not neatly format logs")
+@pass_api
+def logs(
+    api: Api,
+    name: str,
+    follow: bool,
+    tail: str,
+    since: str,
+    timestamps: bool,
+    no_trunc: bool,
+    raw: bool,
+) -> None:
+    """Fetch the logs of a service or task."""
+    query = {
+        "stdout": 1,
+        "stderr": 1,
+        "follow": int(follow),
+        "tail": _tail(tail),
+        "since": _since(since),
+        "timestamps": int(timestamps),
+        "details": int(not raw),
+    }
+    kind, found = _selected(api, name)
+    tty = (
+        found["Spec"].get("TaskTemplate", found["Spec"]).get("ContainerSpec", {}).get("TTY", False)
+    )
+    prefixes = _Prefixes(api, None if no_trunc else ID_LENGTH)
+    with api.stream(path(kind, found["ID"], "logs", **query)) as answer:
+        for stream, line in _lines(answer, tty=tty):
+            if stream == ERROR_STREAM:
+                sys.stdout.flush()
+                text = line.removeprefix(b"Error grabbing logs: ").removeprefix(b"warning: ")
+                raise SwarmError(text.decode(errors="replace").strip())
+            output = sys.stderr if stream == _STDERR else sys.stdout
+            if stream == _STDERR:
+                sys.stdout.flush()  # keeps the order of the two streams
+            text = line if raw else prefixes.replace(line, timestamps=timestamps)
+            output.buffer.write(harmless(text) if output.isatty() else text)
+            if follow or stream == _STDERR:
+                output.flush()
+
+
+def _selected(api: Api, name: str) -> tuple[str, Any]:
+    """Return what a user means: a service or a task, and the word for it in paths."""
+    for kind in ("services", "tasks"):
+        try:
+            return kind, api.get(path(kind, name))
+        except NotFoundError:
+            continue
+    raise NotFoundError(f"no such task or service: {name}")
+
+
+def _lines(answer: BinaryIO, *, tty: bool) -> Iterator[tuple[int, bytes]]:
+    """Yield the stream and the text of each line. With a terminal, there is only one stream."""
+    if tty:
+        yield from ((1, line) for line in answer)
+        return
+    while len(head := answer.read(_FRAME.size)) == _FRAME.size:
+        stream, length = _FRAME.unpack(head)
+        yield stream, answer.read(length)
+
+
+class _Prefixes:
+    """Replaces the ids before each line by the names of task and node."""
+
+    def __init__(self, api: Api, length: int | None) -> None:
+        self._api = api
+        self._length = length
+        self._known: dict[bytes, bytes] = {}
+
+    def replace(self, line: bytes, *, timestamps: bool) -> bytes:
+        *moment, details, text = line.split(b" ", 1 + timestamps)
+        if _TASK not in details:  # an error of the server
+            return line
+        # With a terminal, the parts of a long line arrive together, each with the prefix.
+        text = text.replace(b" ".join((*moment, details, b"")), b"")
+        if details not in self._known:
+            ids = dict(each.partition("=")[::2] for each in details.decode().split(","))
+            self._known[details] = self._describe(ids[_TASK.decode()], ids[_NODE]).encode()
+        return b" ".join((*moment, self._known[details] + text))
+
+    def _describe(self, task_id: str, node_id: str) -> str:
+        node, name = node_id, task_id[: self._length]
+        with contextlib.suppress(NotFoundError):
+            node = hostname(self._api.get(path("nodes", node_id))) or node_id
+        with contextlib.suppress(NotFoundError):
+            task = self._api.get(path("tasks", task_id))
+            slot = task.get("Slot") or (node_id if legacy.is_selected() else 0)
+            name = f"{task['ServiceAnnotations']['Name']}.{slot}.{name}"
+        return f"{name}@{node}    | "
+
+
+def _tail(text: str) -> str:
+    if text != "all" and not (text.isascii() and text.isdecimal()):
+        raise click.BadParameter(f"{text!r} is not a number or 'all'", param_hint="--tail")
+    return text
+
+
+def _since(text: str) -> str:
+    """Return a time in seconds since the epoch."""
+    if not text:
+        return "0"
+    seconds, fraction = divmod(max(parse_time(text), 0), 10**9)
+    return f"{seconds}.{fraction:09d}"

@@ -1,0 +1,63 @@
+"""The options of ``swarm service create`` and ``update`` that edit the rules in a service's labels."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+import click
+
+from swarmctl.cli.parsing.options import repeatable
+
+
+class _Label(NamedTuple):
+    option: str
+    noun: str
+    example: str
+
+
+_ALLOW: Final = _Label("--allow", "a rule for incoming connections", "5432 from api")
+_OUTBOUND: Final = _Label("--outbound", "a rule for connections to the outside", "443 to any")
+
+
+def policy_options(*, for_update: bool) -> list[Any]:
+    """Return the options for :func:`swarmctl.cli.parsing.options.add_options`."""
+    options = []
+    for name, noun, example in (_ALLOW, _OUTBOUND):
+        text = f"Add {noun}, such as '{example}'"
+        options.append(repeatable(f"{name}-add" if for_update else name, text, "RULE"))
+        if for_update:
+            options.append(repeatable(f"{name}-rm", f"Remove {noun}", "RULE"))
+    return options
+
+
+def edit_rules(spec: dict[str, Any], flags: Mapping[str, Any], suffix: str) -> None:
+    """Apply the options to a spec; ``suffix`` ends the names of those that add.
+
+    Removing the last rule leaves ``none``: a service must not get more rights by losing a rule.
+
+    Raises:
+        click.BadParameter: the service does not have a rule that is to be removed.
+        InvalidArgumentError: a rule is invalid.
+    """
+    for name in (_ALLOW.option, _OUTBOUND.option):
+        added, removed = flags.get(name + suffix, ()), flags.get(f"{name}-rm", ())
+        if not added and not removed:
+            continue
+        from swarm.settings import policy
+
+        label = policy.ALLOW if name == _ALLOW.option else policy.OUTBOUND
+        parse: Callable[[str], Sequence[Any]] = (
+            policy.parse_allow if label == policy.ALLOW else policy.parse_outbound
+        )
+        labels = spec["Labels"] = spec.get("Labels") or {}
+        rules = dict.fromkeys(parse(labels.get(label, "none")))
+        for rule in (rule for text in removed for rule in parse(text)):
+            if rule not in rules:
+                raise click.BadParameter(
+                    f"the service has no rule '{rule}'; it has: {policy.format_rules(rules)}",
+                    param_hint=f"{name}-rm",
+                )
+            del rules[rule]
+        rules |= dict.fromkeys(rule for text in added for rule in parse(text))
+        labels[label] = policy.format_rules(rules)

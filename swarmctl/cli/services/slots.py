@@ -1,0 +1,137 @@
+"""The commands of ``swarm service`` that show and change the nodes of slots."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import click
+
+from swarm.api.overswarm.v1 import slots_pb2
+from swarm.client import Client
+from swarm.errors import NotFoundError
+from swarm.model import NodeState
+from swarm.reports.homes import status_of
+from swarm.util.lookup import lookup
+from swarmctl.cli.api import Api
+from swarmctl.cli.parsing.completion import complete_nodes
+from swarmctl.cli.parsing.options import flag, list_options, option, pass_api, pass_client
+from swarmctl.cli.printing.output import ListOptions, print_warning, printable
+from swarmctl.cli.services.wait import wait_options, wait_until_converged
+
+_COLUMNS: Final = {"Name": "SLOT", "Node": "NODE", "NodeID": "NODE ID", "Status": "STATUS"}
+
+
+@click.command()
+@click.argument("names", metavar="[SERVICE...]", nargs=-1)
+@list_options(quiet="Only display slots")
+@pass_client
+def homes(client: Client, names: tuple[str, ...], options: ListOptions) -> None:
+    """List the nodes that have the data of sticky slots.
+
+    A slot has a home once one of its tasks has run. Homes outlive their service, like volumes.
+    """
+    stored, nodes = client.cluster().slot_homes, client.nodes()
+    services = {service.spec.annotations.name: service.id for service in client.services()}
+    known = {home.service: "" for home in stored} | services
+    wanted = set()
+    for name in names:
+        entry = lookup("service", name, known.items(), lambda entry: (entry[1], entry[0]))
+        if entry is None:
+            raise NotFoundError(f"service {name} not found")
+        wanted.add(entry[0])
+    rows = []
+    for home in sorted(stored, key=lambda home: (home.service, home.slot)):
+        if not home.node_id or (wanted and home.service not in wanted):
+            continue
+        status = status_of(home, nodes)
+        text = f"node {status.problem}" if status.problem else "available"
+        if home.service not in services:
+            text += "; the service was removed"
+        elif status.successor:
+            text += f"; {status.advice}"
+        rows.append(
+            {
+                "Name": f"{home.service}.{home.slot}",
+                "Service": home.service,
+                "Slot": home.slot,
+                "Node": status.hostname,
+                "NodeID": home.node_id,
+                "Status": text,
+            }
+        )
+    options.print(rows, _COLUMNS, key="Name")
+
+
+@click.command()
+@click.argument("targets", metavar="SERVICE.SLOT...", nargs=-1, required=True)
+@option("--to", "Node that has the slot's data now", metavar="NODE", shell_complete=complete_nodes)
+@flag("-f, --force", "Also if the slot is running; what it has written stays behind")
+@pass_client
+def release(client: Client, targets: tuple[str, ...], to: str | None, force: bool) -> None:
+    """Let slots of sticky services start on another node.
+
+    Their data is not copied. Each slot then stays on its new node.
+    """
+    slots = list(map(_parse_slot, targets))
+    node_id = _find_node(client, to) if to else ""
+    stored = {(home.service, home.slot): home for home in client.cluster().slot_homes}
+    for target, (service, slot) in zip(targets, slots, strict=True):
+        if not to and (home := stored.get((service, slot))) and home.node_id:
+            print_warning(f"the data of {target} stays on {home.hostname or home.node_id}")
+        client.slots.ReleaseSlot(
+            slots_pb2.ReleaseSlotRequest(service=service, slot=slot, node_id=node_id, force=force)
+        )
+        click.echo(target)
+
+
+def _parse_slot(target: str) -> tuple[str, int]:
+    service, _, slot = target.rpartition(".")
+    if not (service and slot.isascii() and slot.isdigit() and len(slot) < 10):
+        raise click.UsageError(f"{target!r} is not SERVICE.SLOT, such as db.1")
+    return service, int(slot)
+
+
+def _find_node(client: Client, name: str) -> str:
+    """Return a node's id. A host that has joined again shares its name with its former node."""
+    hostnames = _hostnames(client)
+    present = [
+        node.id
+        for node in client.nodes()
+        if hostnames.get(node.id) == name and node.status.state is not NodeState.DOWN
+    ]
+    if len(present) == 1 and name not in hostnames:
+        return present[0]
+    entry = lookup("node", name, hostnames.items(), lambda entry: entry)
+    if entry is None:
+        raise NotFoundError(f"node {name} not found")
+    return entry[0]
+
+
+@click.command()
+@click.argument("name", metavar="SERVICE")
+@flag("--dry-run", "Only print the moves")
+@wait_options
+@pass_client
+@pass_api
+def rebalance(api: Api, client: Client, name: str, dry_run: bool, wait: bool, quiet: bool) -> None:
+    """Spread the tasks of a service over the nodes.
+
+    As few tasks as possible move, under the service's update policy.
+    """
+    moves = client.slots.Rebalance(slots_pb2.RebalanceRequest(service=name, dry_run=dry_run)).moves
+    if not moves:
+        click.echo(f"{name} is balanced: no task needs to move")
+        return
+    hostnames, verb = _hostnames(client), "would move" if dry_run else "moves"
+    for move in moves:
+        source, target = (hostnames.get(it, it) for it in (move.from_node_id, move.to_node_id))
+        click.echo(printable(f"{name}.{move.slot} {verb} from {source} to {target}"))
+    if wait and not dry_run:
+        wait_until_converged(api, name, quiet=quiet)
+
+
+def _hostnames(client: Client) -> dict[str, str]:
+    return {
+        node.id: (node.description.hostname if node.description else "") or node.id
+        for node in client.nodes()
+    }

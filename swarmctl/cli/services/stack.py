@@ -1,0 +1,60 @@
+"""``swarm stack``: runs ``docker stack``, which interprets Compose files, against this swarm."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import click
+
+from swarm.linux import libc
+from swarmctl.cli.api import Api
+from swarmctl.cli.docker_command import docker_environment, find_docker
+from swarmctl.cli.printing.output import print_warning
+
+_NOT_IN_DRY_RUN: Final = re.compile(r"(-d|--detach|--with-registry-auth)(=.*)?")
+_FILE_OPTION: Final = re.compile(r"^(-c=?|--compose-file=)")
+
+
+@click.command(context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})
+@click.argument("arguments", metavar="COMMAND [ARG...]", nargs=-1, type=click.UNPROCESSED)
+@click.pass_obj
+def stack(host: str | None, arguments: tuple[str, ...]) -> None:
+    """Manage stacks, using the docker command.
+
+    The commands are those of 'docker stack': deploy, ls, ps, services, config and rm. For example:
+    swarm stack deploy -c compose.yaml shop
+
+    A deployment first prints what 'swarm policy check' finds in its files.
+    """
+    docker, address = find_docker(), Api(host).address
+    if arguments[:1] in {("deploy",), ("up",)} and {"-h", "--help"}.isdisjoint(arguments):
+        _check(host, arguments[1:])
+    environment = docker_environment() | {"DOCKER_HOST": address}
+    os.execve(docker, ["docker", "stack", *arguments], environment)  # noqa: S606
+
+
+def _check(host: str | None, arguments: Sequence[str]) -> None:
+    from swarmctl.cli.networking.policy_check import warn_before_deploying
+
+    files = {each for word in arguments for each in _FILE_OPTION.sub("", word).split(",")}
+    stdin = b"" if files.isdisjoint(("-", "/dev/stdin")) else _copy_stdin()
+    if any(os.access(each, os.R_OK) and Path(each).is_fifo() for each in files):
+        print_warning("the stack's policy was not checked: a pipe can be read only once")
+    else:
+        words = [each for each in arguments if not _NOT_IN_DRY_RUN.fullmatch(each)]
+        warn_before_deploying(host, words, stdin)
+
+
+def _copy_stdin() -> bytes:
+    """Return the standard input, and leave a copy of it in its place for the docker command."""
+    data = sys.stdin.buffer.read()
+    with os.fdopen(libc.memfd_create("stack"), "w+b") as copy:
+        copy.write(data)
+        copy.seek(0)
+        os.dup2(copy.fileno(), sys.stdin.fileno())
+    return data

@@ -1,0 +1,98 @@
+"""``--detach=false``: waits until a service has converged."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import click
+
+from swarm.errors import PreconditionError
+from swarmctl.cli.api import Api, path
+from swarmctl.cli.parsing.options import FunctionT, flag, is_turned_off
+from swarmctl.cli.printing.output import Row, printable
+
+POLL_INTERVAL: Final = 0.2
+MONITOR: Final = 5 * 10**9
+"""Nanoseconds for which the tasks must keep running, unless the service sets ``--update-monitor``."""
+
+
+def wait_options(command: FunctionT) -> FunctionT:
+    """Add ``--detach`` and ``--quiet``, passed as ``wait`` and ``quiet``."""
+    command = flag("-q, --quiet", "Suppress progress output")(command)
+    return flag(
+        "-d, --detach, wait",
+        "Exit immediately (the default); --detach=false waits for the service to converge",
+        callback=lambda ctx, param, _: is_turned_off(ctx, param),
+    )(command)
+
+
+class Progress(NamedTuple):
+    """A service's progress; ``running`` holds the IDs of its running tasks."""
+
+    text: str
+    is_done: bool
+    running: frozenset[str]
+
+
+def wait_until_converged(api: Api, name: str, *, quiet: bool, is_rollback: bool = False) -> None:
+    """Wait until a service's tasks run with its current spec, or until its job has completed. Ctrl-C ends the wait.
+
+    Raises:
+        PreconditionError: the update was paused or rolled back, a scheduled job has failed,
+            or the service was removed.
+    """
+    service_id = api.get(path("services", name))["ID"]
+    previous, since = Progress("", is_done=False, running=frozenset()), time.monotonic_ns()
+    while True:
+        services, tasks = api.get(
+            path("services", status=1, filters={"id": [service_id]}),
+            path("tasks", filters={"service": [service_id], "_up-to-date": ["true"]}),
+        )
+        if not services:
+            raise PreconditionError(f"service {name} was removed")
+        current, spec = progress(services[0], tasks, is_rollback=is_rollback), services[0]["Spec"]
+        if current.text != previous.text and not quiet:
+            click.echo(printable(f"{spec['Name']}: {current.text}"), err=True)
+        if current != previous:
+            previous, since = current, time.monotonic_ns()
+        monitor = spec.get("UpdateConfig", {}).get("Monitor") or MONITOR
+        if current.is_done and (not current.running or time.monotonic_ns() - since >= monitor):
+            return
+        time.sleep(POLL_INTERVAL)
+
+
+def progress(service: Row, tasks: Sequence[Row], *, is_rollback: bool = False) -> Progress:
+    """Return the progress of a service, given the tasks that have its current spec. Raises as :func:`wait_until_converged`."""
+    update, status = service.get("UpdateStatus") or {}, service["ServiceStatus"]
+    state = update.get("State", "completed")
+    if state.endswith("paused") or (state == "rollback_completed" and not is_rollback):
+        outcome = "paused" if state.endswith("paused") else "rolled back"
+        raise PreconditionError(f"service update {outcome}: {update.get('Message', '')}")
+    job = service.get("JobStatus") or {}
+    if job and update:  # a scheduled job whose update has started no run
+        return Progress(update.get("Message", ""), is_done=True, running=frozenset())
+    if job.get("LastError") and not job.get("Running"):
+        raise PreconditionError(f"the run {job['LastResult']}: {job['LastError']}")
+    mode, spec = next(iter(service["Spec"]["Mode"].items()))
+    if mode.endswith("Job"):
+        iteration = service.get("JobStatus", {}).get("JobIteration")
+        tasks = [task for task in tasks if task.get("JobIteration") == iteration]
+    running = frozenset(task["ID"] for task in tasks if task["Status"]["State"] == "running")
+    if mode.endswith("Job"):
+        done, verb = status["CompletedTasks"], "completed"
+        wanted = spec.get("TotalCompletions", len({task.get("NodeID") for task in tasks}))
+    else:
+        done, wanted, verb = len(running), status["DesiredTasks"], "running"
+    # The tasks of a global service, and thus their number, appear a moment after it is created.
+    is_done = (
+        done == wanted
+        and state.endswith("completed")
+        and bool(wanted or mode.startswith("Replicated"))
+    )
+    text = f"{done} of {wanted} tasks {verb}"
+    errors = [task["Status"] for task in tasks if task["Status"].get("Err")]
+    if errors and not is_done:
+        text += f" (last error: {max(errors, key=lambda status: status['Timestamp'])['Err']})"
+    return Progress(text, is_done, running)

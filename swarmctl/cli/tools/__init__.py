@@ -1,0 +1,1 @@
+"""Commands for diagnosis, the web page and the lab."""

@@ -1,0 +1,149 @@
+"""``swarm trace``, ``swarm doctor`` and ``swarm connectivity``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import click
+
+from swarm.client import Client, connect
+from swarm.contract import STATE_DIR
+from swarm.process.daemon_socket import socket_path
+from swarmctl.cli.parsing.options import DIRECTORY, option, pass_client
+from swarmctl.cli.printing.output import print_objects
+from swarmctl.cli.printing.progress import ProgressLine
+
+_FILE: Final = click.Path(dir_okay=False, path_type=Path)
+_PORT: Final = option(
+    "-p, --port",
+    "TCP port that must accept connections",
+    type=click.IntRange(0, 65_535),
+    metavar="PORT",
+    default=0,
+    show_default=False,
+)
+_FORMAT: Final = option("-f, --format, form", "Format output as 'json' or with a Go template")
+
+
+@click.command()
+@click.argument("source", metavar="CONTAINER")
+@click.argument("target", metavar="CONTAINER|SERVICE|NAME|ADDRESS")
+@_PORT
+@_FORMAT
+@pass_client
+def trace(client: Client, source: str, target: str, port: int, form: str) -> int:
+    """Follow the path from a container to another one, hop by hop, and say where it breaks.
+
+    All nodes along the path compare their actual state with the desired state, and send packets to each other. Run this
+    on a manager; a worker can test only its own end.
+
+    With the address of an outside client in place of CONTAINER, this checks the client lists of the
+    ports that a service or node publishes.
+
+    The exit status is 1 if something on the path does not work.
+    """
+    from swarmctl.diagnose.output import as_json, print_trace
+    from swarmctl.diagnose.trace import trace as follow
+
+    with ProgressLine() as progress:
+        result = follow(client, source, target, port, progress=progress.step)
+    failure = result.failure
+    if form:
+        fields = {
+            "Source": source,
+            "Target": target,
+            "Port": port,
+            "Works": failure is None,
+            "Fault": "" if failure is None else failure.fault,
+            "Hops": list(map(as_json, result.hops)),
+        }
+        print_objects([fields], form=form)
+    else:
+        print_trace(result.hops)
+    return int(failure is not None)
+
+
+@click.command()
+@option(
+    "--outbound", "Address outside the overlay to test (default: a manager)", metavar="HOST:PORT"
+)
+@_FORMAT
+@pass_client
+def connectivity(client: Client, outbound: str, form: str) -> int:
+    """Test whether all nodes can reach each other, with a container on each of them.
+
+    Every container connects to every other one by name and by address, with TCP, UDP and packets of full size. It
+    also connects to a service, to a published port, and out of the overlay. Everything is removed at the end, also after
+    Ctrl-C.
+
+    The exit status is 1 if something does not work.
+    """
+    from swarmctl.diagnose.connectivity import check_connectivity
+    from swarmctl.diagnose.output import as_json, print_connectivity, print_trace
+
+    with ProgressLine() as progress:
+        found = check_connectivity(
+            client, outbound=outbound, progress=progress.step, warn=progress.warn
+        )
+    if form:
+        fields = {
+            "Works": found.works,
+            "Nodes": list(found.nodes),
+            "Skipped": dict(found.skipped),
+            "Broken": dict(found.broken),
+            "Results": [
+                {
+                    "Source": each.source,
+                    "Target": each.target,
+                    "Test": str(each.test),
+                    "Error": each.error,
+                }
+                for each in found.results
+            ],
+            "Cause": list(map(as_json, found.cause)),
+            "Encryption": list(map(as_json, found.encryption)),
+        }
+        print_objects([fields], form=form)
+    else:
+        print_connectivity(found)
+        if found.cause:
+            click.echo("\nThe first of these paths, hop by hop:\n")
+            print_trace(found.cause)
+    return int(not found.works)
+
+
+@click.command()
+@option("--bundle", "Also write an archive for a bug report, without keys or tokens", type=_FILE)
+@option("--state-dir", "State directory of the daemon", type=DIRECTORY, default=STATE_DIR)
+@_FORMAT
+@click.pass_obj
+def doctor(host: str | None, bundle: Path | None, state_dir: Path, form: str) -> int:
+    """Check this host and its cluster, and say how to repair what is wrong.
+
+    Run it on a manager to check all nodes. It also works while the daemon is down, and on a host that is not
+    part of a swarm yet.
+
+    The exit status is 1 if something does not work. Warnings do not count.
+    """
+    from swarmctl.diagnose.bundle import write_bundle
+    from swarmctl.diagnose.check import first_failure
+    from swarmctl.diagnose.doctor import examine
+    from swarmctl.diagnose.output import as_json, print_checks
+
+    with ProgressLine() as progress, connect(host) as client:
+        checks = list(examine(client, state_dir, progress=progress.step))
+        if bundle is not None:
+            progress.step("Collecting the state of this host")
+            write_bundle(bundle, client, checks, Path(socket_path(host)).parent)
+    failure = first_failure(checks)
+    if form:
+        fields = {"Works": failure is None, "Checks": list(map(as_json, checks))}
+        print_objects([fields], form=form)
+    else:
+        print_checks(checks, fixes=True)
+        if bundle is not None:
+            click.echo(
+                f"\n{bundle} contains this host's state and log: names and addresses, but no keys."
+            )
+    return int(failure is not None)
