@@ -9,14 +9,14 @@ import zlib
 from collections.abc import Iterator
 
 import pytest
-from support.cluster import Cluster
-from support.examples import register_profiles
-from support.labs import ForkingLab, clean_lab
-from support.ports import private_ports
+from support.harness.examples import register_profiles
+from support.harness.ports import private_ports
+from support.lab.cluster import Cluster
+from support.lab.labs import ForkingLab, clean_lab
 
 from swarm.process import footprint
 
-pytest_plugins = ["support.costs", "support.ci"]
+pytest_plugins = ["support.harness.costs", "support.harness.ci"]
 
 EMULATED_SECONDS = 3400
 """Time limit of a test under emulation, where Python runs ten to twenty times slower."""

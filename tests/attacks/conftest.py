@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from support.cluster import Cluster
+from support.lab.cluster import Cluster
 
 
 @pytest.fixture(scope="session")

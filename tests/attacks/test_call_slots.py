@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support.cluster import Cluster
-from support.stranger import attack
+from support.lab.cluster import Cluster
+from support.security.stranger import attack
 
 pytestmark = pytest.mark.lab
 

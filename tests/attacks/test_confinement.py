@@ -6,7 +6,7 @@ import platform
 import sys
 
 import pytest
-from support.cluster import Cluster
+from support.lab.cluster import Cluster
 
 pytestmark = pytest.mark.lab
 

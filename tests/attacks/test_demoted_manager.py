@@ -6,8 +6,8 @@ import shutil
 import sys
 
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
 
 from swarmctl.lab.processes import wait_until
 

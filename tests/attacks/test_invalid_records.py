@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support.cluster import Cluster
-from support.rogue import ingress_network, rogue
+from support.lab.cluster import Cluster
+from support.security.rogue import ingress_network, rogue
 
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE, EndpointRecord, PeerRecord
 from swarmctl.lab.processes import wait_until

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator
 
 import pytest
-from support.cluster import Cluster
+from support.lab.cluster import Cluster
 from support.waiting import eventually
 
 from agent.dataplane.names import TUNNEL_TABLE

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.cluster import Cluster
+from support.lab.cluster import Cluster
 
 from swarmctl.lab.state import LabState
 

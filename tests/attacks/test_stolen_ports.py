@@ -6,8 +6,8 @@ import subprocess
 import sys
 
 import pytest
-from support.cluster import Cluster
-from support.rogue import ingress_network, rogue
+from support.lab.cluster import Cluster
+from support.security.rogue import ingress_network, rogue
 
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE, EndpointRecord, PeerRecord
 from swarm.model import PortConfig, PortProtocol

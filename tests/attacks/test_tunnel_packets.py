@@ -8,8 +8,8 @@ import sys
 from collections.abc import Iterator, Sequence
 
 import pytest
-from support import wire
-from support.cluster import Cluster
+from support.lab.cluster import Cluster
+from support.namespaces import wire
 
 from agent.dataplane.names import vxlan_mac
 from swarm.contract import VNI_OPTION

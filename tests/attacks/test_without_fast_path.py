@@ -7,9 +7,14 @@ from collections.abc import Iterator
 
 import pytest
 from attacks.test_tunnel_packets import *  # noqa: F403  # the tests, and their fixture
-from support.cluster import Cluster
-from support.conversations import Conversation, container_netns, restart_with, router_netns
-from support.labs import clean_lab
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
+from support.namespaces.conversations import (
+    Conversation,
+    container_netns,
+    restart_with,
+    router_netns,
+)
 
 from agent.fastpath import underlay
 from agent.linux.rtnetlink import RouteSocket

@@ -17,7 +17,7 @@ from functools import partial
 
 from support.application.site import Site, site_on
 from support.application.stack import WITHOUT_IPVS
-from support.docker_clients import docker_lab
+from support.docker.docker_clients import docker_lab
 
 from bench.table import Row, SkippedError, of_rates, of_times, progress
 from swarmctl.lab.engine import missing_programs

@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from support.ingress import Ingress
 from support.namespaces import service_traffic, shell
 from support.namespaces.balanced import Nodes
+from support.namespaces.ingress import Ingress
 from support.namespaces.world import World, network_of
 
 from bench.table import Row, progress

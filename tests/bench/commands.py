@@ -15,8 +15,8 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from support.docker_clients import docker_lab
-from support.mixed import engines_in
+from support.docker.docker_clients import docker_lab
+from support.docker.mixed import engines_in
 
 from bench.table import Row, SkippedError, of_times, progress
 from swarm.contract import DOCKER_SOCKET, SWARM_HOST

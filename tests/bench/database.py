@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from support.application.client import longest_gap
 from support.application.site import Site, site_on
 from support.application.stack import WITHOUT_IPVS
-from support.docker_clients import docker_lab
+from support.docker.docker_clients import docker_lab
 
 from bench.table import Row, SkippedError, of_times, progress
 from swarmctl.lab.engine import missing_programs

@@ -21,7 +21,7 @@ from support.namespaces import packets, stopwatch
 sys.path.insert(0, str(Path(__file__).parents[1]))  # in the guest this is the program
 
 from kernel import machine
-from support.mixed import engine_lab, engines_in
+from support.docker.mixed import engine_lab, engines_in
 from support.namespaces.world import Child, World
 
 from agent.dataplane import IpsecKey

@@ -16,8 +16,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from support.docker_clients import docker_lab
-from support.mixed import engines_in
+from support.docker.docker_clients import docker_lab
+from support.docker.mixed import engines_in
 
 from bench.simulated_nodes import Fleet
 from bench.table import Row, SkippedError, of_times, progress

@@ -15,9 +15,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from support.cluster import Cluster
-from support.engines import Engines
-from support.mixed import engine_lab
+from support.docker.engines import Engines
+from support.docker.mixed import engine_lab
+from support.lab.cluster import Cluster
 
 from bench.table import Row
 from swarm.linux.netns import in_netns

@@ -11,7 +11,7 @@ import statistics
 import time
 from collections import defaultdict
 
-from support.etcd import Etcd, running_etcd
+from support.store.etcd import Etcd, running_etcd
 
 from bench.failover import gap
 from bench.group import Group, managers

@@ -9,8 +9,8 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from support import conversations
-from support.conversations import Conversation
+from support.namespaces import conversations
+from support.namespaces.conversations import Conversation
 
 from bench.table import Row, progress
 

@@ -24,8 +24,8 @@ from pathlib import Path
 import dns.exception
 import dns.message
 import dns.query
-from support import conversations
-from support.cluster import Cluster
+from support.lab.cluster import Cluster
+from support.namespaces import conversations
 from support.waiting import eventually
 
 from bench import system

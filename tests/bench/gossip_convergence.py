@@ -17,7 +17,7 @@ import statistics
 from copy import copy
 from dataclasses import dataclass, field
 
-from support.gossip import Host, Simulation, Traffic
+from support.gossip.simulation import Host, Simulation, Traffic
 
 from agent.gossip import LAN, ChangeKind, TableChange
 from bench.table import Row, progress

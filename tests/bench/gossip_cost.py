@@ -7,7 +7,7 @@ import random
 import time
 import tracemalloc
 
-from support.gossip import PORT, TABLE, key_set
+from support.gossip.simulation import PORT, TABLE, key_set
 
 from agent.gossip import GossipConfig, MemberState
 from agent.gossip.networkdb.broadcast import split_events

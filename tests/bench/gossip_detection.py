@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import statistics
 
-from support.gossip import Simulation
+from support.gossip.simulation import Simulation
 
 from agent.gossip import LAN
 from agent.gossip.swim.lifeguard import Suspicion

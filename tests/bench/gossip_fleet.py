@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from unittest.mock import patch
 
-from support.gossip import PORT
+from support.gossip.simulation import PORT
 
 from agent.gossip.networkdb.wire import BulkSync, NetworkEvent, compound, encode
 from agent.gossip.node import GossipNode

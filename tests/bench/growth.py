@@ -16,8 +16,8 @@ from typing import Any, Final
 
 import aiohttp
 import grpc.aio
-from support.common_requests import Requests
-from support.docker_clients import docker_lab
+from support.docker.docker_clients import docker_lab
+from support.store.common_requests import Requests
 
 from bench.table import Row, of_times, progress
 from swarm.contract import DOCKER_SOCKET

@@ -17,9 +17,9 @@ from pathlib import Path
 
 from kernel import machine
 from kernel.test_engine import CALL_SECONDS, prepare_kernel
-from support import conversations
-from support.cluster import Cluster
-from support.mixed import engine_lab, engines_in
+from support.docker.mixed import engine_lab, engines_in
+from support.lab.cluster import Cluster
+from support.namespaces import conversations
 
 from bench import exchanges
 from bench.exchanges import Route

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from support.mixed import engine_lab, engines_in
+from support.docker.mixed import engine_lab, engines_in
 
 from bench.table import Row, SkippedError, of_times, progress
 from swarm.contract import DOCKER_SOCKET

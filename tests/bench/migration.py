@@ -26,8 +26,8 @@ from functools import partial
 from itertools import pairwise, product, takewhile
 from pathlib import Path
 
-from support import docker_files as files
-from support.docker_swarm import DockerSwarm, docker_swarm
+from support.docker import docker_files as files
+from support.docker.docker_swarm import DockerSwarm, docker_swarm
 
 from bench.table import Row, progress
 from manager.store import Store

@@ -19,11 +19,11 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from netns.dataplane.test_scale import endpoints_of, raised_limits
-from support import discovery
-from support.cluster import Cluster
-from support.groups import listeners
-from support.labs import clean_lab
+from support.lab import discovery
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
 from support.namespaces import shell, stopwatch
+from support.namespaces.groups import listeners
 from support.namespaces.packets import Pinger
 from support.namespaces.world import World, network_of
 

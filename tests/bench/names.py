@@ -33,8 +33,8 @@ from typing import Any
 import dns.message
 import dns.query
 import uvloop
-from support.docker_clients import docker_lab
-from support.mixed import engines_in
+from support.docker.docker_clients import docker_lab
+from support.docker.mixed import engines_in
 
 from agent.dns.names import NameRecord, NameTable
 from agent.dns.service import DnsService

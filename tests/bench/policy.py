@@ -14,10 +14,10 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from support.cluster import PROGRAM, Cluster
-from support.labs import clean_lab
+from support.lab.cluster import PROGRAM, Cluster
+from support.lab.labs import clean_lab
 from support.namespaces import policing, stopwatch
-from support.policy_routers import Routers, routers_in, task
+from support.namespaces.policy_routers import Routers, routers_in, task
 
 from agent.endpoints import NetworkMember
 from bench.table import Row, of_times, progress

@@ -21,8 +21,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
-from support.docker_clients import docker_lab
-from support.mixed import engines_in
+from support.docker.docker_clients import docker_lab
+from support.docker.mixed import engines_in
 
 from bench.footprint import processor_seconds
 from bench.table import Row, SkippedError, of_times, progress

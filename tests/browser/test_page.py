@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 from playwright.async_api import Page, async_playwright, expect
-from support.sample_cluster import sample_state, with_flows
+from support.samples.sample_cluster import sample_state, with_flows
 
 from swarm.errors import NotFoundError
 from swarmctl.ui.server import UiServer

@@ -14,8 +14,8 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from support.labs import clean_lab
-from support.releases import LAST, THIRD, Release
+from support.lab.labs import clean_lab
+from support.lab.releases import LAST, THIRD, Release
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]

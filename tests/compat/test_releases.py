@@ -10,9 +10,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
-from support.releases import FIRST, LAST, SECOND, THIRD, Release, source_of, upgrade
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
+from support.lab.releases import FIRST, LAST, SECOND, THIRD, Release, source_of, upgrade
 
 from swarmctl.lab.processes import processes_of, wait_until
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from support.mixed import engine_lab
+from support.docker.mixed import engine_lab
 
 from conformance.normal import normal
 from conformance.scenario import Scenario, Step

@@ -13,7 +13,7 @@ import subprocess
 
 import click
 import pytest
-from support.labs import clean_lab
+from support.lab.labs import clean_lab
 from support.waiting import eventually
 
 from conformance import swarms

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from support.application.site import Site, site_on
-from support.labs import clean_lab
-from support.releases import PROJECT
+from support.lab.labs import clean_lab
+from support.lab.releases import PROJECT
 
 from swarm.contract import DOCKER_SOCKET
 from swarm.errors import HostError

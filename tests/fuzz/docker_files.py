@@ -7,7 +7,7 @@ import time
 from typing import Final
 
 import google_crc32c
-from support import docker_files as files
+from support.docker import docker_files as files
 
 from fuzz.manager import _refusals
 from fuzz.source import Source

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 from unittest.mock import patch
 
-from support.networks import CONTAINER, World, network
+from support.samples.networks import CONTAINER, World, network
 
 from agent.api import convert
 from agent.diagnostics import answers

@@ -9,9 +9,9 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
-from support.gossip import decode_frame
-from support.gossip_peer import NET, Peer, start_peer
-from support.networks import network
+from support.gossip.peer import NET, Peer, start_peer
+from support.gossip.simulation import decode_frame
+from support.samples.networks import network
 from unit.gossip.test_hostile_input import PACKETS, STREAMS
 
 from agent.balancer import Balancer

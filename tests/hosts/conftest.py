@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from support.releases import LAST, PROJECT
+from support.lab.releases import LAST, PROJECT
 
 
 @dataclass(frozen=True)

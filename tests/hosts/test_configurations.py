@@ -6,7 +6,7 @@ import pytest
 from support.configured import configurations as has
 from support.configured.site import check_configurations
 from support.configured.workers import DebianWorker, unpack
-from support.labs import clean_lab
+from support.lab.labs import clean_lab
 
 pytestmark = [
     pytest.mark.lab,

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from support.docker_swarm import stack_files
-from support.playbooks import controller_of
-from support.systemd_hosts import SystemdHost, boot, booted_hosts, shut_down
+from support.docker.docker_swarm import stack_files
+from support.hosts.playbooks import controller_of
+from support.hosts.systemd_hosts import SystemdHost, boot, booted_hosts, shut_down
 
 from swarmctl.lab.image import IMAGE, busybox_image
 

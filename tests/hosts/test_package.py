@@ -8,9 +8,9 @@ import re
 from dataclasses import dataclass
 
 import pytest
-from support.labs import clean_lab
-from support.releases import PROJECT
-from support.systemd_hosts import SystemdHost, boot
+from support.hosts.systemd_hosts import SystemdHost, boot
+from support.lab.labs import clean_lab
+from support.lab.releases import PROJECT
 
 from swarmctl.lab import hosts
 from swarmctl.lab.processes import wait_until

@@ -7,8 +7,8 @@ import re
 import subprocess
 
 import pytest
-from support.playbooks import PASSPHRASE, PLAYBOOKS, changes, controller_of
-from support.systemd_hosts import booted_hosts
+from support.hosts.playbooks import PASSPHRASE, PLAYBOOKS, changes, controller_of
+from support.hosts.systemd_hosts import booted_hosts
 
 from swarm.release import VERSION
 from swarmctl.lab.image import IMAGE, busybox_image

@@ -6,8 +6,8 @@ All tests share a manager with Debian 12 and a worker with Debian 13, which get 
 from __future__ import annotations
 
 import pytest
-from support.playbooks import PASSPHRASE, changes, controller_of
-from support.systemd_hosts import boot, booted_hosts, shut_down
+from support.hosts.playbooks import PASSPHRASE, changes, controller_of
+from support.hosts.systemd_hosts import boot, booted_hosts, shut_down
 
 from swarmctl.lab.image import IMAGE, busybox_image
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from support.application import images
 from support.application.registry import ADDRESS, PASSWORD, USER, Registry
-from support.releases import PROJECT
-from support.systemd_hosts import booted_hosts
+from support.hosts.systemd_hosts import booted_hosts
+from support.lab.releases import PROJECT
 from support.waiting import eventually
 
 PAGE = (PROJECT / "docs/start/tutorial.md").read_text()

@@ -1,4 +1,4 @@
-"""CI passes only if every test ran: ``.ci/run``, ``.ci/tests`` and the plugin ``support.ci``, on a small project."""
+"""CI passes only if every test ran: ``.ci/run``, ``.ci/tests`` and the plugin ``support.harness.ci``, on a small project."""
 
 import os
 import shutil

@@ -21,8 +21,8 @@ from pathlib import Path
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from support.cluster import Cluster
-from support.mixed import Mixed
+from support.docker.mixed import Mixed
+from support.lab.cluster import Cluster
 
 from swarm.api.docker.swarmkit import types_pb2
 from swarmctl.lab.cluster import Lab

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from support.cluster import Cluster
-from support.mixed import Mixed, engine_lab, engines_in
+from support.docker.mixed import Mixed, engine_lab, engines_in
+from support.lab.cluster import Cluster
 
 
 @pytest.fixture(scope="session")

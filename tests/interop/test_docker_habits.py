@@ -11,7 +11,7 @@ import re
 import subprocess
 
 import pytest
-from support.mixed import Mixed
+from support.docker.mixed import Mixed
 from support.waiting import eventually
 
 from swarmctl.lab.processes import wait_until

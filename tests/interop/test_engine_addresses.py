@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.discovery import NETWORK_SETTINGS
+from support.lab.discovery import NETWORK_SETTINGS
 
 from swarmctl.lab.engine import IMAGE
 

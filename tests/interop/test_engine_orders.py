@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator
 
 import pytest
-from support.mixed import Mixed
+from support.docker.mixed import Mixed
 
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, types_pb2
 from swarmctl.lab.engine import IMAGE

@@ -10,8 +10,8 @@ import json
 from collections.abc import Iterator
 
 import pytest
-from support.mixed import Mixed
-from support.services import Service, make, scheduler
+from support.docker.mixed import Mixed
+from support.lab.services import Service, make, scheduler
 from support.waiting import eventually
 
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2

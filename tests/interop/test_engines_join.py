@@ -8,8 +8,8 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support.cluster import PROGRAM
-from support.mixed import Mixed
+from support.docker.mixed import Mixed
+from support.lab.cluster import PROGRAM
 from support.waiting import eventually, wait_until
 
 from swarmctl.lab.engine import IMAGE

@@ -7,7 +7,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from support.mixed import Mixed
+from support.docker.mixed import Mixed
 from support.waiting import eventually
 
 from swarm.api.docker.swarmkit import types_pb2

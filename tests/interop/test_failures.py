@@ -7,8 +7,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from support.mixed import Mixed
-from support.renewal import hellos, nearly_expired, stored
+from support.docker.mixed import Mixed
+from support.security.renewal import hellos, nearly_expired, stored
 
 from swarm.api.docker.swarmkit import types_pb2
 from swarmctl.lab.processes import wait_until

@@ -5,8 +5,13 @@ from __future__ import annotations
 import json
 
 import pytest
-from support.conversations import Conversation, container_netns, engine_netns, router_netns
-from support.mixed import Mixed
+from support.docker.mixed import Mixed
+from support.namespaces.conversations import (
+    Conversation,
+    container_netns,
+    engine_netns,
+    router_netns,
+)
 
 pytestmark = [pytest.mark.interop, pytest.mark.long]
 

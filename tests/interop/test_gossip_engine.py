@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from support.mixed import Mixed, Row
+from support.docker.mixed import Mixed, Row
 from support.waiting import eventually
 
 from swarm.api.docker.swarmkit import types_pb2

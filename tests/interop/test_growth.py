@@ -6,7 +6,7 @@ import ipaddress
 import json
 
 import pytest
-from support.mixed import Mixed
+from support.docker.mixed import Mixed
 
 pytestmark = [pytest.mark.interop, pytest.mark.long]
 

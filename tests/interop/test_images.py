@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from support.cluster import Cluster
-from support.mixed import engine_lab
+from support.docker.mixed import engine_lab
+from support.lab.cluster import Cluster
 from support.waiting import eventually
 
 from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines

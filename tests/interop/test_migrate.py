@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from support.docker_swarm import SECONDS, DockerSwarm, docker_swarm, stack_files
+from support.docker.docker_swarm import SECONDS, DockerSwarm, docker_swarm, stack_files
 
 from swarmctl.lab.demo_migrate import lossless_ping
 from swarmctl.lab.engine import IMAGE

@@ -7,7 +7,7 @@ import signal
 from itertools import pairwise
 
 import pytest
-from support.mixed import GOSSIP_SECONDS, Mixed
+from support.docker.mixed import GOSSIP_SECONDS, Mixed
 
 from swarmctl.lab.processes import wait_until
 

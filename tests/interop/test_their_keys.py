@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.cluster import Cluster
-from support.mixed import Mixed, engine_lab, engines_in
+from support.docker.mixed import Mixed, engine_lab, engines_in
+from support.lab.cluster import Cluster
 
 from swarmctl.lab.processes import wait_until
 

@@ -6,8 +6,8 @@ import json
 from collections.abc import Iterator
 
 import pytest
-from support.cluster import Cluster
-from support.mixed import Mixed, engine_lab, engines_in
+from support.docker.mixed import Mixed, engine_lab, engines_in
+from support.lab.cluster import Cluster
 
 from swarm.api.docker.swarmkit import control_pb2, types_pb2
 from swarm.errors import SwarmError

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.mixed import Mixed
-from support.nodes import await_active
+from support.docker.mixed import Mixed
+from support.lab.nodes import await_active
 from support.waiting import eventually
 
 from swarmctl.lab.processes import wait_until

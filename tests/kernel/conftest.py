@@ -22,8 +22,8 @@ from typing import Any
 
 import pytest
 from kernel import machine
-from support import releases
-from support.labs import ForkingLab
+from support.lab import releases
+from support.lab.labs import ForkingLab
 from support.namespaces import child
 from support.namespaces.world import Child, Node, World, network_of
 

@@ -10,8 +10,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from kernel.test_engine import CALL_SECONDS, Sides, network
-from support import wire
-from support.namespaces import packets
+from support.namespaces import packets, wire
 from support.waiting import eventually
 
 from agent.dataplane.drivers import ipsec, xfrm

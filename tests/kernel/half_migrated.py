@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 from kernel.test_engine import CALL_SECONDS, PAGE, Sides, prepare_kernel, show
-from support.docker_swarm import docker_swarm
+from support.docker.docker_swarm import docker_swarm
 
 from swarmctl.lab.engine import BUSYBOX
 from swarmctl.lab.processes import wait_until

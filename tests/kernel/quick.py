@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from unittest import mock
 
-from support.labs import ForkingLab
+from support.lab.labs import ForkingLab
 
 from swarmctl.cli.main import invoke
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 from kernel.test_encryption import SLOW, Site
-from support import wire
-from support.namespaces import packets
+from support.namespaces import packets, wire
 from support.waiting import eventually
 
 from swarmctl.diagnose.encryption import judge_encrypted_path

@@ -8,10 +8,9 @@ from typing import Any
 
 import pytest
 from netns.dataplane.test_docker import Engine, introduce
-from support import wire
-from support.namespaces import dataplanes, packets
+from support.namespaces import dataplanes, packets, wire
+from support.namespaces.nat import translate
 from support.namespaces.world import World
-from support.nat import translate
 from support.waiting import eventually
 
 from agent.dataplane import IpsecKey, WantedState

@@ -7,7 +7,7 @@ import json
 import pytest
 from kernel.encrypted_lab import EncryptedLab
 from kernel.test_engine import CALL_SECONDS
-from support.labs import clean_lab
+from support.lab.labs import clean_lab
 
 BLOCK = """table inet site { chain in { type filter hook input priority 0
 udp dport 4789 @th,64,1 1 drop; }; }

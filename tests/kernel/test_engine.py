@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from support.cluster import Cluster
-from support.mixed import engine_lab, engines_in
-from support.services import Service, make, process, scheduler
+from support.docker.mixed import engine_lab, engines_in
+from support.lab.cluster import Cluster
+from support.lab.services import Service, make, process, scheduler
 
 from agent.dataplane.kernel.path_probe import PROBE_VNIS
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2

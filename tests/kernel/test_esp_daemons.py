@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from kernel.encrypted_lab import SECONDS, EncryptedLab
 from kernel.test_engine import CALL_SECONDS, hold, prepare_kernel, show
-from support import releases
-from support.labs import clean_lab
-from support.mixed import engines_in, require_engine
+from support.docker.mixed import engines_in, require_engine
+from support.lab import releases
+from support.lab.labs import clean_lab
 from support.namespaces import packets
 from support.waiting import eventually
 

@@ -10,9 +10,8 @@ from kernel.test_encryption import PLAIN, SECRET, Site
 from netns.balancer import test_fast_mesh as mesh
 from netns.balancer import test_fast_path as balancer
 from netns.dataplane import test_fast_path as dataplane
-from support import wire
-from support.conversations import Conversation
-from support.namespaces import dataplanes, shell
+from support.namespaces import dataplanes, shell, wire
+from support.namespaces.conversations import Conversation
 from support.namespaces.world import World
 
 TOO_OLD = tuple(map(int, platform.release().split(".")[:2])) < (5, 14)

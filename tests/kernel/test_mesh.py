@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from support.ingress import CLIENT, SCTP, Ingress
 from support.namespaces import balancers, service_traffic
+from support.namespaces.ingress import CLIENT, SCTP, Ingress
 
 from agent.dataplane.kernel.features import try_features
 

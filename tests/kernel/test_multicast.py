@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from kernel.test_encryption import KEYS, SECRET, SLOW
-from support import wire
-from support.groups import listeners, send
-from support.namespaces import packets
+from support.namespaces import packets, wire
+from support.namespaces.groups import listeners, send
 
 from swarm.settings.network_options import parse_options
 

@@ -6,7 +6,7 @@ import pytest
 from support.configured.configurations import BOND, VLAN_ON_BOND
 from support.configured.site import check_configurations
 from support.configured.workers import LabWorker
-from support.labs import clean_lab
+from support.lab.labs import clean_lab
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from ipaddress import ip_address
 
 import pytest
-from support.cluster import Cluster
-from support.etcd import lab_etcd
-from support.labs import clean_lab
-from support.majority import await_managers, statuses
-from support.nodes import await_active, await_info, await_status, await_traffic, info
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
+from support.lab.majority import await_managers, statuses
+from support.lab.nodes import await_active, await_info, await_status, await_traffic, info
+from support.store.etcd import lab_etcd
 
 from agent.member.state import RunDirectory
 from swarmctl.lab.processes import wait_until

@@ -9,8 +9,8 @@ import shlex
 import threading
 
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
 from support.waiting import eventually
 
 from swarmctl.ui import source

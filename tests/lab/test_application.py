@@ -13,12 +13,12 @@ from contextlib import contextmanager, suppress
 from datetime import datetime
 
 import pytest
-from support import releases
 from support.application.client import FAILURES
 from support.application.images import BROKEN, EXAMPLE
 from support.application.site import site_on
-from support.docker_clients import docker_lab
-from support.hangup import default_hangup_for_children
+from support.docker.docker_clients import docker_lab
+from support.harness.hangup import default_hangup_for_children
+from support.lab import releases
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]

@@ -8,9 +8,9 @@ import signal
 from pathlib import Path
 
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
-from support.mixed import engine_lab
+from support.docker.mixed import engine_lab
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
 
 from swarmctl.lab.engine import IMAGE, start_engines
 from swarmctl.lab.processes import find_module, start_time, wait_until

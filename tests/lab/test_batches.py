@@ -9,9 +9,9 @@ import time
 from pathlib import Path
 
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
-from support.services import make, node_id
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
+from support.lab.services import make, node_id
 
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.errors import SwarmError

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.cluster import PROGRAM, Cluster
+from support.lab.cluster import PROGRAM, Cluster
 
 from swarmctl.lab.processes import wait_until
 

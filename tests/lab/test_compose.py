@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from support.docker_clients import DockerLab, docker_lab
+from support.docker.docker_clients import DockerLab, docker_lab
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]

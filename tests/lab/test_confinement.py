@@ -9,10 +9,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from support import confinement_probe
-from support.docker_clients import DockerLab
-from support.labs import clean_lab
-from support.releases import LAST, Release, upgrade
+from support.docker.docker_clients import DockerLab
+from support.lab import confinement_probe
+from support.lab.labs import clean_lab
+from support.lab.releases import LAST, Release, upgrade
 from support.waiting import eventually
 
 from swarm.linux import libc

@@ -6,10 +6,10 @@ import shutil
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
-from support.majority import await_managers
-from support.nodes import await_active, await_info, info
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
+from support.lab.majority import await_managers
+from support.lab.nodes import await_active, await_info, info
 
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.identity.authority import new_key_and_csr, new_root

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.labs import clean_lab
+from support.lab.labs import clean_lab
 
 from swarmctl.lab.cluster import Lab
 

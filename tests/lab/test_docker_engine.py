@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from support.cluster import Cluster
-from support.mixed import Mixed, engines_in, require_engine
+from support.docker.mixed import Mixed, engines_in, require_engine
+from support.lab.cluster import Cluster
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop]
 

@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 
 import pytest
-from support.docker_clients import docker_lab
+from support.docker.docker_clients import docker_lab
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
 

@@ -9,7 +9,7 @@ from typing import Any
 import docker
 import pytest
 from docker.types import EndpointSpec
-from support.docker_clients import DockerLab, docker_lab
+from support.docker.docker_clients import DockerLab, docker_lab
 
 from swarm.contract import DOCKER_SOCKET
 from swarmctl.lab.processes import wait_until

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.docker_clients import DockerLab, docker_lab
+from support.docker.docker_clients import DockerLab, docker_lab
 
 from swarmctl.lab.processes import API_PORT, wait_until
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.cluster import Cluster
+from support.lab.cluster import Cluster
 from support.waiting import eventually
 
 from agent.member.state import RunDirectory

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support.cluster import PROGRAM
-from support.engines import Engines, both_orders
-from support.mixed import Mixed
+from support.docker.engines import Engines, both_orders
+from support.docker.mixed import Mixed
+from support.lab.cluster import PROGRAM
 
 from agent.member.state import RunDirectory, SavedSession
 from swarmctl.lab.engine import IMAGE

@@ -12,14 +12,14 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 import pytest
-from support.cluster import PROGRAM, Cluster
-from support.etcd import Etcd, lab_etcd
-from support.labs import clean_lab
-from support.majority import await_managers, await_writes
+from support.lab.cluster import PROGRAM, Cluster
+from support.lab.labs import clean_lab
+from support.lab.majority import await_managers, await_writes
+from support.lab.writer import Writer
+from support.lab.writer import check as check_ledger
 from support.managers.histories import Call, Step, check
+from support.store.etcd import Etcd, lab_etcd
 from support.waiting import eventually
-from support.writer import Writer
-from support.writer import check as check_ledger
 
 from manager.rpc.access import derived_id
 from swarm.api.docker.swarmkit import control_pb2

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.cluster import Cluster
-from support.docker_clients import DockerLab, docker_lab
+from support.docker.docker_clients import DockerLab, docker_lab
+from support.lab.cluster import Cluster
 
 from swarmctl.lab import processes
 from swarmctl.lab.processes import METRICS_PORT, wait_until

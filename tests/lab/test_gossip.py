@@ -15,9 +15,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from support.cluster import PROGRAM, SECONDS, Cluster
-from support.labs import clean_lab
-from support.probes import (
+from support.lab.cluster import PROGRAM, SECONDS, Cluster
+from support.lab.labs import clean_lab
+from support.lab.probes import (
     HOSTS,
     NETWORK,
     await_names,

@@ -7,8 +7,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
 
 from swarmctl.lab.leftovers import find_leftovers
 

@@ -12,8 +12,8 @@ from unittest.mock import patch
 
 import pytest
 from support.application.operator import Operator
-from support.docker_clients import DockerLab
-from support.labs import clean_lab
+from support.docker.docker_clients import DockerLab
+from support.lab.labs import clean_lab
 from support.waiting import eventually
 
 from swarmctl.lab import processes

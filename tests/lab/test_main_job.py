@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from support.cluster import PROGRAM, Cluster, await_listener
+from support.lab.cluster import PROGRAM, Cluster, await_listener
 from support.waiting import eventually
 
 from swarmctl.lab.processes import wait_until

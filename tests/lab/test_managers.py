@@ -12,9 +12,9 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
-from support.majority import (
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
+from support.lab.majority import (
     MANAGERS,
     SPARE,
     as_formed,
@@ -27,7 +27,7 @@ from support.majority import (
     node_id,
     others,
 )
-from support.writer import Writer, check
+from support.lab.writer import Writer, check
 
 from swarm.errors import SwarmError
 from swarm.identity.keystore import KeyStore, LockedError

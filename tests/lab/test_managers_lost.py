@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
-from support.majority import (
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
+from support.lab.majority import (
     MANAGERS,
     SPARE,
     as_formed,
@@ -25,7 +25,7 @@ from support.majority import (
     node_id,
     others,
 )
-from support.writer import Writer, check
+from support.lab.writer import Writer, check
 
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.processes import wait_until

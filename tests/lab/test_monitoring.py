@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
 
 from swarm.linux.netns import in_netns
 from swarmctl.lab.cluster import Lab

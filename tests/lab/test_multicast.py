@@ -7,12 +7,12 @@ import json
 import subprocess
 
 import pytest
-from support import discovery
-from support.cluster import Cluster
-from support.docker_clients import docker_lab
-from support.groups import PORT, listeners, send
-from support.nodes import await_active
-from support.traces import trace
+from support.docker.docker_clients import docker_lab
+from support.lab import discovery
+from support.lab.cluster import Cluster
+from support.lab.nodes import await_active
+from support.lab.traces import trace
+from support.namespaces.groups import PORT, listeners, send
 from support.waiting import eventually
 
 from swarmctl.lab.processes import wait_until

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
-from support.nodes import await_info, await_status, await_traffic, info, task_states
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
+from support.lab.nodes import await_info, await_status, await_traffic, info, task_states
 
 from swarmctl.lab.processes import wait_until
 

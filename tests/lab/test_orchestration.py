@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.docker_clients import DockerLab, docker_lab
+from support.docker.docker_clients import DockerLab, docker_lab
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]

@@ -12,9 +12,9 @@ import dns.message
 import dns.rdatatype
 import dns.rrset
 import pytest
-from support.cluster import Cluster
-from support.docker_clients import docker_lab
-from support.traces import trace
+from support.docker.docker_clients import docker_lab
+from support.lab.cluster import Cluster
+from support.lab.traces import trace
 from support.waiting import eventually
 
 from swarm.linux.netns import in_netns

@@ -13,8 +13,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
 from support.waiting import eventually
 
 from swarmctl.lab import podman

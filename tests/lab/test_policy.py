@@ -7,11 +7,11 @@ import subprocess
 import sys
 
 import pytest
-from support import groups
-from support.cluster import PROGRAM, Cluster
-from support.docker_clients import docker_lab
-from support.labs import clean_lab
-from support.traces import trace
+from support.docker.docker_clients import docker_lab
+from support.lab.cluster import PROGRAM, Cluster
+from support.lab.labs import clean_lab
+from support.lab.traces import trace
+from support.namespaces import groups
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]

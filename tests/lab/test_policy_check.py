@@ -6,7 +6,7 @@ import asyncio
 import json
 
 import pytest
-from support.labs import clean_lab
+from support.lab.labs import clean_lab
 from support.waiting import eventually
 
 from swarmctl.ui.source import Source

@@ -8,8 +8,8 @@ import subprocess
 import sys
 
 import pytest
-from support.cluster import Cluster
-from support.docker_clients import docker_lab
+from support.docker.docker_clients import docker_lab
+from support.lab.cluster import Cluster
 from support.waiting import eventually
 
 from swarmctl.lab.processes import find_module

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.cluster import Cluster
+from support.lab.cluster import Cluster
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 

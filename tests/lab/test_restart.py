@@ -7,8 +7,8 @@ import signal
 import dns.message
 import dns.query
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
 from support.waiting import eventually
 
 from agent.networks.files import NetworkFiles

@@ -5,11 +5,11 @@ from __future__ import annotations
 import hashlib
 
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
-from support.majority import MANAGERS, await_managers, leader_of, others
-from support.roots import tls
-from support.writer import Writer, check
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
+from support.lab.majority import MANAGERS, await_managers, leader_of, others
+from support.lab.roots import tls
+from support.lab.writer import Writer, check
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 

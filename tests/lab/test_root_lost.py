@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
-from support.majority import MANAGERS, await_managers, leader_of, others
-from support.roots import await_root
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
+from support.lab.majority import MANAGERS, await_managers, leader_of, others
+from support.lab.roots import await_root
 
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.processes import wait_until

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.asking import EXAMPLE, asked, asking, running
-from support.cluster import PROGRAM, Cluster
-from support.labs import clean_lab
+from support.lab.asking import EXAMPLE, asked, asking, running
+from support.lab.cluster import PROGRAM, Cluster
+from support.lab.labs import clean_lab
 
 from swarm.contract import SCHEDULER_LABEL
 from swarmctl.lab.faults import Partition

@@ -8,11 +8,11 @@ import subprocess
 import sys
 
 import pytest
-from support.cluster import PROGRAM, Cluster
-from support.discovery import NETWORK_SETTINGS
-from support.docker_clients import docker_lab
-from support.labs import clean_lab
-from support.releases import SECOND, Release, downgrade, upgrade
+from support.docker.docker_clients import docker_lab
+from support.lab.cluster import PROGRAM, Cluster
+from support.lab.discovery import NETWORK_SETTINGS
+from support.lab.labs import clean_lab
+from support.lab.releases import SECOND, Release, downgrade, upgrade
 from support.waiting import eventually
 
 from swarm.errors import SwarmError

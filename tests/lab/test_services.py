@@ -9,9 +9,9 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from support.asking import EXAMPLE, asked, asking, running
-from support.cluster import PROGRAM, Cluster
-from support.services import make
+from support.lab.asking import EXAMPLE, asked, asking, running
+from support.lab.cluster import PROGRAM, Cluster
+from support.lab.services import make
 from support.waiting import eventually
 
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2

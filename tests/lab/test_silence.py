@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 
 import pytest
-from support.cluster import PROGRAM, Cluster
+from support.lab.cluster import PROGRAM, Cluster
 from support.waiting import eventually
 
 from swarm.api.overswarm.v1 import local_pb2

@@ -9,9 +9,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
-from support.nodes import await_status
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
+from support.lab.nodes import await_status
 from support.waiting import eventually
 
 from swarmctl.lab.processes import wait_until

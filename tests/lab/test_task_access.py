@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from support.docker_clients import DockerLab
-from support.hangup import default_hangup_for_children
-from support.labs import clean_lab
+from support.docker.docker_clients import DockerLab
+from support.harness.hangup import default_hangup_for_children
+from support.lab.labs import clean_lab
 from support.waiting import eventually, wait_until
 
 from agent.tasks.exec_output import ENGINE_GRACE

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.docker_clients import DockerLab
-from support.labs import clean_lab
-from support.releases import SECOND, Release, stop, upgrade
+from support.docker.docker_clients import DockerLab
+from support.lab.labs import clean_lab
+from support.lab.releases import SECOND, Release, stop, upgrade
 from support.waiting import eventually
 
 from swarmctl.lab.engine import DockerEngine, destroy_engines, require_engine, start_engines

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from support import services
-from support.cluster import Cluster
-from support.traces import trace
+from support.lab import services
+from support.lab.cluster import Cluster
+from support.lab.traces import trace
 
 from swarmctl.diagnose.trace import trace as follow
 from swarmctl.lab.processes import wait_until

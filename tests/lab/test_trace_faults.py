@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from support.checksums import partial_checksum
-from support.cluster import Cluster
-from support.labs import clean_lab
-from support.traces import trace
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
+from support.lab.traces import trace
+from support.namespaces.checksums import partial_checksum
 from support.waiting import eventually
 
 from agent.linux import ethtool

@@ -7,8 +7,8 @@ from contextlib import aclosing
 from typing import Any
 
 import pytest
-from support.cluster import Cluster
-from support.labs import clean_lab
+from support.lab.cluster import Cluster
+from support.lab.labs import clean_lab
 
 from swarmctl.lab.cluster import Lab
 from swarmctl.ui.logs import MAX_BATCH

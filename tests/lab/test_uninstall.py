@@ -5,8 +5,8 @@ from __future__ import annotations
 import signal
 
 import pytest
-from support.cluster import PROGRAM, Cluster
-from support.labs import clean_lab
+from support.lab.cluster import PROGRAM, Cluster
+from support.lab.labs import clean_lab
 
 from swarmctl.lab import processes
 from swarmctl.lab.cluster import Lab

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 from support.application.site import site_on
-from support.cluster import PROGRAM, Cluster
-from support.majority import MANAGERS, await_managers, await_writes, leader_of, others
-from support.mixed import engine_lab
-from support.releases import LAST, Release, downgrade, source_of, upgrade
+from support.docker.mixed import engine_lab
+from support.lab.cluster import PROGRAM, Cluster
+from support.lab.majority import MANAGERS, await_managers, await_writes, leader_of, others
+from support.lab.releases import LAST, Release, downgrade, source_of, upgrade
+from support.lab.writer import Ledger, Writer, check
 from support.waiting import eventually
-from support.writer import Ledger, Writer, check
 
 from swarm.linux.netns import in_netns
 from swarmctl.lab.engine import destroy_engines, start_engines

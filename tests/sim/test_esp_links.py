@@ -17,7 +17,7 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
-from support import seeds
+from support.harness import seeds
 from unit.dataplane.conftest import FakeKernel, make_key, make_network, make_remote
 
 from agent.dataplane.host.encryption import Encryption

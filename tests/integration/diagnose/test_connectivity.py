@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.ports import free_port
+from support.harness.ports import free_port
 
 from swarmctl.diagnose import echo
 from swarmctl.diagnose.connectivity import Connectivity, Kind, Result

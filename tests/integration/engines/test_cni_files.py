@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from support.networks import network
+from support.samples.networks import network
 
 from agent.engines.cni import files
 from agent.engines.cni.files import CNI_NETWORKS, CNI_PLUGINS, RuntimeFiles

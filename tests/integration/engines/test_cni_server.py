@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.networks import CONTAINER, World
+from support.samples.networks import CONTAINER, World
 from support.waiting import until
 
 from agent.engines.cni import server

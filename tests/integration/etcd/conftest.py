@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
-from support.etcd import TEST_LEASE_SECONDS, Etcd, running_etcd
-from support.etcd_logs import Group
+from support.store.etcd import TEST_LEASE_SECONDS, Etcd, running_etcd
+from support.store.etcd_logs import Group
 
 
 @pytest.fixture(scope="module")

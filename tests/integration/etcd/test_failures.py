@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.etcd import Etcd, running_etcd
-from support.etcd_logs import Group, Manager
+from support.store.etcd import Etcd, running_etcd
+from support.store.etcd_logs import Group, Manager
 from support.waiting import until
 
 from manager.etcd.group import LEASE_SECONDS

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 
 import grpc.aio
 import pytest
-from support.etcd_logs import Group
+from support.store.etcd_logs import Group
 from support.waiting import until
 
 from manager.etcd import EtcdState, check_etcd, create_log, log_exists

@@ -12,8 +12,8 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from support.etcd import Etcd, running_etcd
-from support.etcd_logs import Group
+from support.store.etcd import Etcd, running_etcd
+from support.store.etcd_logs import Group
 
 from manager.etcd import EtcdAccess, check_etcd
 from manager.process.log_migration import prepare_log

@@ -8,8 +8,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
-from support.gossip_service import FAST_DETECTION, LOOPS, cluster, keys, run, start
-from support.ports import free_port
+from support.gossip.service import FAST_DETECTION, LOOPS, cluster, keys, run, start
+from support.harness.ports import free_port
 from support.waiting import until
 
 from agent.gossip import ChangeKind, Gossip, GossipConfig, GossipKey, MemberState, TableChange

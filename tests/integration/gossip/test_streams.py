@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
-from support.gossip_service import LOOPS, Service, cluster, keys, run, start
+from support.gossip.service import LOOPS, Service, cluster, keys, run, start
 from support.waiting import until
 
 from agent.gossip.streams import (

@@ -18,8 +18,8 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from support.etcd import TEST_LEASE_SECONDS, Etcd, running_etcd
-from support.ports import free_port
+from support.harness.ports import free_port
+from support.store.etcd import TEST_LEASE_SECONDS, Etcd, running_etcd
 from support.waiting import until
 
 from manager.clock import Clock

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import structlog.testing
-from support.hangup import default_hangup_for_children
+from support.harness.hangup import default_hangup_for_children
 from support.waiting import until
 
 from agent.runtime.session import CommandSession, execute

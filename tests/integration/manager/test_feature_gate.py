@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from support.manager_groups import Group
-from support.services import process
+from support.lab.services import process
+from support.store.manager_groups import Group
 from support.waiting import until
 
 from manager.rpc.membership import NEW_MEMBER, RAFT_ID_KEY

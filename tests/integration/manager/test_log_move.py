@@ -10,8 +10,8 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from support.etcd import Etcd
-from support.manager_groups import Group, names
+from support.store.etcd import Etcd
+from support.store.manager_groups import Group, names
 from support.waiting import until
 
 from manager.etcd import EtcdAccess

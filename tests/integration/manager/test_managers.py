@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import grpc.aio
 import pytest
-from support.manager_groups import Group, SwarmMaker, names, status
+from support.store.manager_groups import Group, SwarmMaker, names, status
 from support.waiting import until
 
 from manager.clock import Clock

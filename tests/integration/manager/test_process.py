@@ -16,7 +16,7 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from support.ports import free_port
+from support.harness.ports import free_port
 
 from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc
 from swarm.process.notify import Notifier

@@ -11,7 +11,7 @@ from typing import Any
 
 import aiohttp
 import pytest
-from support.common_requests import Requests
+from support.store.common_requests import Requests
 
 from manager.cluster.homes import set_homes
 from manager.cluster.networks import create_network

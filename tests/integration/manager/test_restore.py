@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.manager_groups import names
+from support.store.manager_groups import names
 
 from swarm.api.overswarm.v1 import backup_pb2, backup_pb2_grpc
 from swarm.contract import BACKUP

@@ -14,7 +14,7 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from support.ports import free_port
+from support.harness.ports import free_port
 
 from agent.member.join import join
 from agent.member.renewal import (

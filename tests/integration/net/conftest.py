@@ -14,7 +14,7 @@ import grpc
 import grpc.aio
 import pytest
 import uvloop
-from support.certificates import cluster, foreign, manager, worker  # noqa: F401  # fixtures
+from support.security.certificates import cluster, foreign, manager, worker  # noqa: F401  # fixtures
 
 from swarm.identity.certs import Credentials
 from swarm.net.dialer import TlsDialer

@@ -17,8 +17,8 @@ import grpc
 import grpc.aio
 import pytest
 import structlog.testing
-from support.certificates import MANAGER, WORKER, Cluster
-from support.ports import free_port
+from support.harness.ports import free_port
+from support.security.certificates import MANAGER, WORKER, Cluster
 from support.waiting import until
 
 from swarm.errors import (

@@ -20,7 +20,7 @@ import structlog.testing
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
-from support.certificates import MANAGER, WORKER, Cluster, new_certificate
+from support.security.certificates import MANAGER, WORKER, Cluster, new_certificate
 from support.waiting import until
 
 from swarm.errors import HostError, UnavailableError

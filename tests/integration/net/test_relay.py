@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from support.certificates import MANAGER, WORKER, Cluster
+from support.security.certificates import MANAGER, WORKER, Cluster
 from support.waiting import until
 
 from swarm.identity.certs import Role

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from aiohttp import web
-from support.networks import World
+from support.samples.networks import World
 from support.waiting import until
 
 from agent.config import Options

@@ -10,10 +10,10 @@ from dataclasses import replace
 import pytest
 from netns.balancer.test_fast_path import _reset, _timeouts
 from netns.dataplane.test_fast_path import ERRORS
-from support.conversations import Conversation, forwarded, set_offloads, statistics
-from support.ingress import CLIENT, Ingress, six
 from support.namespaces import dataplanes
 from support.namespaces.balanced import Nodes
+from support.namespaces.conversations import Conversation, forwarded, set_offloads, statistics
+from support.namespaces.ingress import CLIENT, Ingress, six
 from support.waiting import wait_until
 
 from agent.fastpath.abilities import Ability, abilities

@@ -9,9 +9,9 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
-from support import wire
-from support.conversations import Conversation, forwarded, set_offloads, statistics
+from support.namespaces import wire
 from support.namespaces.balanced import Nodes
+from support.namespaces.conversations import Conversation, forwarded, set_offloads, statistics
 from support.waiting import wait_until
 
 from agent.fastpath import libbpf, tracking, underlay

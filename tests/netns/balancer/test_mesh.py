@@ -8,9 +8,9 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
-from support.ingress import CLIENT, Ingress
 from support.namespaces import balancers, service_traffic, shell
 from support.namespaces.balanced import Nodes
+from support.namespaces.ingress import CLIENT, Ingress
 from support.namespaces.world import network_of
 
 from agent.dataplane import RemoteEndpoint

@@ -5,9 +5,9 @@ from __future__ import annotations
 import ipaddress
 
 import pytest
-from support.ingress import CLIENT, PORTS, Ingress
 from support.namespaces import balancers, service_traffic
 from support.namespaces.balanced import Nodes
+from support.namespaces.ingress import CLIENT, PORTS, Ingress
 from support.waiting import eventually
 
 from agent.gossip.records import EndpointRecord, RestrictedPorts

@@ -8,9 +8,9 @@ import shutil
 from typing import Any
 
 import pytest
-from support.ingress import CLIENT, Ingress
 from support.namespaces import balancers, dataplanes, packets, service_traffic
 from support.namespaces.balanced import Nodes
+from support.namespaces.ingress import CLIENT, Ingress
 
 from swarm.errors import DeadlineError
 from swarmctl.lab.processes import wait_until

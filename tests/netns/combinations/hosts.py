@@ -19,8 +19,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from netns.combinations.model import OUTSIDE, PUBLISHED, App, Box, Cluster, Net, Policy, text
-from support.conversations import forwarded
-from support.networks import FakeSession
+from support.namespaces.conversations import forwarded
+from support.samples.networks import FakeSession
 
 from agent.dataplane import Dataplane, DataplaneSettings
 from agent.diagnostics.answers import Answers

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 from support.namespaces import dataplanes, packets
+from support.namespaces.nat import translate
 from support.namespaces.world import World
-from support.nat import translate
 
 pytestmark = [pytest.mark.netns, pytest.mark.long]
 

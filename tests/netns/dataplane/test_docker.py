@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 from support.namespaces import packets
+from support.namespaces.peers import put_peer, remove_peer
 from support.namespaces.world import World
-from support.peers import put_peer, remove_peer
 
 pytestmark = pytest.mark.netns
 

@@ -19,11 +19,10 @@ from typing import Any
 import pytest
 from netns.dataplane.test_docker import introduce, with_engine
 from netns.dataplane.test_gateways import Site as GatewaySite
-from support import wire
-from support.conversations import Conversation, forwarded, set_offloads, statistics
-from support.namespaces import dataplanes, packets, shell
+from support.namespaces import dataplanes, packets, shell, wire
+from support.namespaces.conversations import Conversation, forwarded, set_offloads, statistics
+from support.namespaces.peers import remove_peer
 from support.namespaces.world import World
-from support.peers import remove_peer
 from support.waiting import eventually
 
 from agent.dataplane.names import router_mac

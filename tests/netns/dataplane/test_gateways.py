@@ -6,9 +6,9 @@ from dataclasses import replace
 from ipaddress import ip_address, ip_network
 
 import pytest
-from support.groups import listeners, send
 from support.namespaces import packets
-from support.peers import remove_peer
+from support.namespaces.groups import listeners, send
+from support.namespaces.peers import remove_peer
 
 from swarm.settings.network_options import parse_options
 from swarmctl.lab.processes import wait_until

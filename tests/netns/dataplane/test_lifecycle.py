@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 from support.namespaces import dataplanes, packets, shell
+from support.namespaces.peers import set_peers
 from support.namespaces.world import World
-from support.peers import set_peers
 from support.waiting import eventually
 
 from agent.dataplane import RemoteEndpoint, WantedState

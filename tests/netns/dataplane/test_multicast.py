@@ -6,9 +6,9 @@ import ipaddress
 import itertools
 
 import pytest
-from support.groups import listeners, send
 from support.namespaces import packets, shell
-from support.peers import put_peer, set_peers
+from support.namespaces.groups import listeners, send
+from support.namespaces.peers import put_peer, set_peers
 
 from agent.dataplane.plan.multicast import MAX_RECEIVERS, link_local
 from swarm.settings.network_options import parse_options

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 from support.namespaces import dataplanes, packets
+from support.namespaces.peers import set_peers
 from support.namespaces.world import World
-from support.peers import set_peers
 
 from agent.dataplane import WantedState
 from swarm.errors import ConflictError

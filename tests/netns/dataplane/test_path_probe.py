@@ -6,9 +6,9 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from support.checksums import partial_checksum
-from support.conversations import Conversation
 from support.namespaces import dataplanes, packets, shell
+from support.namespaces.checksums import partial_checksum
+from support.namespaces.conversations import Conversation
 from support.namespaces.world import World
 from support.waiting import eventually, wait_until
 

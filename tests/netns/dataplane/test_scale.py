@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 from support.namespaces import packets, shell, stopwatch
+from support.namespaces.peers import set_peers
 from support.namespaces.world import World
-from support.peers import set_peers
 
 from agent.dataplane import LocalEndpoint, RemoteEndpoint, WantedState
 from agent.dataplane.kernel import preflight

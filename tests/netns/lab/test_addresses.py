@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.labs import clean_lab
+from support.lab.labs import clean_lab
 
 from swarm.errors import ConflictError, InvalidArgumentError
 from swarmctl.lab import hosts

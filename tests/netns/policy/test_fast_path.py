@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support.conversations import Conversation
-from support.policy_routers import routers_in, task
+from support.namespaces.conversations import Conversation
+from support.namespaces.policy_routers import routers_in, task
 
 from swarm.settings.policy import ALLOW
 

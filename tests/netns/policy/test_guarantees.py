@@ -6,7 +6,7 @@ import ipaddress
 
 import pytest
 from support.namespaces import balancers, packets, policing, policy_traffic
-from support.policy_routers import routers_in, task
+from support.namespaces.policy_routers import routers_in, task
 from support.waiting import eventually
 
 from agent.dataplane.names import outbound_name

@@ -8,7 +8,7 @@ import random
 
 import pytest
 from support.namespaces import policing
-from support.policy_routers import PORTS, routers_in
+from support.namespaces.policy_routers import PORTS, routers_in
 
 from agent.gossip.records import Owner
 from swarm.settings.policy import ALLOW, STACK_LABEL, label_digest

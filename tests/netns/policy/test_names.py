@@ -6,7 +6,7 @@ from ipaddress import ip_address
 
 import pytest
 from support.namespaces import policing, policy_traffic
-from support.policy_routers import routers_in, task
+from support.namespaces.policy_routers import routers_in, task
 from support.waiting import eventually
 
 from agent.dataplane.names import outbound_name

@@ -7,7 +7,7 @@ partitions.
 from __future__ import annotations
 
 import pytest
-from support.gossip import Host, Simulation
+from support.gossip.simulation import Host, Simulation
 
 from agent.gossip import ChangeKind
 from agent.gossip.networkdb.nodes import NodeRecord, NodeRecordState

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from support.gossip import TABLE, Host, Simulation, key_set
+from support.gossip.simulation import TABLE, Host, Simulation, key_set
 
 from agent.gossip import LAN, MemberState
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.gossip import PORT, Simulation
+from support.gossip.simulation import PORT, Simulation
 
 from agent.gossip import LAN
 from agent.gossip.networkdb.wire import BulkSync, encode

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.gossip import Simulation
+from support.gossip.simulation import Simulation
 
 from agent.gossip import LAN
 

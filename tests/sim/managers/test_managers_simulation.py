@@ -4,7 +4,7 @@ No invariant breaks, no acknowledged write is lost, and clients see a possible h
 """
 
 import pytest
-from support import seeds
+from support.harness import seeds
 from support.managers import register, scenario
 
 

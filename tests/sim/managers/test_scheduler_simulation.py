@@ -3,7 +3,7 @@
 from unittest.mock import patch
 
 import pytest
-from support import seeds
+from support.harness import seeds
 from support.managers.scheduling import scenario
 
 from manager.cluster import file_versions, schedules

@@ -9,8 +9,8 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
-from support.cluster import Cluster
 from support.configured import outside, paths
+from support.lab.cluster import Cluster
 from swarm.linux.netns import in_netns
 from swarmctl.lab.image import BUSYBOX, IMAGE
 from swarmctl.lab.processes import wait_until

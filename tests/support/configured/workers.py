@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 from support.configured import paths
-from support.systemd_hosts import SystemdHost
+from support.hosts.systemd_hosts import SystemdHost
 from swarmctl.lab.image import IMAGE, busybox_image
 from swarmctl.lab.state import Host
 

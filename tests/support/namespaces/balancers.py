@@ -10,7 +10,7 @@ from typing import Any
 
 from agent.endpoints import EndpointTable
 from agent.gossip.records import PeerRecord
-from support import peers
+from support.namespaces import peers
 from support.namespaces.dataplanes import planes
 
 _balancers: list[Any] = []

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from agent.linux import rtnetlink
-from support import peers
+from support.namespaces import peers
 from support.namespaces.dataplanes import planes
 from support.namespaces.packets import checksum
 from swarm.linux import libc

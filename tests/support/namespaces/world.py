@@ -30,9 +30,9 @@ from agent.dataplane import (
 from agent.dataplane.reconciler import Reconciler
 from agent.endpoints import EndpointTable
 from agent.ports.mesh import RoutingMesh
-from support.forks import Fork
+from support.harness.forks import Fork
 from support.namespaces import balancers, dataplanes, packets, shell
-from support.peers import put_peer
+from support.namespaces.peers import put_peer
 from support.waiting import eventually
 from swarm.linux.netns import NetnsDirectory
 
@@ -139,7 +139,7 @@ class Node(Child):
         self.running = True
 
     def in_worker(self, step: Callable[Concatenate[Reconciler, ...], T], *args: Any) -> T:
-        """Call a function with the reconciler, such as those of ``support.peers``."""
+        """Call a function with the reconciler, such as those of ``support.namespaces.peers``."""
         return self.call(dataplanes.plane, "_call", step, *args)
 
     def stop(self) -> None:

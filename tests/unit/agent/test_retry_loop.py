@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 
 import pytest
-from support.networks import World, service_endpoint
+from support.samples.networks import World, service_endpoint
 from support.waiting import until
 
 from agent.supervision import RetryLoop, cancel

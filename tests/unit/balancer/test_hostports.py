@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 import pytest
-from support.networks import FakeDataplane
+from support.samples.networks import FakeDataplane
 
 from agent.balancer.backends import PortTarget, PublishedPort
 from agent.balancer.balancer import Balancer

@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
-from support.replicas import Replicas
+from support.store.replicas import Replicas
 
 from manager.ca.certificates import issue_node_certificate, role_of_token
 from manager.cluster.cluster import new_root_ca

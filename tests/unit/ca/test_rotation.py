@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
-from support.examples import examples
+from support.harness.examples import examples
 
 from manager.ca.certificates import signing_ca, trusted_roots
 from manager.ca.rotation import (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.replicas import Replicas
+from support.store.replicas import Replicas
 
 
 @pytest.fixture

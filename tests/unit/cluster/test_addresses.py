@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from support.replicas import Replicas, update_load_balancers
+from support.store.replicas import Replicas, update_load_balancers
 
 from manager.cluster.addresses import allocate_addresses
 from manager.cluster.networks import allocate_network

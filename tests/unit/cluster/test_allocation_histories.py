@@ -7,8 +7,8 @@ from ipaddress import ip_address, ip_interface, ip_network
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-from support.examples import examples
-from support.replicas import Replicas, update_load_balancers
+from support.harness.examples import examples
+from support.store.replicas import Replicas, update_load_balancers
 
 from manager.cluster.addresses import allocate_addresses
 from manager.cluster.network_spec import check_network_spec

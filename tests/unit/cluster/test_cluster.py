@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.replicas import Replicas
+from support.store.replicas import Replicas
 
 from manager.cluster.cluster import (
     forget_expired_certificates,

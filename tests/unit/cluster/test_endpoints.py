@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.replicas import Replicas
+from support.store.replicas import Replicas
 
 from manager.cluster.endpoints import HIGHEST_PORT, LOWEST_PORT, allocate_endpoint, needs_ingress
 from manager.cluster.networks import allocate_network

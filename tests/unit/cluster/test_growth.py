@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from support.replicas import Replicas
+from support.store.replicas import Replicas
 
 from manager.cluster.addresses import allocate_addresses
 from manager.cluster.networks import create_network, remove_network

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from support.replicas import Replicas
+from support.store.replicas import Replicas
 
 from manager.cluster import subnets as subnets_module
 from manager.cluster.addresses import allocate_addresses, assign_load_balancer

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ipaddress import IPv4Network, ip_network
 
 import pytest
-from support.replicas import Replicas
+from support.store.replicas import Replicas
 
 from manager.cluster.ingress import create_first_ingress
 from manager.cluster.networks import create_network

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from support.peers import put_peer, remove_peer, set_peers
+from support.namespaces.peers import put_peer, remove_peer, set_peers
 
 from agent.dataplane.model import DataplaneSettings, WantedState
 from agent.dataplane.plan import ipsec_keys

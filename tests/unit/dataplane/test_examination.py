@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from support.peers import put_peer
+from support.namespaces.peers import put_peer
 
 from agent import nft
 from agent.dataplane.model import DataplaneSettings

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import HealthCheck, given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
-from support.examples import examples
-from support.peers import put_peer, remove_peer, set_peers
+from support.harness.examples import examples
+from support.namespaces.peers import put_peer, remove_peer, set_peers
 
 from agent.dataplane.model import DataplaneSettings, DataplaneStats, WantedState
 from agent.dataplane.plan.objects import (

@@ -6,7 +6,7 @@ import ipaddress
 from typing import Any
 
 import pytest
-from support.peers import put_peer, remove_peer
+from support.namespaces.peers import put_peer, remove_peer
 
 from agent.dataplane.model import DataplaneSettings, WantedState
 from agent.dataplane.plan.objects import TUNNEL, PlannedTable, SetElement

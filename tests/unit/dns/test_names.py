@@ -9,7 +9,7 @@ from ipaddress import ip_address
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.examples import examples
+from support.harness.examples import examples
 
 from agent.dns.names import Family, NameRecord, NameTable, _Network, fold
 from swarm.util.ip import IPAddress

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.networks import World, network, published
+from support.samples.networks import World, network, published
 from support.waiting import until
 
 from agent.engines import driver as module

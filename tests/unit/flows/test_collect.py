@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from support.flows import flow, network, service
+from support.samples.flows import flow, network, service
 
 from swarm.reports.facts import Facts
 from swarm.reports.flows import RecordingFacts

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.flows import flow
+from support.samples.flows import flow
 
 from agent.flows import ledger, state
 from agent.flows.cursor import Count, Cursor, Element

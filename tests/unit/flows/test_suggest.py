@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.examples import examples
-from support.flows import flow, network, service
+from support.harness.examples import examples
+from support.samples.flows import flow, network, service
 
 from swarm.settings.policy import (
     ALLOW,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.gossip_peer import NET, Peer, network_event, start_peer
+from support.gossip.peer import NET, Peer, network_event, start_peer
 
 
 @pytest.fixture

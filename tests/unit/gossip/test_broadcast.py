@@ -7,7 +7,7 @@ import math
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.gossip_peer import Peer, bulk_sync, table_event
+from support.gossip.peer import Peer, bulk_sync, table_event
 
 from agent.gossip.networkdb import wire as ndb
 from agent.gossip.networkdb.broadcast import MAX_PACKETS, split_events, transmissions

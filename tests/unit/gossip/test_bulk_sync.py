@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.gossip_peer import (
+from support.gossip.peer import (
     NET,
     Peer,
     bulk_sync,

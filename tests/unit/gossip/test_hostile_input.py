@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from support.gossip import decode_frame
-from support.gossip_peer import (
+from support.gossip.lzw import compressed_message
+from support.gossip.peer import (
     NET,
     Peer,
     alive,
@@ -19,7 +19,7 @@ from support.gossip_peer import (
     suspect,
     table_event,
 )
-from support.lzw import compressed_message
+from support.gossip.simulation import decode_frame
 
 from agent.gossip import MemberState
 from agent.gossip.networkdb import wire as ndb

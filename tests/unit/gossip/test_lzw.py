@@ -8,7 +8,7 @@ import random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.lzw import compress, compress_without_clear
+from support.gossip.lzw import compress, compress_without_clear
 
 from agent.gossip.swim import lzw
 from swarm.errors import WireError

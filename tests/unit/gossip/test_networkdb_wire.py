@@ -7,7 +7,7 @@ import contextlib
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.gossip_peer import network_event, table_event
+from support.gossip.peer import network_event, table_event
 
 from agent.gossip.networkdb import wire
 from swarm.errors import WireError

@@ -7,7 +7,7 @@ import itertools
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.gossip_peer import KEYS
+from support.gossip.peer import KEYS
 
 from agent.gossip import GossipKey
 from agent.gossip.swim import security

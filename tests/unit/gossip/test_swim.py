@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from support.gossip_peer import Peer, alive, dead, suspect
+from support.gossip.peer import Peer, alive, dead, suspect
 
 from agent.gossip import MemberState
 from agent.gossip.rejects import GossipReject

@@ -10,8 +10,8 @@ import msgpack  # type: ignore[import-untyped]
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.gossip_peer import alive
-from support.lzw import compress, compressed_message
+from support.gossip.lzw import compress, compressed_message
+from support.gossip.peer import alive
 
 from agent.gossip import MemberState
 from agent.gossip.swim import wire

@@ -1,1 +1,1 @@
-from support.certificates import cluster, foreign, manager, worker  # noqa: F401  # fixtures
+from support.security.certificates import cluster, foreign, manager, worker  # noqa: F401  # fixtures

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from hypothesis import given
 from hypothesis import strategies as st
-from support.certificates import changed_bytes, cross_signed_by_docker, new_certificate
+from support.security.certificates import changed_bytes, cross_signed_by_docker, new_certificate
 
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.identity.authority import SigningCA, new_key_and_csr, new_root

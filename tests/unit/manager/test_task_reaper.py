@@ -6,7 +6,7 @@ import asyncio
 import dataclasses
 
 import pytest
-from support.networks import network
+from support.samples.networks import network
 from unit.store.conftest import MemoryLog
 
 from manager.clock import Clock

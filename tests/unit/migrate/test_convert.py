@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 
 import pytest
-from support import docker_files as files
-from support.docker_files import network, secret, service, state_of, task
+from support.docker import docker_files as files
+from support.docker.docker_files import network, secret, service, state_of, task
 
 from manager.cluster.node_move import never_replaced, running_counts, with_role
 from manager.migrate.convert import convert

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support import docker_files as files
-from support.docker_files import REMOVE, UPDATE, Log, secret, write
+from support.docker import docker_files as files
+from support.docker.docker_files import REMOVE, UPDATE, Log, secret, write
 
 from manager.migrate import docker_state, wal
 from manager.migrate.docker_state import LOG_DIR, read_docker_state

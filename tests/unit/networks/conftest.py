@@ -3,7 +3,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from support.networks import World
+from support.samples.networks import World
 
 from agent.ports import hostports
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from support.networks import World, network, request
+from support.samples.networks import World, network, request
 from support.waiting import until
 
 from swarm.errors import (

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from support.networks import CONTAINER, VTEP, World, network, request
+from support.samples.networks import CONTAINER, VTEP, World, network, request
 from support.waiting import until
 
 from agent.gossip.records import (

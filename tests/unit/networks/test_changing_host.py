@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.networks import World, request
+from support.samples.networks import World, request
 from support.waiting import until
 
 from agent.networks import allocation

@@ -4,7 +4,7 @@ from dataclasses import replace
 from itertools import permutations
 
 import pytest
-from support.networks import CONTAINER, network, request
+from support.samples.networks import CONTAINER, network, request
 
 from agent.networks import NetnsOwner, ServiceConfig
 

@@ -3,7 +3,7 @@
 from ipaddress import ip_address
 
 import pytest
-from support.networks import VTEP, network
+from support.samples.networks import VTEP, network
 
 from agent.endpoints import EndpointTable
 from agent.gossip.records import EndpointRecord

@@ -7,7 +7,7 @@ import ipaddress
 from dataclasses import replace
 
 import pytest
-from support.networks import (
+from support.samples.networks import (
     VIP,
     World,
     identities,

@@ -7,8 +7,8 @@ import socket
 from pathlib import Path
 
 import pytest
-from support.networks import CONTAINER, World, name_change, network, peer_change, request
-from support.ports import free_port
+from support.harness.ports import free_port
+from support.samples.networks import CONTAINER, World, name_change, network, peer_change, request
 from support.waiting import until
 
 from agent.dataplane.model import ReconcileFailure

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ipaddress import ip_address, ip_network
 
 import pytest
-from support.networks import VTEP, network, request
+from support.samples.networks import VTEP, network, request
 
 from agent.gossip.networkdb.wire import valid_name
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE, EndpointRecord, PeerRecord

@@ -5,7 +5,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
-from support.networks import World, identities, network, peer_change, request
+from support.samples.networks import World, identities, network, peer_change, request
 from support.waiting import until
 
 from agent.gossip.records import MAX_LABELS, Owner, decode_peer_untrusted

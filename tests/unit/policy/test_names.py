@@ -10,7 +10,7 @@ import dns.rrset
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.examples import examples
+from support.harness.examples import examples
 
 from agent.dns import messages
 from agent.dns.messages import Answer

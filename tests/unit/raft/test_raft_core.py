@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.examples import examples
+from support.harness.examples import examples
 
 from manager.raft import config as limits
 from manager.raft import messages as m

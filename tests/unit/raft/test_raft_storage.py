@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.examples import examples
+from support.harness.examples import examples
 
 from manager.raft import storage as storage_module
 from manager.raft.errors import CorruptStateError, RaftLockedError, StorageError

@@ -1,0 +1,1 @@
+"""Stock Docker engines, clients and swarms."""

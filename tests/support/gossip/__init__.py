@@ -1,0 +1,1 @@
+"""Simulated and real gossip nodes."""

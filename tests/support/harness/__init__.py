@@ -1,0 +1,1 @@
+"""Plugins and helpers that control how pytest runs the tests."""

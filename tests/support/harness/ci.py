@@ -1,0 +1,54 @@
+"""A pytest plugin for CI: a skipped test has failed unless its reason is listed here, and ``--failures`` lists what to rerun."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+ALLOWED = (
+    # The test shows the refusal of encrypted networks on a kernel without ESP; most kernels have it.
+    "this kernel has ESP",
+)
+
+
+def _forbid(report: pytest.TestReport | pytest.CollectReport) -> None:
+    if not report.skipped or not os.environ.get("CI"):
+        return
+    expected_failure = vars(report).pop("wasxfail", None) is not None
+    reason = "xfail" if expected_failure else report.longrepr[2].removeprefix("Skipped: ")
+    if reason not in ALLOWED:
+        report.outcome = "failed"
+        report.longrepr = f"skipped in CI, and not listed in tests/support/harness/ci.py: {reason}"
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport():
+    report = yield
+    _forbid(report)
+    return report
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_make_collect_report():
+    report = yield
+    _forbid(report)
+    return report
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--failures",
+        type=Path,
+        metavar="FILE",
+        help="if all tests ran, list the failed ones in FILE",
+    )
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int) -> None:
+    path = terminalreporter.config.getoption("failures")
+    if path and exitstatus == pytest.ExitCode.TESTS_FAILED:
+        stats = terminalreporter.stats
+        failed = {each.nodeid for kind in ("failed", "error") for each in stats.get(kind, ())}
+        path.write_text("".join(f"{name}\n" for name in sorted(failed)))

@@ -1,0 +1,13 @@
+"""``daemon_command.py NETNS UTS OPTION...`` is the daemon on a host of a lab, for ``support.harness.forks``."""
+
+import os
+import runpy
+import sys
+
+from swarmctl.lab.enter import enter
+
+if __name__ == "__main__":
+    os.setsid()
+    enter(*sys.argv[1:3])
+    del sys.argv[1:3]
+    runpy.run_module("agent", run_name="__main__", alter_sys=True)

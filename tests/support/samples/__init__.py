@@ -1,0 +1,1 @@
+"""Sample data and fake collaborators for unit tests."""

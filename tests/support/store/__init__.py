@@ -1,0 +1,1 @@
+"""Replicas of the store, groups of managers, and etcd."""
