@@ -12,10 +12,10 @@ import re
 
 from swarm.errors import PreconditionError
 
-VERSION = "0.4.0"
+VERSION = "0.5.0"
 """The package gets its version from here. Reading it from the package would cost every process 1 MiB."""
 
-_OLDEST = {(0, 3): 1, (0, 4): 1}
+_OLDEST = {(0, 3): 1, (0, 4): 1, (0, 5): 1}
 """The oldest minor release that a release accepts, where that is not the one before it."""
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
-from support.lab.releases import FIRST, LAST, SECOND, THIRD, Release, source_of, upgrade
+from support.lab.releases import FIRST, FOURTH, LAST, SECOND, THIRD, Release, source_of, upgrade
 
 from swarmctl.lab.processes import processes_of, wait_until
 
@@ -116,9 +116,11 @@ def populate(release: Release, lab) -> dict:
         "x=y",
         *SERVER,
     )
-    if release.commit in {THIRD, LAST}:  # these settings change the log to format 1
+    if release.commit in {THIRD, FOURTH, LAST}:  # these settings change the log to format 1
         old("network", "update", "--policy", "audit", "blue")
         old("service", "update", "--detach", "--allow-add", "8000 from any", "web")
+    if release.commit == LAST:  # an allowlist changes the log to format 3
+        old("service", "update", "--detach", "--label-add", "overswarm.clients=192.0.2.0/24", "web")
     release.swarm(
         lab, "w1", "run", "-d", "--name", "box", "--network", "blue", "-p", "9000:8000", *SERVER
     )
@@ -209,7 +211,7 @@ def check_scheduling(swarm) -> None:
     assert "w1" in swarm("service", "homes", "db")
 
 
-@pytest.mark.parametrize("commit", [SECOND, THIRD, LAST])
+@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH, LAST])
 def test_state_and_backup(commit, tmp_path):
     release = Release.extract(commit, tmp_path / commit)
     (tmp_path / "passphrase").write_text("correct horse battery\n")
@@ -219,7 +221,7 @@ def test_state_and_backup(commit, tmp_path):
             lab.build(["m1", "w1", "new"])
             before = populate(release, lab)
         old = partial(release.swarm, lab, "m1")
-        if commit == LAST:
+        if commit in {FOURTH, LAST}:
             use_scheduling(old, tmp_path / "config")
         else:  # these labels meant nothing yet
             labels = ("-l", "overswarm.sticky=perhaps", "-l", "overswarm.schedule=never")
@@ -234,7 +236,7 @@ def test_state_and_backup(commit, tmp_path):
         if commit == SECOND:  # it has no fast path, and starting one could drop packets
             assert "that ran before the upgrade" in cluster.swarm("w1", "info")
         cluster.swarm("m1", "service", "scale", "db=1")
-        if commit == LAST:
+        if commit in {FOURTH, LAST}:
             check_scheduling(partial(cluster.swarm, "m1"))
 
         lab.kill("m1")
@@ -243,5 +245,5 @@ def test_state_and_backup(commit, tmp_path):
         assert restored | {"tasks": []} == before | {
             "tasks": []
         }  # that of the lost manager is replaced
-        if commit == LAST:
+        if commit in {FOURTH, LAST}:
             check_scheduling(partial(cluster.swarm, "new"))

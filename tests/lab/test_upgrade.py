@@ -42,11 +42,7 @@ def site(release):
         engines = start_engines(lab, HOSTS)
         try:
             web = {"deploy": {"update_config": {"parallelism": 0}}}  # saves time
-            # That release lets only root reach its sockets, and lacks two labels for jobs.
-            with site_on(lab, root=True, web=web) as site:
-                site.stack.override(backup={"deploy": {"labels": {"overswarm.sticky": "false"}}})
-                file = site.stack.operator.home / "stack.yml"
-                file.write_text(re.sub(r".*overswarm.schedule.timeout.*\n", "", file.read_text()))
+            with site_on(lab, web=web) as site:
                 site.install()
                 yield site
         finally:
@@ -120,10 +116,8 @@ def test_upgrade_and_go_back(site, release) -> None:
         lab.run("w1", "iptables", "-I", "DOCKER-USER", *rule.split()).check_returncode()
         replace_daemons("old", upgrade)
         assert f"w1: the rule '{rule}'" in " ".join(cluster.attempt("m1", "doctor").stdout.split())
-        stack.operator.root = False
         stack.deploy("2")
         stack.await_update("web")
-        stack.operator.root = True
         replace_daemons("new", partial(downgrade, release=release))
         stack.back_up()
     assert site.client.requests[-1].release == "2"

@@ -19,8 +19,13 @@ from swarmctl.lab import processes
 from swarmctl.lab.cluster import Lab
 
 PROJECT = Path(__file__).resolve().parents[3]
-FIRST, SECOND, THIRD, LAST = "f8a804e", "b3cab31", "bd1c1e4", "5dc0dcb6"
-"""Commits of releases. The first two are 0.1.0, the third is 0.2.0, and the last is 0.3.0."""
+
+# The commits of the releases.
+FIRST = "f8a804e"  # 0.1.0
+SECOND = "b3cab31"  # 0.1.0
+THIRD = "bd1c1e4"  # 0.2.0
+FOURTH = "5dc0dcb6"  # 0.3.0
+LAST = "45639281"  # 0.4.0
 
 _UNKNOWN_OPTIONS = {FIRST: ("--engine", "--api-addr", "--share")}
 """What the lab passes to daemons, and a release does not know."""
