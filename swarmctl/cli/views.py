@@ -228,7 +228,7 @@ def _with_addresses(service: Row, ports: Sequence[dict[str, Any]]) -> Sequence[R
     """Add ``Addresses`` and ``Clients`` to the ports of a service or its tasks that have such limits."""
     spec, families = service["Spec"], ("overswarm.publish", "overswarm.clients")
     if any(key.startswith(families) for key in spec.get("Labels") or ()):
-        from swarmctl.cli.services.addressing import clients_of, published_on  # slow to import
+        from swarmctl.cli.port_labels import clients_of, published_on  # slow to import
 
         chosen = {
             (each["Protocol"], each.get("PublishedPort"))

@@ -7,11 +7,11 @@ from typing import Any
 
 import click
 
-from swarm.settings import addressing
-from swarm.settings import allowlists as client_lists
+from swarm.settings import addressing, allowlists
 from swarm.settings.addressing import ADDRESS, DISCOVERY, PUBLISH, SRV, VIP
 from swarmctl.cli.parsing.options import option, repeatable
 from swarmctl.cli.parsing.ports import Port, matches_target, service_ports
+from swarmctl.cli.port_labels import number_and_protocol, published_on
 from swarmctl.cli.services.values import Json
 
 
@@ -81,7 +81,7 @@ def edit_ports(spec: Json, added: Sequence[str], removed: Sequence[str]) -> None
                 for each in ports
             ):
                 raise click.BadParameter(
-                    f"port {_number(port)[0]} is given more than once, with different addresses"
+                    f"port {number_and_protocol(port)[0]} is given more than once, with different addresses"
                 )
             _change_labels(spec, {_label(port): ",".join(addresses)})
     for port in new:
@@ -107,18 +107,6 @@ def _stays(spec: Json, port: Port, text: str) -> bool:
     return bool(rest)
 
 
-def published_on(labels: Mapping[str, str], port: Mapping[str, Any]) -> list[str]:
-    """Return the prefixes of a port of a service's spec; empty if it is published on all addresses."""
-    settings = addressing.parse_lenient(labels)
-    return [addressing.show_prefix(each) for each in settings.prefixes_of(*_number(port))]
-
-
-def clients_of(labels: Mapping[str, str], port: Mapping[str, Any]) -> list[str] | None:
-    """Return the client list of a port of a service's spec; None if it admits everyone."""
-    clients = client_lists.clients_of(labels, *_number(port))
-    return None if clients is None else list(map(addressing.show_prefix, clients))
-
-
 def _drop_unused_labels(spec: Json, ports: Sequence[Port]) -> None:
     used = {key for port in ports for key in (PUBLISH, _label(port), _label(port).split("/")[0])}
     unused = set(filter(addressing.is_publish_key, spec.get("Labels") or ())) - used
@@ -131,10 +119,10 @@ def _drop_unused_lists(spec: Json, ports: Sequence[Port], new: Sequence[Port]) -
     The managers then refuse the update, instead of opening a port that has only been renumbered.
     """
     labels = spec.get("Labels") or {}
-    if all(client_lists.key_of(labels, *_number(port)) for port in new):
-        used = {key for port in ports for key in client_lists.keys_for(*_number(port))}
-        lists = {key for key, value in labels.items() if client_lists.is_setting(key, value)}
-        _change_labels(spec, dict.fromkeys(lists - used - {client_lists.CLIENTS}, ""))
+    if all(allowlists.key_of(labels, *number_and_protocol(port)) for port in new):
+        used = {key for port in ports for key in allowlists.keys_for(*number_and_protocol(port))}
+        lists = {key for key, value in labels.items() if allowlists.is_setting(key, value)}
+        _change_labels(spec, dict.fromkeys(lists - used - {allowlists.CLIENTS}, ""))
 
 
 def _merged(ports: Sequence[Port]) -> list[Port]:
@@ -152,15 +140,11 @@ def _merged(ports: Sequence[Port]) -> list[Port]:
 
 
 def _port_key(port: Port) -> tuple[Any, ...]:
-    return port["PublishMode"], port.get("PublishedPort", 0), *_number(port)
-
-
-def _number(port: Mapping[str, Any]) -> tuple[int, str]:
-    return port.get("PublishedPort") or port["TargetPort"], port["Protocol"]
+    return port["PublishMode"], port.get("PublishedPort", 0), *number_and_protocol(port)
 
 
 def _label(port: Port) -> str:
-    number, protocol = _number(port)
+    number, protocol = number_and_protocol(port)
     return f"{PUBLISH}.{number}/{protocol}"
 
 

@@ -192,7 +192,15 @@ HEAVY = {"aiohttp", "asyncio", "google", "grpc", "rich", "ssl", "structlog"}
 
 
 @pytest.mark.parametrize(
-    "module", ["node", "network", "service", "service_logs", "service_edit", "secrets_configs"]
+    "module",
+    [
+        "admin.node",
+        "networking.network",
+        "services.commands",
+        "services.logs",
+        "services.edit",
+        "services.secrets_configs",
+    ],
 )
 def test_commands_for_the_cluster_start_without_large_libraries(module: str) -> None:
     """They would take longer than the commands themselves."""
