@@ -153,6 +153,8 @@ MOVED = {
     "swarmctl.cli.stream": "swarmctl.cli.containers.stream",
     "swarmctl.cli.tasks": "swarmctl.cli.printing.tasks",
     "swarmctl.cli.ui": "swarmctl.cli.tools.ui",
+    "manager.cluster.client_lists": "manager.cluster.allowlists",
+    "swarmctl.diagnose.client_lists": "swarmctl.diagnose.allowlists",
 }
 """Old and new paths. The entry of a package covers its modules, and its result is looked up again."""
 

@@ -8,8 +8,7 @@ from typing import NamedTuple
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import SCHEDULER_LABEL
 from swarm.errors import InvalidArgumentError
-from swarm.settings import addressing
-from swarm.settings import allowlists as client_lists
+from swarm.settings import addressing, allowlists
 from swarm.settings.labels import PREFIX, Label, Place, find
 from swarmctl.label_spelling import meant_setting
 
@@ -81,7 +80,7 @@ def _correction(key: str, value: str, meant: Label, place: Place | None) -> str:
 
 def _why_idle(label: Label, key: str, spec: specs_pb2.ServiceSpec) -> str:
     labels = spec.annotations.labels
-    is_for_ports = addressing.is_publish_key(key) or label.key == client_lists.CLIENTS
+    is_for_ports = addressing.is_publish_key(key) or label.key == allowlists.CLIENTS
     if is_for_ports and not spec.endpoint.ports:
         return "the service publishes no port"
     if label.for_scheduler and SCHEDULER_LABEL in labels:

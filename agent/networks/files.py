@@ -6,7 +6,7 @@
 ``memory/<id>``             the gossip entries of other nodes, one line for each change
 ``policies``                the network policies, which :mod:`agent.policy` saves
 ``service-names``           the services on these networks, with or without tasks
-``ports.json``              published ports and their client lists (:mod:`agent.balancer`)
+``ports.json``              published ports and their allowlists (:mod:`agent.balancer`)
 ==========================  ==================================================================
 
 They survive a restart of the agent, not of the host, so nothing is synced to disk.

@@ -1,4 +1,4 @@
-"""Enforces the client lists of published ports on this host.
+"""Enforces the allowlists of published ports on this host.
 
 The managers send the lists, while gossip and tasks open the ports. To keep that order, the mesh
 publishes a port only once the managers have described it, and a task with a host-mode port starts
@@ -55,7 +55,7 @@ class ClientFilter:
         self._dataplane, self._keeper = dataplane, keeper
         saved, self._script = (run_dir / name for name in FILES)
         self.directory = PortDirectory(saved)
-        self.updates = RetryLoop("client lists", "clients.failed", RETRY_DELAY)
+        self.updates = RetryLoop("allowlists", "clients.failed", RETRY_DELAY)
         self._mesh: Mapping[PortId, tuple[IPNetwork, ...] | None] = {}
         self._watchers: list[Callable[[], None]] = []
         self._is_current = Watched(value=False)

@@ -18,8 +18,7 @@ from agent.ports.mesh_rules import restricted_ports
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.errors import HostError, SwarmError
 from swarm.model import PortConfig, PublishMode, Task
-from swarm.settings import addressing
-from swarm.settings import allowlists as client_lists
+from swarm.settings import addressing, allowlists
 from swarm.settings.allowlists import ANY
 from swarm.util.files import from_json, read_json, write_json
 from swarm.util.ip import IPNetwork
@@ -57,7 +56,7 @@ class PortDirectory:
     Attributes:
         ports: of all services. One that the managers have withdrawn stays while tasks use it.
         tasks: the host-mode ports of the tasks that may be running here, by task id.
-        is_required: a port that is missing here may have a client list, so it stays closed. False
+        is_required: a port that is missing here may have an allowlist, so it stays closed. False
             with managers that know no such lists.
     """
 
@@ -132,10 +131,10 @@ class PortDirectory:
             return task
         return replace(task, record=replace(record, ingress_ports=ports, restricted_ports=groups))
 
-    def with_lists(self) -> set[PortId]:
+    def ports_with_allowlist(self) -> set[PortId]:
         """Return the ports that do not admit every client."""
         ports = self.ports.values()
-        return {port.id for port in ports if client_lists.parse_lenient(port.clients) is not None}
+        return {port.id for port in ports if allowlists.parse_lenient(port.clients) is not None}
 
     def claims(self, tasks: Collection[Endpoint]) -> dict[PortId, Claim]:
         """Return the mesh's ports: those of the tasks, and of services that are between two tasks."""
@@ -177,9 +176,9 @@ def host_ports(task: Task) -> tuple[ServicePort, ...]:
             service_id=task.service_id,
             protocol=name[1],
             number=port.published_port,
-            clients=client_lists.show(client_lists.clients_of(labels, *name)),
+            clients=allowlists.show(allowlists.clients_of(labels, *name)),
             addresses=tuple(map(str, addressing.parse_lenient(labels).prefixes_of(*name))),
         )
-        for port, name in client_lists.named_ports(task.endpoint)
+        for port, name in allowlists.named_ports(task.endpoint)
         if port.publish_mode is PublishMode.HOST
     )

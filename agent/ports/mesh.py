@@ -246,7 +246,7 @@ class RoutingMesh:
         own = [address.ip for address in ingress.addresses]
         elements = {
             **mesh_rules.node_elements(nodes),
-            **mesh_rules.task_elements(tasks.values(), engines, directory.with_lists()),
+            **mesh_rules.task_elements(tasks.values(), engines, directory.ports_with_allowlist()),
             **mesh_rules.own_elements(await self._dataplane.task_addresses(network.id)),
         }
         egress = mesh_rules.egress_table(ingress.devices.values() if egress_hook else ())

@@ -213,11 +213,11 @@ def egress_elements(nodes: Collection[MeshNode]) -> Elements:
 def task_elements(
     tasks: Iterable[Endpoint],
     engines: Container[IPAddress],
-    with_lists: Container[tuple[str, str, int]] = (),
+    ports_with_allowlist: Container[tuple[str, str, int]] = (),
 ) -> Elements:
     """Return the elements for all tasks; ``engines`` has the addresses of those on Docker engines.
 
-    Other tasks must not get around the client lists of the ports ``with_lists``.
+    Other tasks must not get around the allowlists of the ports ``ports_with_allowlist``.
     """
     found: dict[str, dict[str, str]] = {
         f"{name}{version}": {}
@@ -230,7 +230,7 @@ def task_elements(
             found[f"engines{ip.version}"][f"{ip}"] = ""
         for port in task.record.ingress_ports if task.local else ():
             key = f"{ip} . {port.protocol.name.lower()}"
-            kind = "restricted" if _key(task, port) in with_lists else "open"
+            kind = "restricted" if _key(task, port) in ports_with_allowlist else "open"
             found[f"{kind}{ip.version}"][f"{key} . {port.target_port}"] = ""
             if port.published_port != port.target_port:
                 target = f"{ip} . {port.target_port}"

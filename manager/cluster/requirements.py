@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final, TypeAlias
 
 from manager.cluster import (
-    client_lists,
+    allowlists,
     devices,
     homes,
     network_options,
@@ -41,7 +41,7 @@ def _boolean_spellings(spec: ServiceSpec) -> Iterator[Requirement]:
 
 _OF_SERVICES: Final[tuple[Callable[[ServiceSpec], Iterable[Requirement]], ...]] = (
     service_addressing.requirements,
-    client_lists.requirements,
+    allowlists.requirements,
     _boolean_spellings,
     devices.requirements,
     homes.requirements,
@@ -80,7 +80,7 @@ def use_features(tx: Transaction, spec: ServiceSpec | NetworkSpec) -> None:
             policy.check_running_tasks(tx, spec)
         features = {feature for feature, _ in needed}
         tx.use_features(
-            scheduling=Feature.SCHEDULING in features, client_lists=Feature.CLIENT_LISTS in features
+            scheduling=Feature.SCHEDULING in features, allowlists=Feature.CLIENT_LISTS in features
         )
 
 

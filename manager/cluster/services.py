@@ -13,7 +13,7 @@ from enum import StrEnum
 from typing import Final
 
 from manager.cluster import homes, schedules
-from manager.cluster.client_lists import check_client_lists, check_replaced_list
+from manager.cluster.allowlists import check_allowlists, check_replaced_list
 from manager.cluster.edits import continues_deployment, edited
 from manager.cluster.endpoints import allocate_endpoint
 from manager.cluster.policy import check_service_policy, is_limited
@@ -255,7 +255,7 @@ def _with_endpoint(tx: Transaction, service: Service) -> Service:
     def check_rules(spec: ServiceSpec) -> None:
         attached = _resolve_networks(tx, spec)
         check_service_policy(spec, attached)
-        check_client_lists(spec, attached)
+        check_allowlists(spec, attached)
 
     check_changes(check_rules, service.spec, stored.spec if stored else None)
     try:

@@ -93,7 +93,7 @@ class RaftMembership:
         for release, is_too_old in (
             ("0.1", view.has_used_features),
             ("0.2", view.has_used_scheduling),
-            ("0.3", view.has_used_client_lists),
+            ("0.3", view.has_used_allowlists),
         ):
             if is_too_old and str(caller.metadata.get(VERSION_KEY)).startswith(f"{release}."):
                 raise PreconditionError(

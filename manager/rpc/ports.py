@@ -9,7 +9,7 @@ from manager.cluster.service_spec import is_job
 from manager.store import View, holds_addresses
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.model import PortConfig, PublishMode, Service, Task
-from swarm.settings import allowlists as client_lists
+from swarm.settings import allowlists
 
 
 class PortFeeds:
@@ -48,21 +48,21 @@ def describe(service: Service, tasks: Iterable[Task]) -> pb.ServicePorts:
     lists: dict[str, int] = {}
 
     def add(port: PortConfig, name: tuple[int, str], *sources: Mapping[str, str]) -> pb.PortPolicy:
-        texts = (source[key] for source in sources if (key := client_lists.key_of(source, *name)))
-        position = lists.setdefault(next(texts, client_lists.ANY), len(lists))
+        texts = (source[key] for source in sources if (key := allowlists.key_of(source, *name)))
+        position = lists.setdefault(next(texts, allowlists.ANY), len(lists))
         message = pb.PortPolicy(protocol=name[1], number=port.published_port, client_list=position)
         return ports.setdefault((name[1], port.published_port), message)
 
     is_idle = is_job(spec) or (spec.replicated is not None and not spec.replicated.replicas)
     settings = addressing_of(spec)
-    for port, name in client_lists.named_ports(service.endpoint):
+    for port, name in allowlists.named_ports(service.endpoint):
         message = add(port, name, labels)
         message.in_mesh = port.publish_mode is PublishMode.INGRESS
         message.addresses[:] = map(str, settings.prefixes_of(*name))
     previous = (service.previous_spec or spec).annotations.labels
     for task in tasks:
         if holds_addresses(task) and task.endpoint != service.endpoint:
-            for port, name in client_lists.named_ports(task.endpoint):
+            for port, name in allowlists.named_ports(task.endpoint):
                 if (name[1], port.published_port) not in ports:
                     own = task.service_annotations.labels
                     add(port, name, labels, previous, own).retired = True

@@ -75,8 +75,8 @@ All managers know such a setting when it is accepted. One that is downgraded lat
 SCHEDULING_FORMAT: Final = 2
 """Likewise, from the first use of a setting whose fields release 0.2.0 would drop (``Feature.SCHEDULING``)."""
 
-CLIENT_LISTS_FORMAT: Final = 3
-"""Likewise, from the first client list: under a leader of release 0.3.0, its port would be open."""
+ALLOWLISTS_FORMAT: Final = 3
+"""Likewise, from the first allowlist: under a leader of release 0.3.0, its port would be open."""
 
 NetworkOf: TypeAlias = Callable[[str], Network | None]
 """Returns the stored network with an id."""
@@ -236,7 +236,7 @@ def check_format(number: int) -> None:
 
     This manager must stop then: if it skipped what it cannot read, its state would differ from the others'.
     """
-    if number > CLIENT_LISTS_FORMAT:
+    if number > ALLOWLISTS_FORMAT:
         raise InvariantError(
             f"a newer release has written the managers' log (format {number}), which Overswarm {version()} cannot"
             " read: install the other managers' release on this node"

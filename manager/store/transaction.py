@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeVar
 from manager.store.addresses import LEASE, AddressPool
 from manager.store.claims import UniqueKey
 from manager.store.log_format import (
-    CLIENT_LISTS_FORMAT,
+    ALLOWLISTS_FORMAT,
     FEATURES_FORMAT,
     FORMAT,
     MAX_CHANGES,
@@ -80,9 +80,9 @@ class View:
         return self._state.format >= SCHEDULING_FORMAT
 
     @property
-    def has_used_client_lists(self) -> bool:
+    def has_used_allowlists(self) -> bool:
         """Whether managers of release 0.3.0 can no longer read the log either."""
-        return self._state.format >= CLIENT_LISTS_FORMAT
+        return self._state.format >= ALLOWLISTS_FORMAT
 
     def last_port(self, protocol: str) -> int:
         """Return the last port that was allocated in order for ``tcp``, ``udp`` or ``sctp``, or 0."""
@@ -239,11 +239,11 @@ class Transaction(View):
         pool.take(number, LEASE, self._undo, in_order=in_order)
         self._leases.append((pool, number))
 
-    def use_features(self, *, scheduling: bool = False, client_lists: bool = False) -> None:
+    def use_features(self, *, scheduling: bool = False, allowlists: bool = False) -> None:
         """Make the log unreadable, from now on, for managers that would ignore a setting of this transaction."""
         self._format = max(self._format, SCHEDULING_FORMAT if scheduling else FEATURES_FORMAT)
-        if client_lists:
-            self._format = max(self._format, CLIENT_LISTS_FORMAT)
+        if allowlists:
+            self._format = max(self._format, ALLOWLISTS_FORMAT)
 
     @contextmanager
     def part(self) -> Iterator[None]:

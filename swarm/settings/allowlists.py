@@ -22,22 +22,22 @@ ANY: Final = "any"
 NONE: Final = "none"
 
 MAX_CLIENTS: Final = 256
-"""Addresses and prefixes in the client list of a published port."""
+"""Addresses and prefixes in the allowlist of a published port."""
 
-ClientList: TypeAlias = tuple[IPNetwork, ...] | None
+Allowlist: TypeAlias = tuple[IPNetwork, ...] | None
 """None admits every client."""
 
 _KEY: Final = re.compile(rf"{re.escape(CLIENTS)}(?:\.[1-9][0-9]{{0,4}}(?:/(?:tcp|udp|sctp))?)?")
 
 
 def is_setting(key: str, value: str) -> bool:
-    """Return whether a label is meant as a client list. It may still be invalid."""
+    """Return whether a label is meant as an allowlist. It may still be invalid."""
     return (key == CLIENTS or key.startswith(f"{CLIENTS}.")) and any(
         entry.lower() in {ANY, NONE} or is_address_like(entry) for entry in _entries(value)
     )
 
 
-def parse_label(key: str, value: str) -> ClientList:
+def parse_label(key: str, value: str) -> Allowlist:
     """Return the list in a label, or raise InvalidArgumentError."""
     if not _KEY.fullmatch(key):
         raise InvalidArgumentError(f"label {key[:80]}: write {CLIENTS}[.PORT[/tcp|udp|sctp]]")
@@ -47,7 +47,7 @@ def parse_label(key: str, value: str) -> ClientList:
         raise InvalidArgumentError(f"label {key}: {error}") from None
 
 
-def parse_lenient(text: str) -> ClientList:
+def parse_lenient(text: str) -> Allowlist:
     """Parse a list that no manager may have checked; an invalid one admits nobody."""
     try:
         return _parse(text)
@@ -55,11 +55,11 @@ def parse_lenient(text: str) -> ClientList:
         return ()
 
 
-def show(clients: ClientList) -> str:
+def show(clients: Allowlist) -> str:
     return ANY if clients is None else ", ".join(map(show_prefix, clients)) or NONE
 
 
-def admits(clients: ClientList, address: IPAddress) -> bool:
+def admits(clients: Allowlist, address: IPAddress) -> bool:
     return clients is None or any(address in prefix for prefix in clients)
 
 
@@ -74,7 +74,7 @@ def key_of(labels: Mapping[str, str], number: int, protocol: str) -> str:
     return next((key for key in keys if key in labels and is_setting(key, labels[key])), "")
 
 
-def clients_of(labels: Mapping[str, str], number: int, protocol: str) -> ClientList:
+def clients_of(labels: Mapping[str, str], number: int, protocol: str) -> Allowlist:
     key = key_of(labels, number, protocol)
     return parse_lenient(labels[key]) if key else None
 
@@ -152,7 +152,7 @@ def _entries(text: str) -> list[str]:
 
 
 @lru_cache(maxsize=256)
-def _parse(text: str) -> ClientList:
+def _parse(text: str) -> Allowlist:
     entries = _entries(text)
     if not entries:
         raise InvalidArgumentError(f"the list is empty; give addresses, '{NONE}' or '{ANY}'")

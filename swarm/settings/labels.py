@@ -15,8 +15,7 @@ from typing import Final, TypeAlias
 from swarm import contract
 from swarm.errors import InvalidArgumentError
 from swarm.features import FEATURES_LABEL
-from swarm.settings import addressing, balancing, cron, devices, network_options, policy
-from swarm.settings import allowlists as client_lists
+from swarm.settings import addressing, allowlists, balancing, cron, devices, network_options, policy
 from swarm.settings.label_values import boolean_of, parse_boolean, parse_duration
 from swarm.settings.routes import ROUTES_LABEL
 
@@ -207,10 +206,10 @@ LABELS: Final = (
         "publishes ports only on the nodes' addresses in these prefixes",
     ),
     Label(
-        key=client_lists.CLIENTS,
+        key=allowlists.CLIENTS,
         suffix="[.PORT[/PROTOCOL]]",
-        parse=client_lists.parse_label,
-        is_setting=client_lists.is_setting,
+        parse=allowlists.parse_label,
+        is_setting=allowlists.is_setting,
         change=Change.AT_ONCE,
         values="`PREFIX, ...`, `none`, `any`",
         meaning="the clients that may use published ports",

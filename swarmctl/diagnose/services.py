@@ -61,7 +61,7 @@ def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> It
 
 
 def _judge_clients(facts: ClusterFacts, service: Service) -> Iterator[Check]:
-    """Docker and earlier releases store a client list without checking the nodes."""
+    """Docker and earlier releases store an allowlist without checking the nodes."""
     key = effective_key(service.spec)
     unable = [
         name

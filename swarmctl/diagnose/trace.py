@@ -26,8 +26,8 @@ from swarm.reports.facts import (
 )
 from swarmctl.diagnose import delivery
 from swarmctl.diagnose.addressing import explain
+from swarmctl.diagnose.allowlists import explain_refusal, explain_unknown_source, from_outside
 from swarmctl.diagnose.check import Check, first_failure, passed
-from swarmctl.diagnose.client_lists import explain_refusal, explain_unknown_source, from_outside
 from swarmctl.diagnose.names import Located, Names, describe, judge_source, judge_target
 from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.diagnose.path import Path, judge_outside, judge_path

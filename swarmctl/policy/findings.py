@@ -14,8 +14,7 @@ from swarm.api import codec
 from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
 from swarm.api.docker.swarmkit.types_pb2 import PortConfig
 from swarm.errors import InvalidArgumentError
-from swarm.settings import allowlists as client_lists
-from swarm.settings import policy
+from swarm.settings import allowlists, policy
 from swarm.settings.labels import Place, invalid_values, mode_errors
 from swarm.settings.policy import ALLOW, STACK_LABEL, Client, Kind, Mode, Rule
 from swarmctl.label_warnings import (
@@ -168,20 +167,20 @@ class Specs:
     def of_service(self, name: str) -> Iterator[Finding]:
         spec, subject = self.services[name], _Subject(SERVICE, name)
         errors = _errors(policy.check_labels, spec.annotations.labels, Place.SERVICE)
-        yield from subject.invalid(dict.fromkeys((*errors, *self._client_list_errors(spec))))
+        yield from subject.invalid(dict.fromkeys((*errors, *self._allowlist_errors(spec))))
         if mode := spec.WhichOneof("mode"):
             yield from subject.invalid(mode_errors(spec.annotations.labels, mode))
         yield from subject.ignored(ignored_service_labels(spec))
         yield from self.rules_of_service(name)
 
-    def _client_list_errors(self, spec: ServiceSpec) -> Iterator[str]:
+    def _allowlist_errors(self, spec: ServiceSpec) -> Iterator[str]:
         labels = spec.annotations.labels
-        if any(key.startswith(client_lists.CLIENTS) for key in labels):
+        if any(key.startswith(allowlists.CLIENTS) for key in labels):
             targets = {config.target for config in (*spec.task.networks, *spec.networks)}
             networks = (self._by_id.get(target, self.networks.get(target)) for target in targets)
             drivers = {network.driver_config.name for network in networks if network is not None}
             ports = [codec.decode(model.PortConfig, port) for port in spec.endpoint.ports]
-            yield from client_lists.errors(labels, ports, drivers | (targets & {"host"}))
+            yield from allowlists.errors(labels, ports, drivers | (targets & {"host"}))
 
     def rules_of_network(self, name: str) -> Iterator[Finding]:
         """Yield the findings about a network's rules for standalone containers and prefixes."""
@@ -216,7 +215,7 @@ class Specs:
             )
             yield from self._unmatched(subject, name, rules, _stack(spec), networks)
         if set(modes.values()) - {Mode.OPEN}:
-            unlisted = [port for port in spec.endpoint.ports if not _has_client_list(labels, port)]
+            unlisted = [port for port in spec.endpoint.ports if not _has_allowlist(labels, port)]
             yield from _published(subject, unlisted, rules, restricted=ALLOW in labels)
         yield from _wrong_ports(subject, spec.endpoint.ports, rules)
 
@@ -352,14 +351,14 @@ def _published(
             f"{subject.name} publishes port {listed}, which the network's policy does not cover",
             "whoever reaches the published address can connect without a rule. If that is"
             f" intended, add the rule '{exposed[0]} from any'; if not, list its clients in the"
-            f" label {client_lists.CLIENTS}.PORT",
+            f" label {allowlists.CLIENTS}.PORT",
             is_problem=restricted,
         )
 
 
-def _has_client_list(labels: Mapping[str, str], port: PortConfig) -> bool:
+def _has_allowlist(labels: Mapping[str, str], port: PortConfig) -> bool:
     number = port.published_port or port.target_port
-    clients = client_lists.clients_of(labels, number, _ports(port, number).protocol)
+    clients = allowlists.clients_of(labels, number, _ports(port, number).protocol)
     return clients is not None and all(prefix.prefixlen for prefix in clients)
 
 

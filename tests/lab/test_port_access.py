@@ -157,7 +157,7 @@ def test_a_change_restarts_no_task_and_cuts_off_only_removed_clients(lab):
     await_open(lab, "stranger", ports)
     assert "admits 10.77.0.4" in cluster.swarm("m1", "trace", "10.77.0.4", "w1", "-p", "8000")
     unpublished = cluster.attempt("m1", "trace", "10.77.0.4", "web", "-p", "99").stdout
-    assert "web has no published port 99 with a client list" in unpublished
+    assert "web has no published port 99 with an allowlist" in unpublished
     (service,) = json.loads(cluster.swarm("m1", "service", "inspect", "web"))
     assert service["Endpoint"]["Ports"][0]["Clients"] == [*LIST.split(","), "10.77.0.4"]
 

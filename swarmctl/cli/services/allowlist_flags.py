@@ -1,4 +1,4 @@
-"""The options of ``swarm service create`` and ``update`` that edit the client lists of ports."""
+"""The options of ``swarm service create`` and ``update`` that edit the allowlists of ports."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import click
 
-from swarm.settings import allowlists as client_lists
-from swarm.settings.allowlists import CLIENTS, ClientList
+from swarm.settings import allowlists
+from swarm.settings.allowlists import CLIENTS, Allowlist
 from swarmctl.cli.parsing.options import repeatable
 from swarmctl.cli.printing.output import print_warning
 
@@ -32,7 +32,7 @@ def edit_clients(spec: dict[str, Any], flags: Mapping[str, Any]) -> None:
         for text in flags.get(name, ()):
             port, _, value = text.rpartition("=")
             key = f"{CLIENTS}.{port}" if port else CLIENTS
-            given = client_lists.parse_label(key, value)
+            given = allowlists.parse_label(key, value)
             if specific := next((own for own in labels if own.startswith(f"{key}/")), ""):
                 raise click.BadParameter(
                     f"label {specific} takes precedence: name the protocol too", param_hint=name
@@ -43,14 +43,14 @@ def edit_clients(spec: dict[str, Any], flags: Mapping[str, Any]) -> None:
                 given = _without(_current(labels, key), given)
             elif given is not None and not replaces:
                 given = tuple(dict.fromkeys((*(_current(labels, key) or ()), *given)))
-            labels[key], spec["Labels"] = client_lists.show(given), labels
+            labels[key], spec["Labels"] = allowlists.show(given), labels
     if CLIENTS in edited:
         _warn_about_other_lists(labels, edited)
 
 
 def _warn_about_other_lists(labels: Mapping[str, str], edited: Collection[str]) -> None:
     for key, value in sorted(labels.items()):
-        if key not in edited and client_lists.is_setting(key, value):
+        if key not in edited and allowlists.is_setting(key, value):
             port = key.removeprefix(f"{CLIENTS}.")
             print_warning(
                 f"port {port} keeps its own list ({value}); to change that, put '{port}=' before"
@@ -58,19 +58,19 @@ def _warn_about_other_lists(labels: Mapping[str, str], edited: Collection[str]) 
             )
 
 
-def _current(labels: Mapping[str, str], key: str) -> ClientList:
+def _current(labels: Mapping[str, str], key: str) -> Allowlist:
     """Return the list of a key, or else that of the more general one which it would override."""
     for own in (key, key.partition("/")[0], CLIENTS):
-        if client_lists.is_setting(own, labels.get(own, "")):
-            return client_lists.parse_lenient(labels[own])
+        if allowlists.is_setting(own, labels.get(own, "")):
+            return allowlists.parse_lenient(labels[own])
     return None
 
 
-def _without(current: ClientList, removed: ClientList) -> ClientList:
+def _without(current: Allowlist, removed: Allowlist) -> Allowlist:
     if not current or not removed or not set(removed) <= set(current):
         raise click.BadParameter(
-            f"the list does not have {client_lists.show(removed)}; it has:"
-            f" {client_lists.show(current)}",
+            f"the list does not have {allowlists.show(removed)}; it has:"
+            f" {allowlists.show(current)}",
             param_hint="--clients-rm",
         )
     return tuple(prefix for prefix in current if prefix not in removed)

@@ -38,7 +38,7 @@ def trace(client: Client, source: str, target: str, port: int, form: str) -> int
     All nodes along the path compare their actual state with the desired state, and send packets to each other. Run this
     on a manager; a worker can test only its own end.
 
-    With the address of an outside client in place of CONTAINER, this checks the client lists of the
+    With the address of an outside client in place of CONTAINER, this checks the allowlists of the
     ports that a service or node publishes.
 
     The exit status is 1 if something on the path does not work.

@@ -40,7 +40,7 @@ def test_a_port_stays_closed_until_its_list_is_known(tmp_path):
     restarted = started(tmp_path, has_networks=True)
     assert restarted.described(TASK) == TASK
     assert restarted.claims([])[PORT].is_held
-    elements = task_elements([TASK], (), restarted.with_lists())
+    elements = task_elements([TASK], (), restarted.ports_with_allowlist())
     assert (len(elements["open4"]), len(elements["restricted4"])) == (0, 1)
 
 
@@ -53,7 +53,7 @@ def test_a_removed_port_keeps_its_list_while_a_task_has_it(tmp_path, news):
     directory = started(tmp_path)
     directory.update(message("none", in_mesh=True), ())
     directory.update(news, {PORT})
-    assert directory.with_lists() == {PORT}
+    assert directory.ports_with_allowlist() == {PORT}
     assert not directory.claims([TASK])[PORT].is_held
     directory.update(WatchPortsResponse(complete=True), ())
     assert not directory.ports

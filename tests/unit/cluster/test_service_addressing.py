@@ -21,7 +21,7 @@ from manager.cluster.services import (
 )
 from manager.cluster.tasks import is_current
 from manager.rpc.ports import PortFeeds
-from manager.store.log_format import CLIENT_LISTS_FORMAT, FEATURES_FORMAT
+from manager.store.log_format import ALLOWLISTS_FORMAT, FEATURES_FORMAT
 from swarm import model
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.overswarm.v1 import store_pb2
@@ -371,20 +371,20 @@ def addresses(count):
         ({"clients": "none"}, {"ports": (), "networks": ("host",)}, "not publish any port"),
     ],
 )
-def test_a_client_list_that_would_leave_its_port_open_is_refused(swarm, labels, settings, error):
+def test_an_allowlist_that_would_leave_its_port_open_is_refused(swarm, labels, settings, error):
     swarm.transact(lambda tx: [tx.create(network) for network in PREDEFINED])
     with pytest.raises(InvalidArgumentError, match=error):
         swarm.put(labels, **settings)
 
 
 @pytest.mark.parametrize("typo", ["office.example", "non", "$OFFICE"])
-def test_a_typo_in_place_of_a_client_list_does_not_open_the_port(swarm, typo):
+def test_a_typo_in_place_of_an_allowlist_does_not_open_the_port(swarm, typo):
     swarm.put({"clients": "10.0.0.1"})
     with pytest.raises(InvalidArgumentError, match=r"overswarm\.clients: .* is not an IP address"):
         swarm.put({"clients": typo})
 
 
-def test_a_client_list_replaces_no_task_and_excludes_older_managers(swarm):
+def test_an_allowlist_replaces_no_task_and_excludes_older_managers(swarm):
     swarm.put({"clients": "acme", "clients.vip": "gold"})  # the user's own labels
     swarm.place(1)
     (task,) = swarm.view.tasks
@@ -393,7 +393,7 @@ def test_a_client_list_replaces_no_task_and_excludes_older_managers(swarm):
         service = swarm.put(labels)
         assert (is_current(service, task), service.update_status) == (True, None)
     snapshot = store_pb2.StoreSnapshot.FromString(swarm.replicas.machines[0].snapshot())
-    assert snapshot.format == CLIENT_LISTS_FORMAT
+    assert snapshot.format == ALLOWLISTS_FORMAT
 
 
 def test_nodes_get_the_most_specific_list_and_the_ports_of_outdated_tasks(swarm):

@@ -8,8 +8,8 @@ from swarm import model
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.reports.facts import EndpointFacts
 from swarmctl.diagnose.addressing import explain
+from swarmctl.diagnose.allowlists import explain_refusal
 from swarmctl.diagnose.check import failed
-from swarmctl.diagnose.client_lists import explain_refusal
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.diagnose.names import Located, Names, judge_target
 from swarmctl.diagnose.services import judge_services
@@ -77,7 +77,7 @@ def test_a_container_is_a_client_with_the_address_of_its_node(node_id, target, t
     assert text in explain_refusal(check, names, 8080, [SERVICE], nodes).text
 
 
-def test_the_doctor_names_the_nodes_that_ignore_a_stored_client_list():
+def test_the_doctor_names_the_nodes_that_ignore_a_stored_allowlist():
     def node(labels):
         engine = model.EngineDescription(labels=labels)
         return model.Node(description=model.NodeDescription(engine=engine))

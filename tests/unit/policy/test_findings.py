@@ -72,7 +72,7 @@ def test_sound_settings_have_no_findings(server):
         (80, "10.0.0.0/8", ["invalid", "published-port"]),
     ],
 )
-def test_a_client_list_covers_its_published_port(port, clients, faults):
+def test_an_allowlist_covers_its_published_port(port, clients, faults):
     web = service("web", ports=[(8080, 80)], labels={f"overswarm.clients.{port}": clients})
     assert [finding.fault for finding in found(web)] == faults
 

@@ -8,18 +8,18 @@ from manager.cluster.network_spec import is_local
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
 from swarm.model import Network, ServiceSpec
-from swarm.settings import allowlists as client_lists
+from swarm.settings import allowlists
 from swarm.specs import container_of
 
 
-def check_client_lists(spec: ServiceSpec, networks: Iterable[Network]) -> None:
+def check_allowlists(spec: ServiceSpec, networks: Iterable[Network]) -> None:
     """Refuse a list that would not close its port, for a service on these networks."""
     labels, ports = spec.annotations.labels, spec.endpoint.ports if spec.endpoint else ()
     drivers = (network.spec.driver_config for network in networks if is_local(network.spec))
-    for error in client_lists.errors(labels, ports, {driver.name for driver in drivers if driver}):
+    for error in allowlists.errors(labels, ports, {driver.name for driver in drivers if driver}):
         raise InvalidArgumentError(error)
     for key, value in container_of(spec.task).labels.items() if ports else ():
-        if client_lists.is_setting(key, value) and key not in labels:
+        if allowlists.is_setting(key, value) and key not in labels:
             raise InvalidArgumentError(
                 f"{key[:80]} is a label of the service, not of its containers: set it with --label,"
                 " or under deploy.labels in a stack file"
@@ -28,14 +28,14 @@ def check_client_lists(spec: ServiceSpec, networks: Iterable[Network]) -> None:
 
 def check_replaced_list(current: ServiceSpec, spec: ServiceSpec) -> None:
     """Refuse to replace a list by a value that would count as the user's own label, and so open the ports."""
-    key = client_lists.CLIENTS
+    key = allowlists.CLIENTS
     old, new = current.annotations.labels.get(key, ""), spec.annotations.labels.get(key)
     has_ports = spec.endpoint is not None and spec.endpoint.ports
-    if has_ports and new not in {None, old} and client_lists.is_setting(key, old):
-        client_lists.parse_label(key, spec.annotations.labels[key])
+    if has_ports and new not in {None, old} and allowlists.is_setting(key, old):
+        allowlists.parse_label(key, spec.annotations.labels[key])
 
 
 def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
     """Yield the feature if a port has a list, with the label that needs it."""
-    if key := client_lists.effective_key(spec):
+    if key := allowlists.effective_key(spec):
         yield Feature.CLIENT_LISTS, f"label {key}"

@@ -1,4 +1,4 @@
-"""What the client lists of published ports mean for a trace. Pure."""
+"""What the allowlists of published ports mean for a trace. Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from typing import Final
 
 from swarm.model import Node, Service
-from swarm.settings import allowlists as client_lists
+from swarm.settings import allowlists
 from swarm.settings.allowlists import CLIENTS
 from swarm.util.ip import IPAddress
 from swarmctl.diagnose.check import Check, failed, passed, unknown
@@ -21,7 +21,7 @@ FAULT: Final = "unlisted-client"
 def from_outside(
     names: Names, port: int, services: Iterable[Service], nodes: Sequence[Node]
 ) -> list[Check]:
-    """Return the hops from an address that no container has to a port with a client list.
+    """Return the hops from an address that no container has to a port with an allowlist.
 
     The target is a service or a node. The result is empty if this is another kind of trace.
     """
@@ -44,7 +44,7 @@ def from_outside(
 def explain_unknown_source(check: Check, names: Names, port: int) -> Check:
     """Add why an address that no container has was not traced as an outside client."""
     ports = f"port {port}" if port else "port"
-    reason = f"{names.target} has no published {ports} with a client list"
+    reason = f"{names.target} has no published {ports} with an allowlist"
     return replace(check, fix=f"{check.fix}. If it is an outside client: {reason}")
 
 
@@ -65,14 +65,14 @@ def _judge(services: Iterable[Service], number: int, client: IPAddress | None) -
     """Yield a check for each list of a port, or of all for 0. None is a container on that node."""
     for service in services:
         name, labels = _name(service), service.spec.annotations.labels
-        for port, in_labels in client_lists.named_ports(service.endpoint):
-            key = client_lists.key_of(labels, *in_labels)
+        for port, in_labels in allowlists.named_ports(service.endpoint):
+            key = allowlists.key_of(labels, *in_labels)
             if not key or number not in {0, port.published_port}:
                 continue
-            clients = client_lists.clients_of(labels, *in_labels)
+            clients = allowlists.clients_of(labels, *in_labels)
             subject = f"port {port.published_port}/{in_labels[1]} of service {name}"
-            listed = f"{key}: {client_lists.show(clients)}"
-            if clients is None or (client and client_lists.admits(clients, client)):
+            listed = f"{key}: {allowlists.show(clients)}"
+            if clients is None or (client and allowlists.admits(clients, client)):
                 yield passed("clients", f"{subject} admits {client} ({listed})")
             elif client is None:
                 text = f"{subject} admits containers only if their bridge is listed ({listed})"
