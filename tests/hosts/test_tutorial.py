@@ -13,12 +13,13 @@ from pathlib import Path
 import pytest
 from support.application import images
 from support.application.registry import ADDRESS, PASSWORD, USER, Registry
+from support.docker.readme import comparable, console_steps
 from support.hosts.systemd_hosts import booted_hosts
 from support.lab.releases import PROJECT
 from support.waiting import eventually
 
 PAGE = (PROJECT / "docs/start/tutorial.md").read_text()
-STEPS = re.findall(r"(?m)^(\w+)\$ (.*)\n((?:(?!\w+\$ |```).*\n)*)", PAGE)
+STEPS = console_steps(PAGE)
 """Host, command and output. Where the page shows no output, the command only has to succeed."""
 
 REPEATABLE = ("docker node ls", "docker stack services", "curl", "swarm flows")
@@ -63,11 +64,6 @@ class Reader:
         else:
             output = self.type(host, command)
             assert not shown or comparable(output) == comparable(shown), command
-
-
-def comparable(output):
-    """Return the words of an output, without IDs and the engine's version."""
-    return re.sub(r"\b([a-z0-9]{25}|[a-z0-9]{12}|[\d.]+\+dfsg\d)\b", "*", output).split()
 
 
 @pytest.fixture
