@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
+from support.lab.mesh_connections import open_connections
 from support.lab.releases import FIRST, FOURTH, LAST, SECOND, THIRD, Release, source_of, upgrade
 
 from swarmctl.lab.processes import processes_of, wait_until
@@ -228,9 +229,12 @@ def test_state_and_backup(commit, tmp_path):
             old("service", "create", "--name", "db", "--replicas", "0", *labels, "sleep", "600")
         old("backup", *backup)
         cluster = Cluster(lab)
-        for host in ("m1", "w1", "new"):
-            upgrade(lab, host)
-        lab.await_ready("m1", 2)
+        # The routing mesh of 0.3.0 translated connections differently.
+        mesh_hosts = ("m1", "w1") if commit == FOURTH else ()
+        with open_connections(lab, mesh_hosts, before["ports"][0]):
+            for host in ("m1", "w1", "new"):
+                upgrade(lab, host)
+            lab.await_ready("m1", 2)
         assert cluster.eventually_fetches("m1", "blue", "http://box:8000/hostname")
         assert stored(partial(cluster.swarm, "m1")) == before
         if commit == SECOND:  # it has no fast path, and starting one could drop packets

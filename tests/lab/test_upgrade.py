@@ -6,8 +6,6 @@ No request fails, no task restarts, and no packet, row or write to the store is 
 from __future__ import annotations
 
 import re
-import socket
-from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -16,11 +14,11 @@ from support.application.site import site_on
 from support.docker.mixed import engine_lab
 from support.lab.cluster import PROGRAM, Cluster
 from support.lab.majority import MANAGERS, await_managers, await_writes, leader_of, others
+from support.lab.mesh_connections import open_connections
 from support.lab.releases import LAST, Release, downgrade, source_of, upgrade
 from support.lab.writer import Ledger, Writer, check
 from support.waiting import eventually
 
-from swarm.linux.netns import in_netns
 from swarmctl.lab.engine import destroy_engines, start_engines
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
@@ -47,26 +45,6 @@ def site(release):
                 yield site
         finally:
             destroy_engines(engines.values())
-
-
-@contextmanager
-def open_connections(lab, port):
-    """Begin a request through each node's routing mesh, and finish it after the block."""
-    with ExitStack() as stack:
-        clients = []
-        for host in HOSTS:
-            address = lab.state.require(host).address
-            fetch = partial(
-                lab.run, "m1", "curl", "-sf", "-m5", "--noproxy", "*", f"{address}:{port}"
-            )
-            eventually(fetch, lambda result: result.returncode == 0)
-            with in_netns(lab.state.netns("m1")):
-                clients.append(stack.enter_context(socket.create_connection((address, port), 30)))
-            clients[-1].sendall(b"GET / HTTP/1.0\r\n")
-        yield
-        for client in clients:
-            client.sendall(b"\r\n")
-            assert b" 200 " in client.recv(64)
 
 
 @pytest.mark.timeout(1200)
@@ -99,7 +77,7 @@ def test_upgrade_and_go_back(site, release) -> None:
         leader = leader_of(lab, "m1")
         with (
             Writer(lab, MANAGERS, name, ledger, attachable=False).running(),
-            open_connections(lab, 8081),
+            open_connections(lab, HOSTS, 8081),
         ):
             for host in (*others(leader), leader, "w1"):
                 await_writes(ledger, 3)

@@ -21,12 +21,11 @@ class Operator:
 
     Attributes:
         socket: where ``docker`` connects by default.
-        root: run as root, for a socket that only root can reach.
         variables: the environment of ``docker``.
     """
 
-    def __init__(self, socket: Path, *, root: bool = False) -> None:
-        self.socket, self.root = socket, root
+    def __init__(self, socket: Path) -> None:
+        self.socket = socket
 
     def __enter__(self) -> Self:
         self.home = Path(tempfile.mkdtemp(prefix="operator-", dir="/tmp"))
@@ -42,7 +41,7 @@ class Operator:
     def attempt(
         self, *words: str, stdin: str = "", socket: Path | None = None, seconds: float = 300
     ) -> subprocess.CompletedProcess[str]:
-        user = {} if self.root else {"user": _NOBODY, "group": _NOBODY, "extra_groups": ["docker"]}
+        user = {"user": _NOBODY, "group": _NOBODY, "extra_groups": ["docker"]}
         result = subprocess.run(
             [self.home / "docker", "-H", f"unix://{socket or self.socket}", *words],
             cwd=self.home,

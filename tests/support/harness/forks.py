@@ -29,7 +29,13 @@ from swarm.process import footprint
 
 TESTS = Path(__file__).parents[2]
 PRELOADED = {
-    "child.py": ("agent.dataplane", "agent.balancer", "agent.policy", "support.namespaces"),
+    "child.py": (
+        "agent.dataplane",
+        "agent.balancer",
+        "agent.ports",
+        "agent.policy",
+        "support.namespaces",
+    ),
     "daemon_command.py": ("agent",),
     "swarm_command.py": ("swarmctl.cli", "swarmctl.diagnose"),
 }
