@@ -8,7 +8,7 @@ PROGRAMS := agent/fastpath/router.o
 # Without compiled modules, every process that the tests start would compile the source again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo demo-docker demo-encrypted demo-migrate demo-stack test test-tools test-all test-release test-distribution test-migration-kernel record check docs soak combinations endure bench install package image lock clean
+.PHONY: help runtime test-unit coverage hooks demo demo-docker demo-encrypted demo-migrate demo-stack test test-tools test-all test-release test-distribution test-migration-kernel record check docs soak combinations endure bench install package image lock clean
 help:
 	@echo "Overswarm: containers on different hosts share private networks."
 	@echo
@@ -18,6 +18,7 @@ help:
 	@echo "  make demo-encrypted  an encrypted network, under a stock kernel in an emulated machine"
 	@echo "  make demo-migrate    take over a running Docker swarm without restarting a container"
 	@echo
+	@echo "  make test-unit       the tests that need neither root nor system packages"
 	@echo "  make test            the tests for every change (3 minutes); ARGS='-k name' is passed to pytest"
 	@echo "  make test-all        all other tests: failures, long partitions, the current Docker and Podman, stock kernel (50 minutes)"
 	@echo "  make test-distribution  a few of these with the distribution's Docker and Podman"
@@ -25,6 +26,8 @@ help:
 	@echo "  make test-migration-kernel  a half-migrated swarm under a stock kernel in an emulated machine; not part of CI"
 	@echo "  make record          record the results of a real Docker swarm for tests/conformance again"
 	@echo "  make check           format, lint, types, imports, spelling, all supported Python versions"
+	@echo "  make hooks           run the fast checks before every commit"
+	@echo "  make coverage        make test with branch coverage, daemons included; the report is in build/coverage/html"
 	@echo "  make soak            simulated managers under random faults: SEEDS=1000 FIRST=0 (CORES=1: only Raft; SCHEDULER=1: only the scheduler)"
 	@echo "  make combinations    random clusters with real packets, compared with a model: SEEDS=1000 FIRST=0"
 	@echo "  make endure          real daemons and engines under random operations and faults: MINUTES=30 SEED=1 (ARGS=--help)"
@@ -47,27 +50,31 @@ $(PROGRAMS): $(wildcard agent/fastpath/*.[ch]) deploy/build_programs.py | $(STAM
 	@bash deploy/packages.sh compiler
 	@$(BIN)/python deploy/build_programs.py
 
-install: $(STAMP) $(PROGRAMS)
+# What the daemon needs. Targets that start no daemon depend only on $(STAMP), and need no root.
+runtime: $(STAMP)
+	@bash deploy/packages.sh run
+
+install: runtime $(PROGRAMS)
 
 # The demos do not wait for the installation of a compiler.
-demo: $(STAMP)
+demo: runtime
 	@[ -e $(PROGRAMS) ] || echo "==> this demo runs without the fast path; 'make install' adds it"
 	@$(BIN)/swarm lab demo
 
-demo-docker: $(STAMP)
+demo-docker: runtime
 	@bash deploy/packages.sh engine
 	@$(BIN)/swarm lab demo-docker
 
-demo-migrate: $(STAMP)
+demo-migrate: runtime
 	@bash deploy/packages.sh engine
 	@$(BIN)/swarm lab demo-migrate
 
-demo-stack: $(STAMP)
+demo-stack: runtime
 	@bash deploy/packages.sh engine
 	@$(WITH_ENGINES) PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m support.application.demo
 
 # HERE=1 uses this machine's own kernel.
-demo-encrypted: $(STAMP)
+demo-encrypted: runtime
 	@if [ -n "$(HERE)" ]; then $(BIN)/swarm lab demo --encrypted; \
 	else cd tests && PYTHONPATH=$(CURDIR)/tests $(CURDIR)/$(BIN)/python -m kernel.demo; fi
 
@@ -86,11 +93,24 @@ PYTEST = $(BIN)/pytest --numprocesses 4 --dist loadgroup --no-loadscope-reorder
 # Puts the current Docker, Compose and Podman first on PATH.
 WITH_ENGINES = engines=$$(bash deploy/prepare-programs.sh engines) && PATH=$$engines:$$PATH
 
-test: $(STAMP) $(PROGRAMS)
+test: runtime $(PROGRAMS)
 	@bash deploy/packages.sh engine test
 	$(PYTEST) -m "not long and not release" --costs 10 $(ARGS)
 
-test-tools: $(STAMP) $(PROGRAMS)
+test-unit: $(STAMP)
+	$(PYTEST) --numprocesses auto -m "not long and not release" tests/unit tests/trace tests/sim $(ARGS)
+
+# The report is written even if a test fails.
+coverage: runtime $(PROGRAMS)
+	@bash deploy/packages.sh engine test
+	rm -rf build/coverage
+	$(BIN)/coverage run $(PYTEST) -m "not long and not release" $(ARGS); status=$$?; \
+	$(BIN)/coverage combine --quiet && $(BIN)/coverage report && $(BIN)/coverage html && exit $$status
+
+hooks: $(STAMP)
+	$(BIN)/pre-commit install
+
+test-tools: runtime $(PROGRAMS)
 	@bash deploy/packages.sh engine compose podman package test browser monitoring discovery hosts wireguard kernel
 
 test-all: test-tools
@@ -102,11 +122,11 @@ test-release: test-tools
 test-distribution: test-tools
 	$(PYTEST) --numprocesses 2 -m "distribution and not release" --costs 10 $(ARGS)
 
-test-migration-kernel: $(STAMP) $(PROGRAMS)
+test-migration-kernel: runtime $(PROGRAMS)
 	@bash deploy/packages.sh engine test kernel
 	$(BIN)/pytest tests/kernel/half_migrated.py $(ARGS)
 
-record: $(STAMP)
+record: runtime
 	@bash deploy/packages.sh engine test
 	$(WITH_ENGINES) RECORD=1 $(BIN)/pytest tests/conformance/test_scenarios.py $(ARGS)
 
@@ -117,19 +137,19 @@ CORES ?=
 soak: $(STAMP)
 	@PYTHONPATH=tests $(BIN)/python -m support.managers.soak --seeds $(SEEDS) --first $(FIRST) $(if $(CORES),--cores) $(if $(SCHEDULER),--scheduler)
 
-combinations: $(STAMP) $(PROGRAMS)
+combinations: runtime $(PROGRAMS)
 	@PYTHONPATH=tests $(BIN)/python -m netns.combinations --seeds $(SEEDS) --first $(FIRST)
 
 MINUTES ?= 30
 SEED ?= 1
 
-endure: $(STAMP) $(PROGRAMS)
+endure: runtime $(PROGRAMS)
 	@bash deploy/packages.sh engine test
 	$(WITH_ENGINES) $(BIN)/python -m tests.endurance --minutes $(MINUTES) --seed $(SEED) $(ARGS)
 
 ONLY ?=
 
-bench: $(STAMP) $(PROGRAMS)
+bench: runtime $(PROGRAMS)
 	@bash deploy/packages.sh engine test bench
 	$(WITH_ENGINES) $(BIN)/python -m tests.bench $(ONLY)
 
@@ -162,4 +182,4 @@ lock: $(STAMP)
 	$(LOCK) --upgrade --group docs --output-file deploy/docs/requirements.txt
 
 clean:
-	rm -rf $(VENV) build/docs swarm/api/docker swarm/api/networkdb swarm/api/overswarm agent/fastpath/*.o
+	rm -rf $(VENV) build/docs build/coverage swarm/api/docker swarm/api/networkdb swarm/api/overswarm agent/fastpath/*.o

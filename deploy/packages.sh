@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # packages.sh GROUP...: install the system packages that a part of the project needs (Debian, Ubuntu).
 #
+#   venv    Python's own module for virtual environments, which Debian packages separately
 #   run     what Overswarm itself needs
 #   compiler  what is needed to compile the programs of the fast path
 #   engine  a stock Docker engine, for the demo and the tests (no engine is started)
@@ -36,6 +37,7 @@ static_busybox() { [ -x /bin/busybox ] && ! ldd /bin/busybox; }
 
 for group in "$@"; do
   case $group in
+    venv) need python3-venv "${PYTHON:-python3}" -c 'import venv, ensurepip' ;;
     run)
       need libnftables1 sh -c 'PATH=$PATH:/sbin ldconfig -p | grep -q libnftables.so.1'
       need libbpf1 sh -c 'PATH=$PATH:/sbin ldconfig -p | grep -q libbpf.so.1'
@@ -43,7 +45,6 @@ for group in "$@"; do
       need conmon program conmon
       need crun program crun
       need tini program tini-static
-      need python3-venv "${PYTHON:-python3}" -c 'import venv, ensurepip'
       ;;
     compiler)
       need clang program "${CLANG:-clang}"

@@ -15,11 +15,11 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [check, docs, test]
+        # "make test" installs system packages and creates network namespaces.
+        command: [make check, make docs, make test-unit, sudo make test]
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # some tests run earlier releases
           persist-credentials: false
-      # make installs system packages, and the tests create network namespaces.
-      - run: sudo make ${{ matrix.target }}
+      - run: ${{ matrix.command }}

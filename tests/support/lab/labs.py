@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -112,6 +113,22 @@ def clean_lab(purpose: str) -> Iterator[Lab]:
     lab = ForkingLab(f"{purpose}{os.getpid()}")
     try:
         yield lab
+        if "COVERAGE_PROCESS_CONFIG" in os.environ:
+            _stop_daemons(lab)
     finally:
         lab.down()
     assert find_leftovers(lab.name) == []
+
+
+def _stop_daemons(lab: Lab) -> None:
+    """Let the daemons exit and save their coverage data. Removing the lab would kill them."""
+    with suppress(SwarmError):  # the test may have removed the lab, or paused a daemon
+        daemons = []
+        for host in lab.state.hosts:
+            daemons += processes.find_module(lab.state, host, "agent")
+        processes.send_signal(daemons, signal.SIGTERM)
+        processes.wait_until(
+            lambda: not any(map(processes.start_time, daemons)),
+            seconds=30,
+            what="the daemons do not exit",
+        )
