@@ -26,6 +26,7 @@ from agent.keeper.kept_socket import KeptSocket
 from agent.nft import Table
 from agent.nft.keeper import TableKeeper
 from agent.places import HOST, ContainerNetns, Place
+from swarm.reports.problems import Problem
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -98,6 +99,11 @@ class Dataplane:
     def lacks_address(self) -> bool:
         """Whether ``problem`` is that no interface has the data path address."""
         return self.problem == missing_address(self._settings)
+
+    @property
+    def fast_path_problem(self) -> Problem | None:
+        """The reason why the fast path is off. None if it is on, or the data plane is stopped."""
+        return self._worker.kernel.fast_path_problem if self._worker.reconciler else None
 
     @property
     def fast_path(self) -> str:
@@ -187,7 +193,7 @@ class Dataplane:
 
     # --- questions ---------------------------------------------------------------------------
 
-    async def preflight(self) -> tuple[str, ...]:
+    async def preflight(self) -> tuple[Problem, ...]:
         """Check what the host supports, raise limits that are too low, and return warnings for the operator.
 
         Raises:

@@ -45,6 +45,7 @@ from swarm.reports.facts import (
     Question,
     StatusFacts,
 )
+from swarm.reports.problems import Problem
 from swarm.util.ip import IPAddress
 
 MAX_ITEMS: Final = 1000
@@ -161,7 +162,10 @@ class Answers:
 
     async def _probe(self, question: ProbeQuestion) -> tuple[ProbeFacts, ...]:
         vteps = dict.fromkeys(map(_address, _limited(question.vteps)))
-        return await self._dataplane().examine_tunnels(tuple(vteps))
+        running = self._member.running
+        port = 0 if running is None else running.data_path_port
+        probes = await self._dataplane().examine_tunnels(tuple(vteps))
+        return tuple(replace(probe, port=port) for probe in probes)
 
     def _dataplane(self) -> Dataplane:
         self._member.networks()  # raises unless this node is in a cluster and ready
@@ -217,15 +221,19 @@ class Answers:
             certificate_expiry=int(expiry(running.credentials).timestamp()) * 1_000_000_000,
         )
         if running.dataplane is not None:
-            warnings = await running.dataplane.preflight() + await self._port_warnings()
+            problems = await running.dataplane.preflight() + await self._port_warnings()
             stats = running.dataplane.stats()
             facts = replace(
                 facts,
-                warnings=warnings,
+                problems=problems,
+                # Compatibility with 0.4 and earlier: those clients read only this field.
+                warnings=tuple(map(str, problems)),
                 path_mtu=stats.path_mtu,
                 software_checksums=stats.software_checksums,
                 drift=stats.drift,
                 fast_path=running.dataplane.fast_path,
+                fast_path_problem=running.dataplane.fast_path_problem,
+                data_path_port=running.data_path_port,
             )
         if running.gossip is not None:
             gossip = running.gossip.stats()
@@ -237,7 +245,7 @@ class Answers:
             )
         return facts
 
-    async def _port_warnings(self) -> tuple[str, ...]:
+    async def _port_warnings(self) -> tuple[Problem, ...]:
         """Return the conflicts between the routing mesh and the host's programs and firewall."""
         try:
             local = self._member.networks().local

@@ -16,10 +16,11 @@ from swarm.linux.firewall import ACCEPT, DROP, RETURN, Condition, Filter, Packet
 from swarm.linux.firewall_reader import read_filters
 from swarm.model import PortConfig
 from swarm.reports.mesh import MESH_ADDRESSES
+from swarm.reports.problems import Problem
 from swarm.util.ip import IPAddress
 
 
-def find(tasks: Iterable[Endpoint]) -> list[str]:
+def find(tasks: Iterable[Endpoint]) -> list[Problem]:
     """Return a warning, as ``problem: remedy``, for each such rule and port. This blocks."""
     ports: dict[int, dict[PortConfig, IPAddress]] = {}
     for task in tasks:
@@ -35,11 +36,15 @@ def find(tasks: Iterable[Endpoint]) -> list[str]:
             for warning in _warnings(table, targets)
         ]
     except HostError as error:
-        return [f"the firewall rules cannot be read ({error}): check them by hand"]
+        return [
+            Problem(
+                text=f"the firewall rules cannot be read ({error})", remedy="check them by hand"
+            )
+        ]
     return list(dict.fromkeys(warnings))
 
 
-def _warnings(table: Filter, targets: Mapping[PortConfig, IPAddress]) -> Iterator[str]:
+def _warnings(table: Filter, targets: Mapping[PortConfig, IPAddress]) -> Iterator[Problem]:
     # A firewall can have thousands of bans, so it is walked only for ports that a rule names.
     rules = (rule for chain in table.chains.values() for rule in chain)
     named = {part for rule in rules for part in rule.conditions if part.field in {"daddr", "dport"}}
@@ -52,18 +57,18 @@ def _warnings(table: Filter, targets: Mapping[PortConfig, IPAddress]) -> Iterato
             yield from _describe(table, former, current)
 
 
-def _describe(table: Filter, former: Packet, current: Packet) -> Iterator[str]:
+def _describe(table: Filter, former: Packet, current: Packet) -> Iterator[Problem]:
     port, protocol, mesh = current["dport"], current["l4proto"], current["daddr"]
     place = f"table {table.table}" if table.program == "nft" else table.program
     for rule, effect in _outdated(table, former, current):
         fields = {part.field for part in rule.conditions if _names(part, former, current)}
         changes = [f"port {port}"] if "dport" in fields else []
         changes += [f"the address {mesh}"] if "daddr" in fields else []
-        yield (
-            f"the rule '{rule.text}' in chain {rule.chain} of {place} names the target of"
+        yield Problem(
+            text=f"the rule '{rule.text}' in chain {rule.chain} of {place} names the target of"
             f" published port {port}/{protocol}, which firewalls do not see since"
-            f" release 0.4.0, so that port may be {effect}:"
-            f" if the rule is meant for it, use {' and '.join(changes)}"
+            f" release 0.4.0, so that port may be {effect}",
+            remedy=f"if the rule is meant for it, use {' and '.join(changes)}",
         )
 
 

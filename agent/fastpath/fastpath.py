@@ -20,6 +20,7 @@ from agent.linux import rtnetlink
 from agent.linux.rtnetlink import Link, RouteSocket
 from swarm.errors import HostError
 from swarm.linux.netns import in_netns
+from swarm.reports.problems import FixableHostError, Problem, problem_from
 from swarm.util.ip import IPAddress
 
 PROGRAMS: Final = Path(__file__).parent
@@ -65,7 +66,7 @@ class _Router:
 class FastPath:
     """The fast path of one node.
 
-    A method that changes it does not fail: what it cannot set up uses the ordinary path, and :attr:`reason` says why.
+    A method that changes it does not fail: what it cannot set up uses the ordinary path, and :attr:`problem` says why.
     Call the methods about a router in its network namespace, and the others in the host's.
 
     Args:
@@ -83,17 +84,17 @@ class FastPath:
         self._underlay: Link | None = None
         self._attached = 0  # index of the interface with our programs
         self._routers: dict[str, _Router] = {}
-        self._reasons: dict[str, str] = {}  # by the subject that has failed
+        self._reasons: dict[str, Problem] = {}  # by the subject that has failed
 
     @property
-    def reason(self) -> str:
-        """Why some or all networks use the ordinary path; empty if none does. A remedy follows a semicolon.
+    def problem(self) -> Problem | None:
+        """The reason why some or all networks use the ordinary path, or None if none does.
 
         Any thread may read it.
         """
-        return next(iter(self._reasons.copy().values()), "")
+        return next(iter(self._reasons.copy().values()), None)
 
-    def start(self, host: int, veto: str = "") -> None:
+    def start(self, host: int, veto: Problem | None = None) -> None:
         """Load the programs, unless there is a ``veto``, which says why not.
 
         Those of an earlier agent keep working until :meth:`put_router` and :meth:`put_underlay` replace or remove them.
@@ -103,15 +104,16 @@ class FastPath:
         with self._attempt("programs"), RouteSocket() as netlink:
             self._attached, earlier = underlay.find(netlink)
             if veto:
-                raise HostError(veto)
+                raise FixableHostError(veto.text, veto.remedy)
             self._load(earlier)
         if self._programs is None:  # first, because they send packets through the routers' uplinks
             self.put_underlay(None)
 
     def _load(self, earlier: int | None) -> None:
         if not all((PROGRAMS / name).exists() for name in ("host.o", "router.o")):
-            raise HostError(
-                "this installation was built without it; install clang and libbpf-dev, and then install Overswarm again"
+            raise FixableHostError(
+                "this installation was built without it",
+                "install clang and libbpf-dev, and then install Overswarm again",
             )
         with libbpf.maps_of(earlier) as maps:
             # The generation also governs the earlier programs, as long as routers have them.
@@ -119,7 +121,7 @@ class FastPath:
             try:
                 self._programs = libbpf.Programs(PROGRAMS / "host.o", kept)
             except HostError as error:
-                raise HostError(f"{error}; {KERNEL}") from error
+                raise FixableHostError(str(error), KERNEL) from error
         self._programs.bind("from_underlay", "resets")  # where the next agent looks for it
         self._state = self._programs.map("state")
         self._generation = _STATE.unpack(libbpf.lookup(self._state, _ONLY, _STATE.size))[0]
@@ -142,9 +144,10 @@ class FastPath:
         try:
             yield
         except (HostError, OSError) as error:
-            if self._reasons.get(subject) != str(error):
+            problem = problem_from(error)
+            if self._reasons.get(subject) != problem:
                 log.info("fastpath.unavailable", subject=subject, reason=str(error))
-            self._reasons[subject] = str(error)
+            self._reasons[subject] = problem
         else:
             self._reasons.pop(subject, None)
 
@@ -184,7 +187,7 @@ class FastPath:
     # --- routers -----------------------------------------------------------------------------
 
     def put_router(
-        self, name: str, vnis: Collection[int], ports: Collection[int], veto: str = ""
+        self, name: str, vnis: Collection[int], ports: Collection[int], veto: Problem | None = None
     ) -> None:
         """Give a router the programs, or repair them.
 
@@ -206,7 +209,7 @@ class FastPath:
                 )
                 tracking.restore_timeouts()
             if veto:
-                raise HostError(veto)
+                raise FixableHostError(veto.text, veto.remedy)
 
     def _equip(
         self,
@@ -219,7 +222,7 @@ class FastPath:
         try:
             tracking.tolerate_gaps()
         except HostError as error:
-            raise HostError(f"{error}; {KERNEL}") from error
+            raise FixableHostError(str(error), KERNEL) from error
         with in_netns(self._host):
             host = RouteSocket()
         with host:

@@ -18,6 +18,7 @@ from typing import Final, Self
 
 from swarm.errors import HostError
 from swarm.linux.distribution import how_to_install
+from swarm.reports.problems import FixableHostError
 
 LIBRARY: Final = "libbpf.so.1"
 
@@ -223,7 +224,7 @@ def _load() -> ctypes.CDLL:
     try:
         library = ctypes.CDLL(LIBRARY, use_errno=True)
     except OSError as error:
-        raise HostError(f"{LIBRARY} is missing; {how_to_install(LIBRARY)}") from error
+        raise FixableHostError(f"{LIBRARY} is missing", how_to_install(LIBRARY)) from error
     for name, (result, *arguments) in _SIGNATURES.items():
         function = getattr(library, name)
         function.restype, function.argtypes = result, arguments

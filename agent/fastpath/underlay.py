@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from agent.fastpath import libbpf, tc
 from agent.linux.rtnetlink import LOOPBACK, Link, RouteSocket
 from swarm.errors import HostError
+from swarm.reports.problems import FixableHostError
 
 
 class Place(NamedTuple):
@@ -55,9 +56,10 @@ def check(netlink: RouteSocket, link: Link) -> None:
     if len(link.mac) != len("00:00:00:00:00:00"):
         raise HostError(f"{link.name} is not an Ethernet interface")
     if not has_tcx() and tc.qdiscs(netlink).get(link.index, "clsact") != "clsact":
-        raise HostError(
-            f"{link.name} has an 'ingress' qdisc; use Linux 6.6 or newer, or replace it with 'clsact'"
-            " and write 'ingress' instead of 'parent ffff:' in its filters"
+        raise FixableHostError(
+            f"{link.name} has an 'ingress' qdisc",
+            "use Linux 6.6 or newer, or replace it with 'clsact'"
+            " and write 'ingress' instead of 'parent ffff:' in its filters",
         )
 
 

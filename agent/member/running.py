@@ -348,7 +348,7 @@ class RunningMember:
         group.create_task(dataplane.run())
         await dataplane.ready()
         for warning in await dataplane.preflight():
-            log.warning("host.finding", text=warning)
+            log.warning("host.finding", text=str(warning))
         self.dataplane = dataplane
         self._changes.notify()
         # First of all: the IPsec associations that an earlier agent left belong to these keys.

@@ -43,6 +43,7 @@ from agent.ports.mesh_rules import MeshNode
 from agent.supervision import RetryLoop
 from agent.watched import next_poll
 from swarm.errors import HostError, NotFoundError, SwarmError
+from swarm.reports.problems import Problem
 from swarm.util.ip import IPAddress, IPNetwork
 
 log = structlog.get_logger(component="mesh")
@@ -181,14 +182,15 @@ class RoutingMesh:
         )
         return ingress.network.id, key, record.encode()
 
-    def warnings(self) -> Iterator[str]:
-        """Yield a warning, as ``problem: remedy``, for each port that has another use here."""
+    def warnings(self) -> Iterator[Problem]:
+        """Yield a problem for each port that has another use here."""
         for protocol, number in sorted(self._claims.ignored):
-            yield (
-                f"another program uses published port {number}/{protocol}, so clients that connect"
-                " to it here do not reach the service: publish another port, or stop the"
+            yield Problem(
+                text=f"another program uses published port {number}/{protocol}, so clients that connect"
+                " to it here do not reach the service",
+                remedy="publish another port, or stop the"
                 " container that publishes it ('docker ps', 'swarm ps') or the program that"
-                f" listens on it ('ss -lnp --{protocol} sport {number}')"
+                f" listens on it ('ss -lnp --{protocol} sport {number}')",
             )
 
     async def run(self) -> None:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from swarm.reports.flows import FlowFacts, FlowsQuestion, RecordingFacts
+from swarm.reports.problems import Problem
 
 INGRESS_MODE: Final = "ingress"
 """The ``mode`` of PolicyFacts about an address on the ingress network. With ``outbound``, the connection is refused."""
@@ -173,6 +174,7 @@ class ProbeFacts:
     encrypted_loss: str = ""
     host_ipsec: str = ""
     ipsec_conflict: bool = False
+    port: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -204,6 +206,7 @@ class NodeFacts:
     disk_free: int = 0
     disk_size: int = 0
     engine_disks: tuple[DiskFacts, ...] = ()
+    problems: tuple[Problem, ...] = ()
     warnings: tuple[str, ...] = ()
     gossip_health: int = 0
     gossip_keys: tuple[str, ...] = ()
@@ -212,6 +215,8 @@ class NodeFacts:
     software_checksums: bool = False
     drift: int = 0
     fast_path: str = ""
+    fast_path_problem: Problem | None = None
+    data_path_port: int = 0
     unconfined: Mapping[str, str] = field(default_factory=dict, hash=False)
 
 

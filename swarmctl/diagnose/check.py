@@ -7,6 +7,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
+from swarm.contract import VXLAN_PORT
+
 
 class Status(StrEnum):
     OK = "ok"
@@ -57,6 +59,15 @@ def quoted_command(advice: str) -> str:
     """Return the command that our own advice says to run. Never pass text from a node or a task."""
     match = re.search(r"run '(swarm [^']+)'", advice)
     return match[1] if match else ""
+
+
+def data_path_port(*reported: int) -> str:
+    """Name the swarm's VXLAN port for use in a remedy, given the ports that agents reported."""
+    for port in reported:
+        if port:
+            return f"UDP port {port}"
+    # Compatibility with 0.4 and earlier: those agents do not report the port.
+    return f"UDP port {VXLAN_PORT} (or the swarm's --data-path-port)"
 
 
 def passed(name: str, text: str) -> Check:

@@ -12,8 +12,10 @@ from typing import Final
 
 from swarm.model import NodeState
 from swarm.reports.facts import DiskFacts
-from swarmctl.diagnose.check import Check, Status, failed, note, passed, warning
+from swarm.reports.problems import Problem
+from swarmctl.diagnose.check import Check, Status, data_path_port, failed, note, passed, warning
 from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.compat_problems import fast_path_problem, host_problems
 from swarmctl.diagnose.confinement import judge_confinement
 from swarmctl.diagnose.encryption import judge_encrypted_paths
 from swarmctl.diagnose.members import judge_managers, judge_nodes
@@ -180,7 +182,8 @@ def _judge_exposure(facts: ClusterFacts) -> Iterator[Check]:
         yield note(
             "exposure",
             f"{', '.join(public)}: the swarm uses a public address",
-            "configure a firewall to accept TCP 2377, TCP and UDP 7946, and UDP 4789 from your nodes only",
+            "configure a firewall to accept TCP 2377, TCP and UDP 7946,"
+            f" and {_tunnel_port(facts)} from your nodes only",
         )
 
 
@@ -277,7 +280,7 @@ def _judge_tunnels(facts: ClusterFacts) -> Iterator[Check]:
             yield failed(
                 "tunnels",
                 f"on {source}, {' and '.join(rules)} drops VXLAN packets",
-                f"on {source}, accept UDP port 4789 from the other nodes before this rule",
+                f"on {source}, accept {_tunnel_port(facts)} from the other nodes before this rule",
             )
     lost = {tuple(sorted(pair)) for pair in drops if not drops[pair] and not drops.get(pair[::-1])}
     while lost:  # first the node with most of them
@@ -288,34 +291,36 @@ def _judge_tunnels(facts: ClusterFacts) -> Iterator[Check]:
         yield failed(
             "tunnels",
             f"VXLAN packets between {node} and {others} get lost",
-            f"open UDP port 4789 between {node} and {others}, in both directions",
+            f"open {_tunnel_port(facts)} between {node} and {others}, in both directions",
         )
 
 
 def _judge_fast_path(facts: ClusterFacts) -> Iterator[Check]:
-    """Yield which path each node uses, once for all nodes with the same reason. Release 0.1.0 does not say."""
-    nodes: dict[str, list[str]] = {}
+    """Report which nodes use the fast path, and group the others by their reason."""
+    nodes: dict[Problem | None, list[str]] = {}
     for name, answer in facts.answers.items():
-        if answer.fast_path:
-            nodes.setdefault(answer.fast_path, []).append(name)
-    for status, names in nodes.items():
-        reason = status.removeprefix("off: ")
-        problem, _, fix = reason.partition("; ")
-        text = f"the fast path is off on {', '.join(names)}: {problem}"
-        if status == "on":
+        if answer.fast_path:  # Compatibility with 0.1: its agents do not set this field.
+            nodes.setdefault(fast_path_problem(answer), []).append(name)
+    for problem, names in nodes.items():
+        if problem is None:
             yield passed("fastpath", f"{_count(names)} on the fast path")
-        elif not fix:  # it is turned off, or cannot work with this underlay
+            continue
+        text = f"the fast path is off on {', '.join(names)}: {problem.text}"
+        if problem.remedy:
+            yield note("fastpath", text, problem.remedy)
+        else:  # It is turned off, or cannot work with this underlay.
             yield passed("fastpath", text)
-        else:
-            yield note("fastpath", text, fix)
 
 
 def _judge_warnings(facts: ClusterFacts) -> Iterator[Check]:
-    """Yield what the agents found missing on their hosts, once for all hosts with the same problem."""
-    hosts: dict[str, list[str]] = {}
+    """Yield one note for each problem that agents have found, with all affected hosts."""
+    hosts: dict[Problem, list[str]] = {}
     for name, answer in facts.answers.items():
-        for text in answer.warnings:
-            hosts.setdefault(text, []).append(name)
-    for text, names in hosts.items():
-        problem, _, fix = text.rpartition(": " if ": " in text else ". ")
-        yield note("host", f"{', '.join(names)}: {problem}", fix)
+        for problem in host_problems(answer):
+            hosts.setdefault(problem, []).append(name)
+    for problem, names in hosts.items():
+        yield note("host", f"{', '.join(names)}: {problem.text}", problem.remedy)
+
+
+def _tunnel_port(facts: ClusterFacts) -> str:
+    return data_path_port(*(answer.data_path_port for answer in facts.answers.values()))

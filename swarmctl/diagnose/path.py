@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from swarm.reports.facts import ConnectionFacts, ListenerFacts, PathFacts, PolicyFacts, ProbeFacts
-from swarmctl.diagnose.check import Check, Status, failed, passed, unknown, warning
+from swarmctl.diagnose.check import Check, Status, data_path_port, failed, passed, unknown, warning
 from swarmctl.diagnose.encryption import judge_encrypted_path
 from swarmctl.diagnose.names import Located, Names
 from swarmctl.diagnose.policy import judge_policy
@@ -243,7 +243,7 @@ def _judge_from_one_side(path: Path, node: str, peer: str, probe: ProbeFacts) ->
         yield failed(
             "underlay",
             f"VXLAN probes from {node} to {peer} get no answer",
-            f"allow UDP port 4789 between {node} and {peer}, in both directions. A Docker engine or a stopped "
+            f"allow {data_path_port(probe.port)} between {node} and {peer}, in both directions. A Docker engine or a stopped "
             "daemon does not answer probes either; 'swarm trace' on a manager can tell these apart",
             "blocked",
         )
@@ -288,7 +288,7 @@ def _judge_drops(node: str, peer: str, probe: ProbeFacts) -> Check:
     return failed(
         "underlay",
         f"on {node}, {' and '.join(probe.drops)} drops VXLAN packets",
-        f"on {node}, accept UDP port 4789 from the other nodes in a rule above this one",
+        f"on {node}, accept {data_path_port(probe.port)} from the other nodes in a rule above this one",
         "firewall",
     )
 
@@ -313,7 +313,7 @@ def _judge_silence(path: Path, there: ProbeFacts, back: ProbeFacts) -> Check:
     return failed(
         "underlay",
         f"VXLAN packets from {ends[0]} do not arrive at {ends[1]}{also}",
-        f"allow UDP port 4789 from {vteps[0]} to {vteps[1]} in the firewall or security group between them",
+        f"allow {data_path_port(there.port, back.port)} from {vteps[0]} to {vteps[1]} in the firewall or security group between them",
         "blocked",
     )
 

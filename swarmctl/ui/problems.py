@@ -57,7 +57,7 @@ def _cut_paths(state: Json) -> Iterator[Json]:
             "recovered": f"{name} can reach other hosts again",
             "effect": f"{name}, with {_containers(state, host)}, is cut off from {total[host]} other hosts.",
             "cause": f"Probe packets between {name} and all other hosts are lost. A firewall on {name} is probably blocking "
-            "the VXLAN port (UDP 4789).",
+            "the VXLAN port (UDP 4789 by default).",
             "fix": "Trace the path between two containers to see where packets are lost.",
             "hosts": [host],
         }
@@ -73,7 +73,7 @@ def _cut_paths(state: Json) -> Iterator[Json]:
             "title": f"{names[0]} and {names[1]} cannot reach each other",
             "recovered": f"{names[0]} and {names[1]} can reach each other again",
             "effect": f"{_containers(state, one)} on {names[0]} cannot communicate with {_containers(state, other)} on {names[1]}.",
-            "cause": "Probe packets between their agents are lost. A firewall is probably blocking the VXLAN port (UDP 4789).",
+            "cause": "Probe packets between their agents are lost. A firewall is probably blocking the VXLAN port (UDP 4789 by default).",
             "fix": "Trace the path between two containers to see where packets are lost.",
             "hosts": [one, other],
         }

@@ -16,17 +16,20 @@ from agent.dataplane.names import HOST_SCOPE, MESH_PEER, PORT_PREFIX
 from agent.fastpath import UPLINK
 from agent.linux.rtnetlink import RouteSocket
 from agent.linux.sysctl import IpSysctls
+from swarm.reports.problems import Problem
 
 _MARKER, _COMPLETE = "fast-path", b"mesh"
 _REMEDY: Final = (
     "it starts with the next boot,"
     " or when you restart the daemon once with --no-fast-path and once without"
 )
-_EVERYTHING: Final = (
-    f"starting it could drop packets of the containers that ran before the upgrade; {_REMEDY}"
+_EVERYTHING: Final = Problem(
+    text="starting it could drop packets of the containers that ran before the upgrade",
+    remedy=_REMEDY,
 )
-_MESH: Final = (
-    f"only for the routing mesh, where starting it during the upgrade could drop packets; {_REMEDY}"
+_MESH: Final = Problem(
+    text="only for the routing mesh, where starting it during the upgrade could drop packets",
+    remedy=_REMEDY,
 )
 
 
@@ -53,7 +56,7 @@ def inspect(name: str) -> Router:
         )
 
 
-def deferred(settings: DataplaneSettings, existing: Iterable[Router]) -> dict[str, str]:
+def deferred(settings: DataplaneSettings, existing: Iterable[Router]) -> dict[str, Problem]:
     """Return why a scope must not get the fast path yet; the host's stands for all."""
     marker = settings.run_dir / _MARKER
     with contextlib.suppress(OSError):

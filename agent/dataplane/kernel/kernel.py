@@ -59,14 +59,16 @@ from swarm.errors import NotFoundError, SwarmError
 from swarm.linux.netns import NetnsDirectory, in_netns, netns_exists, own_netns
 from swarm.linux.nftables import Nftables, NftablesError
 from swarm.reports.facts import FAST_PATH_DISABLED
+from swarm.reports.problems import Problem
 from swarm.settings.routes import HostRoute
 from swarm.util.ip import IPAddress
 
 T = TypeVar("T")
 
 _MAX_CONTEXTS: Final = 64
-_IPV6: Final = "the data path address is IPv6, and only IPv4 tunnels are supported"
-_CHECKSUMS: Final = "the network card computes wrong checksums for VXLAN packets"
+_IPV6: Final = Problem(text="the data path address is IPv6, and only IPv4 tunnels are supported")
+_CHECKSUMS: Final = Problem(text="the network card computes wrong checksums for VXLAN packets")
+_DISABLED: Final = Problem(text=FAST_PATH_DISABLED)
 
 
 def _multicast_dropped(nft: Nftables) -> int:
@@ -367,9 +369,9 @@ class Kernel:
 
     def _start_fast_path(self, settings: DataplaneSettings) -> None:
         self._deferred = fast_upgrade.deferred(settings, self._inspect_routers())
-        veto = _IPV6 if settings.vtep.version == 6 else self._deferred.get(HOST_SCOPE, "")
+        veto = _IPV6 if settings.vtep.version == 6 else self._deferred.get(HOST_SCOPE)
         with self._inside(HOST_SCOPE):
-            self._fast.start(self._host, veto if settings.fast_path else FAST_PATH_DISABLED)
+            self._fast.start(self._host, veto if settings.fast_path else _DISABLED)
         for router in self.routers():
             self._equip(router)
         self.check_fast_path()
@@ -418,7 +420,7 @@ class Kernel:
                 ports=[
                     link.index for link in links if link.name.startswith((PORT_PREFIX, MESH_PEER))
                 ],
-                veto=self._deferred.get(router, "") if offloaded else _CHECKSUMS,
+                veto=self._deferred.get(router) if offloaded else _CHECKSUMS,
             )
 
     def check_fast_path(self) -> None:
@@ -431,7 +433,13 @@ class Kernel:
     @property
     def fast_path_status(self) -> str:
         """``on``, or ``off:`` and the reason. Any thread may read it."""
-        return f"off: {reason}" if (reason := self._fast.reason) else "on"
+        problem = self._fast.problem
+        return "on" if problem is None else f"off: {problem.joined('; ')}"
+
+    @property
+    def fast_path_problem(self) -> Problem | None:
+        """The reason why the fast path is off, or None if it is on."""
+        return self._fast.problem
 
     def fast_received_bytes(self, vteps: Iterable[IPAddress]) -> dict[IPAddress, int]:
         """Return how much has arrived from each node without passing the host's nftables."""

@@ -13,6 +13,7 @@ from agent.dataplane.plan.wanted import HALF_CLOSE_TIMEOUT
 from agent.linux.sysctl import ROOT
 from swarm.errors import HostError
 from swarm.linux.netns import in_new_netns
+from swarm.reports.problems import Problem
 
 LIMITS: Final = (
     # All namespaces share the neighbour tables. These are Docker's values.
@@ -33,7 +34,7 @@ LIMITS: Final = (
 )
 
 
-def run(settings: DataplaneSettings, kernel: Kernel) -> tuple[str, ...]:
+def run(settings: DataplaneSettings, kernel: Kernel) -> tuple[Problem, ...]:
     """Check the host, in the worker thread; return what the operator should change, each with the remedy.
 
     Raises:
@@ -42,7 +43,7 @@ def run(settings: DataplaneSettings, kernel: Kernel) -> tuple[str, ...]:
     return (*_check_features(settings, kernel), *check_limits(raise_them=settings.raise_limits))
 
 
-def _check_features(settings: DataplaneSettings, kernel: Kernel) -> Iterator[str]:
+def _check_features(settings: DataplaneSettings, kernel: Kernel) -> Iterator[Problem]:
     try:
         _try_router(settings)
     except PermissionError as error:
@@ -50,14 +51,21 @@ def _check_features(settings: DataplaneSettings, kernel: Kernel) -> Iterator[str
     try:
         kernel.check_encryption_support()
     except HostError as error:
-        yield f"encrypted networks are refused: {error}"
+        yield Problem(
+            text=f"encrypted networks are refused: {error}",
+            remedy="to use them, boot a kernel with IPsec, such as the distribution's standard one",
+        )
     if not kernel.has_lasting_routers():
-        yield (
-            "the mounts of this process end with it, so a restart interrupts traffic. Start it without PrivateMounts "
-            "(systemd) or 'ip netns exec' (nsenter --net does not do that), or with --volume /run:/run:rshared (Docker)"
+        yield Problem(
+            text="the mounts of this process end with it, so a restart interrupts traffic",
+            remedy="start it without PrivateMounts (systemd) or 'ip netns exec' "
+            "(nsenter --net does not do that), or with --volume /run:/run:rshared (Docker)",
         )
     if kernel.underlay() is None:
-        yield f"no interface has the tunnel address {settings.source}: set --data-path-addr to an address of this host"
+        yield Problem(
+            text=f"no interface has the tunnel address {settings.source}",
+            remedy="set --data-path-addr to an address of this host",
+        )
 
 
 def _try_router(settings: DataplaneSettings) -> None:
@@ -74,7 +82,7 @@ def _try_router(settings: DataplaneSettings) -> None:
             ) from error
 
 
-def check_limits(*, raise_them: bool) -> Iterator[str]:
+def check_limits(*, raise_them: bool) -> Iterator[Problem]:
     """Yield a warning for each limit that stays too low; those of the whole host only exist in its first network namespace."""
     for path, minimum in LIMITS:
         name, file = path.replace("/", "."), ROOT / path
@@ -87,4 +95,7 @@ def check_limits(*, raise_them: bool) -> Iterator[str]:
                 file.write_text(str(minimum), encoding="ascii")
                 continue
         if value < minimum:
-            yield f"{name} is {value}, but should be at least {minimum}: sysctl -w {name}={minimum}"
+            yield Problem(
+                text=f"{name} is {value}, but should be at least {minimum}",
+                remedy=f"sysctl -w {name}={minimum}",
+            )

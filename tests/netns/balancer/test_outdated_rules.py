@@ -21,7 +21,7 @@ DROP_TARGET = "-i eth0 -p tcp --dport 80 -j DROP"
 def warnings(netns, *commands):
     with in_netns(netns):
         subprocess.run(["sh", "-ec", "\n".join(commands)], check=True)
-        return outdated_rules.find(TASKS)
+        return [str(problem) for problem in outdated_rules.find(TASKS)]
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ def test_a_kernel_without_esp_is_refused_with_a_reason(world: World, network: An
     """The text names the modules; nothing is left, and plain networks still work."""
     one, _ = world.pair(planes=1)
     one.plane.set_keys([IpsecKey(lamport=1, key=bytes(16))])
-    if not any("encrypted networks are refused" in each for each in one.plane.preflight()):
+    if not any("encrypted networks are refused" in each.text for each in one.plane.preflight()):
         pytest.skip("this kernel has ESP")
     for _ in range(2):
         with pytest.raises(HostError, match=r"net1 is encrypted: .*ESP.*modprobe .*esp4"):

@@ -271,7 +271,7 @@ def test_preflight(world: World) -> None:
     one, _ = world.pair(planes=1)
     before = set(one.plane.preflight())
     one.sh(f"ip addr del {one.vtep}/24 dev eth0")
-    (warning,) = set(one.plane.preflight()) - before
+    (warning,) = map(str, set(one.plane.preflight()) - before)
     assert f"no interface has the tunnel address {one.vtep}" in warning
 
 

@@ -19,6 +19,7 @@ from swarm.model import (
     Reachability,
 )
 from swarm.reports.facts import DiskFacts, NodeFacts, ProbeFacts
+from swarm.reports.problems import Problem
 from swarmctl.diagnose.check import Check, Status
 from swarmctl.diagnose.cluster import DAY, SECOND, judge_cluster
 from swarmctl.diagnose.cluster_facts import ClusterFacts, Connection
@@ -223,6 +224,30 @@ def test_each_reason_for_the_ordinary_path_is_named_once() -> None:
         (Status.OK, "the fast path is off on w3, w5: it is IPv6", ""),
         (Status.WARNING, "the fast path is off on w4: no library", "install it"),
     ]
+
+
+def test_punctuation_in_a_problem_or_remedy_has_no_meaning():
+    problem = Problem(text="a: b; c. d", remedy="e: f; g. h")
+    facts = answer(
+        1,
+        problems=(problem,),
+        warnings=(str(problem),),
+        fast_path=f"off: {problem}",
+        fast_path_problem=problem,
+    )
+    checks = problems(ClusterFacts(answers={"w1": facts}, now=NOW))
+    assert [(check.text, check.fix) for check in checks] == [
+        (f"the fast path is off on w1: {problem.text}", problem.remedy),
+        (f"w1: {problem.text}", problem.remedy),
+    ]
+
+
+@pytest.mark.parametrize("drops", [(), ("a rule",)])
+def test_remedies_name_the_configured_data_path_port(drops):
+    answers = {"old": answer(1), "new": answer(2, data_path_port=7789)}
+    probes = {("old", "new"): ProbeFacts(drops=drops)}
+    (check,) = problems(ClusterFacts(answers=answers, probes=probes, now=NOW))
+    assert "UDP port 7789 " in check.fix
 
 
 def test_a_node_whose_engine_is_down() -> None:

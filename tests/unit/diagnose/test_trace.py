@@ -226,7 +226,7 @@ ON_A_WORKER = replace(
 @pytest.mark.parametrize(
     ("change", "fault", "words"),
     [
-        ({"probe": SILENT}, "blocked", "allow UDP port 4789 between w1 and w2"),
+        ({"probe": replace(SILENT, port=7789)}, "blocked", "allow UDP port 7789 between w1 and w2"),
         ({"probe": replace(SILENT, drops=("rule x",))}, "firewall", "on w1, accept UDP"),
         ({"probe": replace(PROBE, mtu=1400, changed=True)}, "mtu", "interfaces to 1400"),
         ({}, "no-answer", "the cause is unknown, because w2 was not examined"),

@@ -1,0 +1,41 @@
+"""Problems that an agent reports to the operator, each with its remedy in a separate field."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from swarm.errors import HostError
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Problem:
+    """A fault or limitation of a node, and the action that fixes it."""
+
+    text: str = ""
+    """A description of the problem."""
+    remedy: str = ""
+    """The action or command that fixes the problem. Empty if nothing needs to be done."""
+
+    def __str__(self) -> str:
+        return self.joined(": ")
+
+    def joined(self, separator: str) -> str:
+        """Return the description and the remedy as one line, for logs and older clients."""
+        if not self.remedy:
+            return self.text
+        return f"{self.text}{separator}{self.remedy}"
+
+
+class FixableHostError(HostError):
+    """A host error with a known remedy."""
+
+    def __init__(self, text: str, remedy: str = "") -> None:
+        self.problem = Problem(text=text, remedy=remedy)
+        super().__init__(self.problem.joined("; "))
+
+
+def problem_from(error: Exception) -> Problem:
+    """Convert an exception to a problem, keeping its remedy if it has one."""
+    if isinstance(error, FixableHostError):
+        return error.problem
+    return Problem(text=str(error))
