@@ -58,6 +58,7 @@ def unknown_labels(
             shown = repr(key[:80]) if " " in key else key[:80]
             reason = _correction(key, value, meant, place) if meant else "there is no such setting"
             is_mistake = meant is not None and meant.is_setting(_respelt(key, meant), value)
+            is_mistake = is_mistake or allowlists.is_intended(key, value)
             yield IgnoredLabel(key, f"{kind} {shown} has no effect: {reason}", is_mistake)
 
 

@@ -19,7 +19,9 @@ def check_allowlists(spec: ServiceSpec, networks: Iterable[Network]) -> None:
     for error in allowlists.errors(labels, ports, {driver.name for driver in drivers if driver}):
         raise InvalidArgumentError(error)
     for key, value in container_of(spec.task).labels.items() if ports else ():
-        if allowlists.is_setting(key, value) and key not in labels:
+        if allowlists.is_intended(key, value) and not allowlists.is_setting(
+            key, labels.get(key, "")
+        ):
             raise InvalidArgumentError(
                 f"{key[:80]} is a label of the service, not of its containers: set it with --label,"
                 " or under deploy.labels in a stack file"

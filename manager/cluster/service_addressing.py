@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from difflib import get_close_matches
 from typing import Final
 
 from manager.store import parse_address
@@ -12,12 +11,9 @@ from swarm import specs
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
 from swarm.model import EndpointResolutionMode, PortConfig, PublishMode, ServiceSpec, Task
-from swarm.settings import addressing
+from swarm.settings import addressing, label_intent
 from swarm.settings.addressing import ADDRESS, DISCOVERY, PUBLISH, SRV, VIP, Addressing
 from swarm.util.ip import IPNetwork
-
-_SIMILARITY: Final = 0.8
-"""From this ratio on, the second part of a key counts as a misspelling of ours."""
 
 _FEATURES: Final = {
     PUBLISH: Feature.PUBLISH_ADDRESSES,
@@ -83,12 +79,8 @@ def _check_restrictions(spec: ServiceSpec, settings: Addressing) -> None:
 
 def _is_restriction(key: str, value: str) -> bool:
     """Return whether a label is meant to restrict published ports, even if its key is misspelt."""
-    family, _, rest = key.lower().partition(".")
-    return (
-        family == "overswarm"
-        and addressing.is_address_like(value)
-        and bool(get_close_matches(rest.partition(".")[0], ["publish"], cutoff=_SIMILARITY))
-    )
+    key, value = label_intent.intended_label(key, value)
+    return label_intent.resembles_key(key, PUBLISH) and label_intent.contains_address(value)
 
 
 def restricted_host_ports(spec: ServiceSpec) -> list[tuple[PortConfig, tuple[IPNetwork, ...]]]:

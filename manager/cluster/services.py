@@ -44,6 +44,7 @@ from swarm.model import (
 )
 from swarm.settings import devices
 from swarm.settings.policy import STACK_LABEL
+from swarm.settings.port_restrictions import keep_restrictions
 
 ACTIVE: Final = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 """States of an update in which tasks are being replaced."""
@@ -130,6 +131,7 @@ def roll_back_service(tx: Transaction, service: Service, *, failure: str = "") -
     updated = _with_spec(service, service.previous_spec)
     if failure:
         spec = homes.keep_sticky(service.spec, updated.spec)
+        spec = keep_restrictions(service.spec, spec)
         updated = replace(updated, spec=spec, previous_spec=None, previous_spec_version=None)
     else:
         updated = edited(tx, updated)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from swarm.errors import InvalidArgumentError
 from swarm.model import ServiceSpec
-from swarm.settings.labels import PREFIX
+from swarm.settings.label_intent import unwrap
 from swarm.specs import container_of
 
 
@@ -51,7 +51,7 @@ def _own_labels(spec: ServiceSpec) -> set[_Label]:
         _Label(on_container, key, value)
         for on_container, labels in places
         for key, value in labels.items()
-        if key.lower().startswith(PREFIX)
+        if unwrap(key).lower().startswith("overswarm")
     }
 
 

@@ -17,6 +17,7 @@ from typing import Final
 
 from swarm.errors import InvalidArgumentError
 from swarm.model import PortConfig
+from swarm.settings import label_intent
 from swarm.util.ip import IPAddress, IPNetwork
 
 PUBLISH: Final = "overswarm.publish"
@@ -193,7 +194,7 @@ def _prefix(text: str) -> IPNetwork:
         prefix = ip_network(text, strict=False)
         first = ip_address(text.partition("/")[0])
     except ValueError:
-        raise InvalidArgumentError(f"{text[:60]!r} is not an IP address or prefix") from None
+        raise InvalidArgumentError(label_intent.explain_invalid_prefix(text)) from None
     if "%" in text or prefix.is_multicast or (prefix.version == 6 and prefix.is_link_local):
         raise InvalidArgumentError(f"cannot publish on {text[:60]}: it is link-local or multicast")
     if getattr(first, "ipv4_mapped", None):

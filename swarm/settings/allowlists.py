@@ -14,6 +14,7 @@ from typing import Final, TypeAlias
 
 from swarm.errors import InvalidArgumentError
 from swarm.model import Endpoint, PortConfig, PublishMode, ServiceSpec
+from swarm.settings import label_intent
 from swarm.settings.addressing import is_address_like, port_key, show_prefix
 from swarm.util.ip import IPAddress, IPNetwork
 
@@ -37,10 +38,27 @@ def is_setting(key: str, value: str) -> bool:
     )
 
 
+def is_intended(key: str, value: str) -> bool:
+    """Return whether a label is meant as an allowlist, even if a mistake makes it ineffective."""
+    if is_setting(key, value):
+        return True
+    key, value = label_intent.intended_label(key, value)
+    if not label_intent.resembles_key(key, CLIENTS):
+        return False
+    if value.lower() == NONE or label_intent.contains_address(value):
+        return True
+    # The remaining signs are too weak for other keys, as in "overswarm.client=example.com".
+    if not _KEY.fullmatch(key):
+        return False
+    return not value or value.startswith("$") or label_intent.contains_host_name(value)
+
+
 def parse_label(key: str, value: str) -> Allowlist:
     """Return the list in a label, or raise InvalidArgumentError."""
     if not _KEY.fullmatch(key):
-        raise InvalidArgumentError(f"label {key[:80]}: write {CLIENTS}[.PORT[/tcp|udp|sctp]]")
+        raise InvalidArgumentError(
+            f"label {key[:80]!r} is unknown: write {CLIENTS}[.PORT[/tcp|udp|sctp]]=PREFIX,..."
+        )
     try:
         return _parse(value)
     except InvalidArgumentError as error:
@@ -105,16 +123,18 @@ def errors(
     ``local_networks`` has the drivers of the service's networks other than overlay.
     """
     known = {key for port in ports for key in keys_for(*port_key(port))}
+    is_exposed = bool(ports) or "host" in local_networks
     for key, value in sorted(labels.items()):
-        is_meant = key in known and (key != CLIENTS or not value.strip())
-        if not (is_meant or is_setting(key, value)):
+        names_a_port = key in known and key != CLIENTS
+        is_allowlist = is_intended(key, value) if is_exposed else is_setting(key, value)
+        if not (names_a_port or is_allowlist):
             continue
         try:
             parse_label(key, value)
         except InvalidArgumentError as error:
             yield str(error)
             continue
-        if key not in known and (ports or "host" in local_networks):
+        if key not in known and is_exposed:
             port_name = f"port {key.removeprefix(f'{CLIENTS}.')}" if key != CLIENTS else "any port"
             yield (
                 f"label {key}: the service does not publish {port_name}; name the published port,"
@@ -167,7 +187,7 @@ def _prefix(text: str) -> IPNetwork:
     try:
         prefix, first = ip_network(text, strict=False), ip_address(text.partition("/")[0])
     except ValueError:
-        raise InvalidArgumentError(f"{text[:60]!r} is not an IP address or prefix") from None
+        raise InvalidArgumentError(label_intent.explain_invalid_prefix(text)) from None
     if "%" in text:
         raise InvalidArgumentError(f"{text[:60]!r} names an interface: leave that out")
     if getattr(first, "ipv4_mapped", None):

@@ -24,6 +24,7 @@ from enum import StrEnum
 from typing import Final, TypeVar
 
 from swarm.errors import InvalidArgumentError
+from swarm.settings.label_intent import intended_label
 from swarm.util.ip import IPAddress, IPNetwork
 
 MODE: Final = "overswarm.policy"
@@ -313,7 +314,11 @@ def check_network_labels(labels: Mapping[str, str]) -> None:
 
 def check_labels(labels: Mapping[str, str], *, standalone: bool = False) -> None:
     """Check the policy labels of a service or standalone container; raise InvalidArgumentError."""
-    _check_keys(labels, {ALLOW, OUTBOUND}, "a container" if standalone else "a service")
+    if standalone:
+        # Containers are checked at every start, so a stricter check would stop existing ones.
+        _check_keys(labels, {ALLOW, OUTBOUND}, "a container", _resembles_policy_label)
+    else:
+        _check_keys(labels, {ALLOW, OUTBOUND}, "a service")
     if OUTBOUND in labels:
         parse_outbound(labels[OUTBOUND])
     rules = parse_allow(labels.get(ALLOW, "none"))
@@ -331,6 +336,12 @@ def check_labels(labels: Mapping[str, str], *, standalone: bool = False) -> None
 
 def is_policy_label(key: str, value: str) -> bool:
     """Return whether a label is meant to set a mode or rules, even if its key is misspelt or misplaced."""
+    return _resembles_policy_label(key, value) or _resembles_policy_label(
+        *intended_label(key, value)
+    )
+
+
+def _resembles_policy_label(key: str, value: str) -> bool:
     family, _, rest = key.lower().partition(".")
     words = ("policy", "allow", "outbound")
     return (
@@ -340,9 +351,14 @@ def is_policy_label(key: str, value: str) -> bool:
     )
 
 
-def _check_keys(labels: Mapping[str, str], valid: set[str], owner: str) -> None:
+def _check_keys(
+    labels: Mapping[str, str],
+    valid: set[str],
+    owner: str,
+    is_meant: Callable[[str, str], bool] = is_policy_label,
+) -> None:
     for key, value in labels.items():
-        if key not in valid and is_policy_label(key, value):
+        if key not in valid and is_meant(key, value):
             raise InvalidArgumentError(
                 f"{owner} has no label {key!r:.80}: services and containers have {ALLOW} and"
                 f" {OUTBOUND}, networks {MODE} and {ALLOW}.NAME"

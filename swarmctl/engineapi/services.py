@@ -13,6 +13,7 @@ from swarm.contract import PAUSED_LABEL, PROCESS_KIND
 from swarm.docker.convert import Json, to_json, to_text
 from swarm.docker.jobs import job_size
 from swarm.settings.label_values import is_on
+from swarmctl.engineapi.access_warnings import access_warnings
 from swarmctl.engineapi.daemon import MAX_VALUES
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.names import random_name, unused_name
@@ -113,6 +114,8 @@ async def update(call: Call) -> web.Response:
         raise RefusedError(400, f"unrecognized rollback option {rollback}")
     coming = service.previous_spec if rollback == "previous" else spec
     warnings += unstick_warnings(service.spec, coming)
+    replaces_spec = rollback == "previous" or is_deployment(call, spec)
+    warnings += access_warnings(service.spec, coming, replaces_spec=replaces_spec)
     request = control_pb2.UpdateServiceRequest(
         service_id=service.id,
         service_version=types_pb2.Version(index=call.object_version()),

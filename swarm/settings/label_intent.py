@@ -1,0 +1,92 @@
+"""Recognises what a mistyped security label was meant to do, so that it can be refused.
+
+These functions never decide what a label means. Nodes of different releases parse the same labels
+and must agree on them, and a stored label must not change its meaning in an upgrade.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from difflib import get_close_matches
+from typing import Final
+
+_WRAPPING: Final = " \t\r\n\\\"'`[](){}<>,;\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb"
+"""White space, quotes, brackets and separators that get pasted along with a key or value."""
+
+_ADDRESS: Final = re.compile(
+    r"""
+      \d (?:\.\d{1,3}){3}                      # IPv4
+    | (?<![\w.]) \d{1,3} \.\d{1,3} [./] \d     # abbreviated: 10.1.2 or 10.1/16
+    | (?<![\w.]) \d{1,3} /8 \b                 # 10/8
+    | \d \. (?:\*|x\.x|\d{1,3}\.x)             # with wildcards: 10.* or 10.1.x.x
+    | (?<!\w) [\da-f]{0,4} : [\da-f]{0,4} :    # IPv6
+    """,
+    re.VERBOSE | re.IGNORECASE,
+)
+_HOST_NAME: Final = re.compile(r"[\w*]\.[^\W\d_]{2}|\blocalhost\b", re.IGNORECASE)
+_MIN_SIMILARITY: Final = 0.8
+
+
+def unwrap(text: str) -> str:
+    """Remove invisible characters from a string, and the quotes or brackets around it."""
+    if not text.isascii():
+        normalized = unicodedata.normalize("NFKC", text)
+        text = "".join(char for char in normalized if unicodedata.category(char) != "Cf")
+    return text.strip(_WRAPPING)
+
+
+def intended_label(key: str, value: str) -> tuple[str, str]:
+    """Return the key, in lower case, and the value that the user probably meant.
+
+    In a Compose list of labels, quotes become part of the value, and the item ``"key: value"``
+    becomes a key without a value.
+    """
+    key = unwrap(key)
+    if not value:
+        key, *rest = re.split(r"[:=\s]+", key, maxsplit=1)
+        value = "".join(rest)
+    return key.lower(), unwrap(value)
+
+
+def resembles_key(key: str, setting: str) -> bool:
+    """Return whether a lower-case key spells or misspells a setting, ignoring any suffix."""
+    match = re.match(r"overswarm[-._]([-_a-z]{1,40})", key)
+    name = setting.removeprefix("overswarm.")
+    return match is not None and bool(get_close_matches(match[1], [name], cutoff=_MIN_SIMILARITY))
+
+
+def contains_address(text: str) -> bool:
+    """Return whether a string contains something like an IP address or prefix, valid or not."""
+    return bool(_ADDRESS.search(text))
+
+
+def contains_host_name(text: str) -> bool:
+    """Return whether a string contains a dotted host name or ``localhost``."""
+    return bool(_HOST_NAME.search(text))
+
+
+def explain_invalid_prefix(text: str) -> str:
+    """Return the error for a list entry that is not an IP prefix, with the likely remedy."""
+    problem = f"{text[:60]!r} is not an IP address or prefix"
+    for pattern, remedy in _REMEDIES:
+        if re.search(pattern, text):
+            return f"{problem}: {remedy}"
+    return problem
+
+
+_REMEDIES: Final = (
+    (
+        "[\"'`\u2018-\u201e]",
+        "remove the quotes; in a list of labels (- KEY=VALUE), they become part of the value",
+    ),
+    (r"\$|\{\{", "the variable was not substituted"),
+    (r"[][(){}<>]", "remove the brackets, and separate the entries with commas"),
+    (r"[;|\s]|^-$", "separate the entries with commas"),
+    ("#", "remove the comment"),
+    (r"^\d+(/\w+)?=|\.\d+:\d+$", "a port belongs at the end of the label's key"),
+    (r"[^ -~]", "it contains an invisible or non-ASCII character, so type it again"),
+    (_HOST_NAME.pattern, "host names are not resolved, so list the host's addresses"),
+    (r"\*|\d-\d", "write a range as a prefix, such as 192.0.2.0/24"),
+)
+"""Patterns of common mistakes in a list entry, each with its remedy. The first match applies."""

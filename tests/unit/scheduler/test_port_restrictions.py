@@ -1,0 +1,135 @@
+"""Mistyped labels, deployments and rollbacks must not open a port unnoticed."""
+
+from dataclasses import replace
+
+import pytest
+from support.managers.scheduling.services import labelled
+
+from manager.cluster.networks import create_network
+from manager.cluster.service_spec import check_own_settings
+from manager.cluster.services import create_service, roll_back_service, update_service
+from manager.cluster.stored_labels import check_changes
+from swarm import model
+from swarm.api import codec
+from swarm.errors import InvalidArgumentError
+from swarm.settings.addressing import PUBLISH
+from swarm.settings.allowlists import CLIENTS, clients_of
+from swarm.specs import container_of
+from swarmctl.engineapi.access_warnings import access_warnings
+from swarmctl.policy.findings import Specs
+
+PORTS = tuple(model.PortConfig(target_port=port, published_port=port) for port in (80, 5432))
+DB = f"{CLIENTS}.5432"
+
+
+@pytest.fixture
+def spec(world):
+    if world.store.view.networks.ingress() is None:
+        ingress = model.NetworkSpec(annotations=model.Annotations(name="ingress"), ingress=True)
+        world.call(lambda tx: create_network(tx, ingress, network_id="ingress"))
+    spec = replace(world.spec("web"), endpoint=model.EndpointSpec(ports=PORTS))
+    world.call(lambda tx: create_service(tx, spec, service_id="web"))
+    return spec
+
+
+def update(world, spec):
+    service = world.store.view.services.require("web")
+    check_changes(check_own_settings, spec, service.spec)
+    world.call(lambda tx: update_service(tx, service, spec))
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "cause"),
+    [
+        (CLIENTS, '"192.0.2.2/32"', "remove the quotes"),
+        (CLIENTS, "\u201cfd00::/8\u201d", "remove the quotes"),
+        (CLIENTS, "'none'", "remove the quotes"),
+        (CLIENTS, '""', "remove the quotes"),
+        (CLIENTS, "[10.0.0.0/8]", "remove the brackets"),
+        (CLIENTS, "\ufeff10.0.0.1", "invisible"),
+        (CLIENTS, "10\uff0e0\uff0e0\uff0e1", "non-ASCII"),
+        (CLIENTS, "office.example.com", "not resolved"),
+        (CLIENTS, "localhost", "not resolved"),
+        (CLIENTS, "office;10.0.0.1", "with commas"),
+        (CLIENTS, "5432=10.0.0.1", "a port belongs"),
+        (CLIENTS, "192.168.*", "as a prefix"),
+        (CLIENTS, "10/8", "not an IP address"),
+        (CLIENTS, "${OFFICE}", "not substituted"),
+        (f"{CLIENTS}.99", '"10.0.0.1"', "remove the quotes"),
+        (f"{CLIENTS} ", " 10.0.0.1", "is unknown"),
+        (f"{CLIENTS}: 10.0.0.1", "", "is unknown"),
+        (f'"{CLIENTS}', '10.0.0.1"', "is unknown"),
+        ("Overswarm_client", "10.0.0.1", "is unknown"),
+        (PUBLISH, '"10.0.0.1"', "remove the quotes"),
+        (f"{PUBLISH}: 10.0.0.1", "", "is unknown"),
+        ("overswarm.outbound", '"none"', "invalid rule"),
+        ("overswarm.outbound: none", "", "has no label"),
+        ("overswarm.alow", '"none"', "has no label"),
+    ],
+)
+def test_a_mistyped_restriction_is_refused_unless_it_is_stored(world, spec, key, value, cause):
+    mistyped = labelled(spec, {key: value})
+    with pytest.raises(InvalidArgumentError, match=cause):
+        update(world, mistyped)
+
+    world.call(lambda tx: tx.update(replace(tx.services.require("web"), spec=mistyped)))
+    update(world, labelled(mistyped, {"team": "shop"}))
+    assert clients_of({key: value}, 5432, "tcp") is None
+    findings = Specs([codec.encode(mistyped)]).of_service("web")
+    assert any(key in str(finding) for finding in findings)
+
+
+@pytest.mark.parametrize(
+    ("key", "value"), [(CLIENTS, '"::1"'), (PUBLISH, '"::1"'), ("overswarm.outbound", '"none"')]
+)
+def test_a_quoted_restriction_among_the_container_labels_is_refused(world, spec, key, value):
+    container = container_of(spec.task)
+    container.image = "nginx"
+    container.labels[key] = value
+    task = replace(spec.task, container=container.SerializeToString())
+    with pytest.raises(InvalidArgumentError, match="not of its containers"):
+        update(world, replace(spec, task=task))
+
+
+@pytest.mark.parametrize("value", ["acme", '"acme"', "Acme Inc., Initech", "250", "v1.2", "24/7"])
+def test_a_value_without_an_address_is_the_users_own(world, spec, value):
+    update(world, labelled(spec, {CLIENTS: value}))
+    (finding,) = Specs([codec.encode(labelled(spec, {CLIENTS: value}))]).of_service("web")
+    assert "has no effect" in str(finding)
+
+
+@pytest.mark.parametrize(
+    ("previous", "current", "expected"),
+    [
+        ({}, {DB: "10.0.0.1"}, {DB: "10.0.0.1"}),
+        ({}, {PUBLISH: "10.0.0.1"}, {PUBLISH: "10.0.0.1"}),
+        ({DB: "10.0.0.0/8"}, {DB: "10.0.0.1"}, {DB: "10.0.0.1"}),
+        ({DB: "10.0.0.1"}, {DB: "10.0.0.0/8, ::1"}, {DB: "10.0.0.1"}),
+        ({DB: "none"}, {}, {DB: "none"}),
+        ({DB: "any"}, {CLIENTS: "none"}, {CLIENTS: "none"}),
+        ({}, {CLIENTS: "none", DB: "any"}, {CLIENTS: "none", f"{DB}/tcp": "any"}),
+    ],
+)
+def test_an_automatic_rollback_opens_no_port(world, spec, previous, current, expected):
+    update(world, labelled(spec, previous))
+    update(world, labelled(spec, current))
+    world.call(lambda tx: roll_back_service(tx, tx.services.require("web"), failure="failed"))
+    assert world.store.view.services.require("web").spec == labelled(spec, expected)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "text", "warns_about_edit"),
+    [
+        ({DB: "none"}, {}, "port 5432/tcp of service web is now open to all clients", True),
+        ({DB: "::1"}, {DB: "::1, ::2"}, "to more clients (::1, ::2)", False),
+        ({f"{PUBLISH}.80": "::1"}, {}, "port 80/tcp of service web is now open on all", True),
+        ({"overswarm.outbound": "none"}, {}, "has lost its rules", False),
+    ],
+)
+def test_lifting_a_restriction_gets_a_warning(spec, old, new, text, warns_about_edit):
+    before = codec.encode(labelled(spec, old))
+    after = codec.encode(labelled(spec, new))
+    (warning,) = access_warnings(before, after, replaces_spec=True)
+    assert text in warning
+    assert any(access_warnings(before, after, replaces_spec=False)) == warns_about_edit
+    assert not any(access_warnings(after, before, replaces_spec=True))
