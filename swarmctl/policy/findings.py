@@ -166,7 +166,11 @@ class Specs:
 
     def of_service(self, name: str) -> Iterator[Finding]:
         spec, subject = self.services[name], _Subject(SERVICE, name)
-        errors = _errors(policy.check_labels, spec.annotations.labels, Place.SERVICE)
+        labels = dict(spec.annotations.labels)
+        for unknown in unknown_labels(spec.annotations.labels, Place.SERVICE):
+            if unknown.is_mistake:
+                del labels[unknown.key]  # It is reported below, with a correction.
+        errors = _errors(policy.check_labels, labels, Place.SERVICE)
         yield from subject.invalid(dict.fromkeys((*errors, *self._allowlist_errors(spec))))
         if mode := spec.WhichOneof("mode"):
             yield from subject.invalid(mode_errors(spec.annotations.labels, mode))
