@@ -86,6 +86,8 @@ class ManagerConfig:
     """Time between two rotations of the network keys."""
     task_history_limit: int = 5
     """Ended tasks kept per slot of a service; -1 for all."""
+    encrypt_networks: bool = False
+    """Whether overlay networks, including the ingress network, are encrypted by default."""
     autolock: bool = False
     """Whether managers need the unlock key after a restart."""
     snapshot_interval: int = 10_000

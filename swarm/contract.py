@@ -123,6 +123,9 @@ Our agent waits for a task's addresses itself; for an engine the managers must h
 RUNTIME_PLUGIN: Final = "Runtime"
 """Type of the plugins by which our agent reports what it can run: ``container`` (images) or a kind of generic task."""
 
+ENCRYPT_NETWORKS_LABEL: Final = "overswarm.encrypt-networks"
+"""Boolean cluster label that makes new overlay networks encrypted by default."""
+
 SCHEDULER_LABEL: Final = "overswarm.scheduler"
 """Label of a service, or of the cluster, that leaves tasks to another scheduler than the built-in one."""
 

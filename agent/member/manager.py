@@ -28,9 +28,11 @@ from agent.dataplane.drivers.host_routes import routes_label
 from agent.member.address import Addresses
 from agent.member.settings import InitOptions, RestoreOptions
 from agent.watched import Watched
-from swarm.contract import ManagerExit
+from swarm.api.docker.swarmkit import specs_pb2
+from swarm.contract import ENCRYPT_NETWORKS_LABEL, ManagerExit
 from swarm.errors import DeadlineError, HostError
 from swarm.net.sockets import check_unix_path
+from swarm.settings.label_values import is_on
 from swarm.util.backoff import Backoff
 
 BACKOFF_BASE: Final = 0.2
@@ -47,6 +49,9 @@ log = structlog.get_logger(component="manager")
 def init_config(options: InitOptions, addresses: Addresses) -> dict[str, Any]:
     """Return the ``manager.json`` that creates a cluster."""
     cluster = dataclasses.asdict(options.cluster)
+    # The rest of the spec is applied later, but this label affects the first ingress network.
+    labels = specs_pb2.ClusterSpec.FromString(options.spec).annotations.labels
+    cluster["encrypt_networks"] = is_on(labels, ENCRYPT_NETWORKS_LABEL)
     cluster["default_address_pools"] = [
         str(ipaddress.ip_network(pool, strict=False))
         for pool in options.cluster.default_address_pools

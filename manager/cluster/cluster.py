@@ -13,11 +13,12 @@ from datetime import timedelta
 from typing import Final, TypeAlias
 
 from manager.cluster.annotations import check_labels
+from manager.cluster.default_encryption import keep_encryption_setting
 from manager.cluster.network_keys import with_first_keys
 from manager.cluster.subnets import DEFAULT_POOL, DEFAULT_SUBNET_SIZE
 from manager.config import ManagerConfig
 from manager.store import Transaction, View
-from swarm.contract import VXLAN_PORT
+from swarm.contract import ENCRYPT_NETWORKS_LABEL, VXLAN_PORT
 from swarm.errors import InvalidArgumentError, UnimplementedError
 from swarm.identity.authority import SigningCA
 from swarm.identity.certs import certificates_untrusted
@@ -61,10 +62,11 @@ def new_cluster(
     config: ManagerConfig, *, cluster_id: str, root: SigningCA, entropy: Entropy
 ) -> Cluster:
     """Return the cluster object of a new swarm, with Swarm's defaults."""
+    labels = {ENCRYPT_NETWORKS_LABEL: "true"} if config.encrypt_networks else {}
     cluster = Cluster(
         id=cluster_id,
         spec=ClusterSpec(
-            annotations=Annotations(name=NAME),
+            annotations=Annotations(name=NAME, labels=labels),
             orchestration=OrchestrationConfig(
                 task_history_retention_limit=config.task_history_limit
             ),
@@ -127,6 +129,7 @@ def update_cluster(
     """
     # The root CA and its key are stored in ``root_ca`` only.
     ca_config = replace(spec.ca_config, signing_ca_cert=b"", signing_ca_key=b"")
+    spec = keep_encryption_setting(cluster.spec, spec)
     root = cluster.root_ca
     worker, manager = (
         str(new_token(root.ca_cert, secrets.token_bytes, fips=cluster.fips)) for _ in range(2)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from manager.cluster.default_encryption import with_default_encryption
 from manager.cluster.networks import allocate_network
 from manager.cluster.subnets import allocate_subnets, requested_subnets
 from manager.store import Transaction
@@ -21,6 +22,7 @@ def create_first_ingress(tx: Transaction, network_id: str, *, routes: str, ipv6:
         ipv6: whether nodes reach each other over IPv6, so that clients probably do, too.
     """
     spec = NetworkSpec(annotations=Annotations(name="ingress"), ingress=True, ipv6_enabled=ipv6)
+    spec = with_default_encryption(tx, spec)
     configs = allocate_subnets(tx, requested_subnets(spec), decode_routes(routes))
     chosen = Network(id=network_id, spec=replace(spec, ipam=IPAMOptions(configs=configs)))
     # The spec names no subnet, so that the network can grow.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from manager.cluster.default_encryption import with_default_encryption
 from manager.cluster.endpoints import needs_ingress
 from manager.cluster.errors import NameConflictError
 from manager.cluster.network_options import routed_prefixes, with_options
@@ -44,6 +45,7 @@ def create_network(tx: Transaction, spec: NetworkSpec, *, network_id: str) -> Ne
     """Check a spec, allocate VNIs and subnets, and store the network."""
     spec = canonical(spec)
     check_network_spec(spec)
+    spec = with_default_encryption(tx, spec)
     use_features(tx, spec)
     if tx.networks.find(spec.annotations.name):
         raise NameConflictError(f"network with name {spec.annotations.name} already exists")

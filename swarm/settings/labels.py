@@ -269,6 +269,14 @@ LABELS: Final = (
     _option(network_options.ROUTES_OPTION, "`PREFIX via NAME, ...`", "prefixes behind a container"),
     _option(contract.LAYER2_OPTION, "`false`", "reserved for bridged networks"),
     Label(
+        key=contract.ENCRYPT_NETWORKS_LABEL,
+        places=(Place.CLUSTER,),
+        parse=parse_boolean,
+        change=Change.AT_ONCE,
+        values="boolean",
+        meaning="encrypts new overlay networks unless they have the option `encrypted=false`",
+    ),
+    Label(
         key=contract.UPDATABLE_LABEL,
         places=(Place.FILE,),
         parse=parse_boolean,

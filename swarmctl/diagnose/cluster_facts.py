@@ -8,7 +8,16 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from swarm.docker.jobs import job_size
-from swarm.model import ClientCertificate, Node, NodeState, Service, SlotHome, Task, TaskState
+from swarm.model import (
+    ClientCertificate,
+    Network,
+    Node,
+    NodeState,
+    Service,
+    SlotHome,
+    Task,
+    TaskState,
+)
 from swarm.reports.facts import NodeFacts, ProbeFacts
 from swarm.settings.local_data import is_sticky
 from swarmctl.policy.findings import Finding
@@ -40,6 +49,8 @@ class ClusterFacts:
         autolock: None if only managers know.
         has_etcd: whether the swarm's state is in etcd, so that one manager is enough.
         clients: certificates of schedulers and other programs.
+        networks: all networks of the swarm.
+        encrypts_networks: whether new overlay networks are encrypted by default.
         services: by id.
         tasks: of all services and standalone containers.
         homes: of sticky slots.
@@ -58,6 +69,8 @@ class ClusterFacts:
     autolock: bool | None = None
     has_etcd: bool = False
     clients: Sequence[ClientCertificate] = ()
+    networks: Collection[Network] = ()
+    encrypts_networks: bool = False
     services: Mapping[str, Service] = field(default_factory=dict)
     tasks: Collection[Task] = ()
     homes: Sequence[SlotHome] = ()

@@ -10,7 +10,7 @@ from typing import Final
 from swarm.api import codec
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
-from swarm.contract import ENGINE_PROBLEM_PREFIX, GOSSIP_PORT, MANAGER_PORT
+from swarm.contract import ENCRYPT_NETWORKS_LABEL, ENGINE_PROBLEM_PREFIX, GOSSIP_PORT, MANAGER_PORT
 from swarm.errors import SwarmError
 from swarm.net.sockets import split_target
 from swarm.reports.facts import (
@@ -22,6 +22,7 @@ from swarm.reports.facts import (
     Question,
     Target,
 )
+from swarm.settings.label_values import is_on
 from swarmctl.diagnose.check import Check, failed, passed, warning
 from swarmctl.diagnose.cluster import judge_cluster
 from swarmctl.diagnose.cluster_facts import ClusterFacts, Connection
@@ -30,6 +31,7 @@ from swarmctl.diagnose.confinement import judge_confinement
 from swarmctl.diagnose.host import check_host
 from swarmctl.diagnose.members import judge_engine, judge_problem
 from swarmctl.diagnose.nodes import Nodes
+from swarmctl.diagnose.unencrypted import judge_unencrypted_traffic
 from swarmctl.policy.cluster import read_specs
 
 MAX_POLICY_FINDINGS: Final = 10
@@ -91,7 +93,9 @@ def examine(
     if nodes.limit and not info.manager:
         text = "this node is a worker, so the other nodes are not checked"
         yield warning("cluster", text, "run 'swarm doctor' on a manager")
-    yield from _shortened(judge_cluster(_collect(client, nodes, progress)))
+    facts = _collect(client, nodes, progress)
+    yield from _shortened(judge_cluster(facts))
+    yield from judge_unencrypted_traffic(facts)
 
 
 def _ask_this_host(client: Client) -> dict[str, NodeFacts]:
@@ -125,6 +129,10 @@ def _collect(client: Client, nodes: Nodes, progress: Callable[[str], None]) -> C
             facts,
             services={service.id: service for service in client.services()},
             tasks=client.tasks(),
+            networks=client.networks(),
+            encrypts_networks=is_on(
+                client.cluster().spec.annotations.labels, ENCRYPT_NETWORKS_LABEL
+            ),
             spec_findings=list(read_specs(client).findings()),
         )
     facts = with_answers(facts, nodes)

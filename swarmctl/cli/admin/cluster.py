@@ -10,6 +10,7 @@ import click
 from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
+from swarm.contract import ENCRYPT_NETWORKS_LABEL
 from swarm.errors import PreconditionError
 from swarm.util.text import first_line
 from swarmctl.cli.admin.settings import (
@@ -75,6 +76,7 @@ def availability_value(text: str) -> types_pb2.NodeAvailability.ValueType:
 @option("--data-path-port", "Port for data path traffic, 1024 to 49151 (0 = 4789)", default=0)
 @repeatable("--default-addr-pool, default_addr_pools", "Default address pool", "CIDR")
 @option("--default-addr-pool-mask-length", "Subnet mask length (0 = 24)", type=_MASK, default=0)
+@flag("--encrypt-networks", "Encrypt the ingress network and, by default, every later network")
 @flag("--force-new-cluster", "Force create a new cluster from current state")
 @add_options(LOG_OPTIONS)
 @add_options(option(name, text, type=kind, default=value) for name, text, kind, value in SETTINGS)
@@ -92,6 +94,12 @@ def init(client: Client, availability: str, data_path_port: int, **flags: Any) -
         )
     check_log_options(flags["log"], flags["log_cert"])
     warn_of_max_snapshots(flags["max_snapshots"])
+    encrypt_networks = flags.pop("encrypt_networks")
+    if encrypt_networks and flags["force_new_cluster"]:
+        raise click.UsageError(
+            "--force-new-cluster keeps the existing networks, so --encrypt-networks cannot encrypt"
+            " them; run 'swarm update --encrypt-networks' afterwards to encrypt new networks"
+        )
     request = local_pb2.InitRequest(
         availability=availability_value(availability),
         data_path_port=data_path_port,
@@ -100,6 +108,8 @@ def init(client: Client, availability: str, data_path_port: int, **flags: Any) -
         **flags,
     )
     request.spec.orchestration.task_history_retention_limit = request.task_history_limit  # also 0
+    if encrypt_networks:
+        request.spec.annotations.labels[ENCRYPT_NETWORKS_LABEL] = "true"
     with spinner("Initializing the swarm"):
         answer = client.local.Init(request, timeout=JOIN_TIMEOUT)
         cluster, address = client.cluster(), _manager_address(client)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import click
 
-from swarm.contract import ETCD_CERTIFICATES, SCHEDULER_LABEL
+from swarm.contract import ENCRYPT_NETWORKS_LABEL, ETCD_CERTIFICATES, SCHEDULER_LABEL
 from swarm.errors import PreconditionError, SwarmError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.parsing.options import DURATION, add_options, flag, option, pass_api, pass_client
@@ -119,6 +119,13 @@ def print_unlock_key(key: str) -> None:
     is_flag=False,
     flag_value=True,
 )
+@option(
+    "--encrypt-networks",
+    "Encrypt new overlay networks by default (true|false)",
+    type=bool,
+    is_flag=False,
+    flag_value=True,
+)
 @LOG_CERT
 @option(
     "--log",
@@ -155,6 +162,8 @@ def _change(api: Api, flags: dict[str, Any]) -> str:
     for name, part, field in _FIELDS:
         if flags[name] is not None:
             cluster["Spec"][part][field] = flags[name]
+    if flags["encrypt_networks"] is not None:
+        cluster["Spec"]["Labels"][ENCRYPT_NETWORKS_LABEL] = str(flags["encrypt_networks"]).lower()
     if flags["scheduler"] is not None:
         cluster["Spec"]["Labels"].pop(SCHEDULER_LABEL, None)
         if not flags["scheduler"]:
