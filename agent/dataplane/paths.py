@@ -28,22 +28,25 @@ from swarm.reports.facts import PeerFacts, ProbeFacts
 from swarm.util.ip import IPAddress
 
 PROBE_PAUSE: Final = 5.0
-"""Seconds between two searches for paths that are due for a probe."""
+"""Seconds between checks for paths that are due for a probe."""
 PROBE_INTERVAL: Final = (60.0, 600.0)
-"""Seconds between two probes of a path with few and with many other nodes: about one probe a second. If a node has not
-answered, or the result is new, a tenth of it."""
+"""Minimum and maximum seconds between probes of one path.
+
+Within these limits, the interval grows with the cluster so that about one path is probed per
+second. A path that has just failed or changed is probed ten times as often.
+"""
 SILENT_AFTER: Final = 2
-"""Probes without an answer after which a path counts as cut."""
+"""Number of consecutive unanswered probes after which a path is reported as down."""
 ROLL_CALLS: Final = 3
-"""How often in a second a node is asked whether its kernel is there, because packets get lost."""
+"""Number of times a liveness probe is sent within one second, to tolerate packet loss."""
 ROLL_CALL_NETWORKS: Final = 3
-"""Networks on which one node is asked for an answer."""
+"""Maximum number of networks on which a liveness probe is sent to one node."""
 
 log = structlog.get_logger(component="agent.dataplane")
 
 
 class _Encrypted(NamedTuple):
-    """The format of the encrypted packets to a node, and the largest MTU of their networks."""
+    """The encrypted path to one node: its packet format and the largest MTU of its networks."""
 
     format: str
     mtu: int
@@ -58,7 +61,10 @@ _PLAIN: Final = _Encrypted("", 0)
 
 
 class Paths:
-    """The paths to other nodes; ``adapt`` is awaited when one of them carries something else than before."""
+    """Schedules path probes and records their results.
+
+    ``adapt`` is awaited whenever a path's MTU or support for checksum offload changes.
+    """
 
     def __init__(
         self, settings: DataplaneSettings, worker: Worker, adapt: Callable[[], Awaitable[object]]
@@ -70,11 +76,11 @@ class Paths:
         self._tracing = asyncio.Lock()
         self.next_probe: dict[IPAddress, float] = {}
         self._unanswered: Counter[IPAddress] = Counter()  # probes since the last answer
-        self._encrypted_losses: Counter[IPAddress] = Counter()  # likewise
+        self._encrypted_losses: Counter[IPAddress] = Counter()  # consecutive failed probes
 
     @contextlib.asynccontextmanager
     async def paused(self) -> AsyncIterator[None]:
-        """Leave the device for probes alone meanwhile."""
+        """Suspend probing inside the block, so that the probe devices can be removed."""
         self._probers.paused = True
         try:
             self.close()
@@ -93,9 +99,9 @@ class Paths:
                 await asyncio.sleep(PROBE_INTERVAL[0])
 
     async def probe(self, *, only_due: bool = False) -> int:
-        """Probe the paths to other nodes, adapt to the results, and return how many nodes answered.
+        """Probe the paths to other nodes, apply the results, and return how many nodes answered.
 
-        ``only_due`` leaves out paths that were probed recently.
+        With ``only_due``, recently probed paths are skipped.
         """
         async with self._probing:
             known = await self._worker.call(lambda node: node.networks.vteps())
@@ -123,7 +129,10 @@ class Paths:
             return answers
 
     def _is_up_to_date(self, vteps: frozenset[IPAddress]) -> bool:
-        """Return whether the device reaches these nodes, and no probe is due; opening it reads all of the host's links."""
+        """Return whether the probe device already has these peers and no probe is due.
+
+        This avoids reopening the device, which reads all of the host's links.
+        """
         now = time.monotonic()
         return (
             self._probers.peers is not None
@@ -132,7 +141,7 @@ class Paths:
         )
 
     async def examine(self, vteps: Collection[IPAddress]) -> tuple[ProbeFacts, ...]:
-        """Probe the paths to nodes now, adapt to the results, and find rules that drop the probes."""
+        """Probe the given nodes now, apply the results, and find rules that drop the probes."""
         self._examinations += 1
         try:
             return await self._examine([vtep for vtep in vteps if vtep != self._settings.vtep])
@@ -198,7 +207,7 @@ class Paths:
         return tuple(probes)
 
     async def peers(self) -> tuple[PeerFacts, ...]:
-        """Return what the paths to other nodes carry."""
+        """Return each peer's reachability, received bytes and encryption format."""
         vteps = await self._worker.call(lambda node: node.networks.vteps())
         received = await self._received(vteps)
         encrypted = await self._worker.call(_encrypted_paths, self._settings)
@@ -215,7 +224,7 @@ class Paths:
         )
 
     async def answering(self, vteps: Collection[IPAddress]) -> set[IPAddress]:
-        """Return the nodes whose kernels send anything through the tunnel within a second, if they are asked to."""
+        """Send liveness probes, and return the nodes whose traffic arrives within a second."""
         before = await self._received(vteps)
         for _ in range(ROLL_CALLS):
             await self._worker.call(self._call_roll, vteps)
@@ -224,7 +233,7 @@ class Paths:
         return {vtep for vtep in vteps if after[vtep] > before[vtep]}
 
     def _call_roll(self, node: Reconciler, vteps: Collection[IPAddress]) -> None:
-        """Ask nodes for an answer, each on the oldest networks that it shares with this one."""
+        """Send liveness probes to each node on the oldest networks shared with it."""
         asked: Counter[IPAddress] = Counter()
         for network_id, network in node.networks.items():
             is_ingress = network_id == node.mesh.network_id
@@ -235,7 +244,7 @@ class Paths:
                     send_vxlan(self._settings, packet, vtep, encrypted=network.requested.encrypted)
 
     async def _received(self, vteps: Collection[IPAddress]) -> dict[IPAddress, int]:
-        """Return the bytes that have arrived from each node."""
+        """Return the number of tunnel bytes received from each node."""
         table = await self._worker.run_in(
             HOST, lambda nft: nft.list_table("inet", names.TUNNEL_TABLE)
         )
@@ -244,7 +253,7 @@ class Paths:
         return {vtep: received.get(str(vtep), 0) + bypassed[vtep] for vtep in vteps}
 
     async def _apply_path_result(self, vtep: IPAddress, result: PathResult) -> bool:
-        """Adapt the networks to what a path carries; return whether that is new."""
+        """Adapt the networks to a probe's result, and return whether the path has changed."""
         losses = self._encrypted_losses
         losses[vtep] = losses[vtep] + 1 if result.encrypted_loss else 0
         await self._worker.call(lambda node: node.encryption.path_answered(vtep))
@@ -259,9 +268,10 @@ class Paths:
 
 
 def _encrypted_paths(node: Reconciler, settings: DataplaneSettings) -> dict[IPAddress, _Encrypted]:
-    """Return the nodes that share an encrypted network with this one.
+    """Return the encrypted paths that can be probed, by peer address.
 
-    Others only accept our packets if we have an endpoint on it, or it is the ingress network.
+    A peer accepts encrypted packets only if this node has an endpoint on a shared encrypted
+    network, or if the ingress network is encrypted.
     """
     mtus: dict[IPAddress, int] = {}
     for network_id, network in node.networks.items():

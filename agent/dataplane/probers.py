@@ -1,7 +1,7 @@
 """Chooses the VNI on which each node is probed.
 
-Releases up to 0.3.0 use VNI 1, which the host's own tunnels often need. So a device with that VNI
-only exists while some node has not answered on the other one.
+Compatibility with 0.3 and earlier: those releases use VNI 1, which the host's own tunnels often
+need. A device with that VNI exists only while some node has not answered on the current VNI.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from swarm.util.ip import IPAddress
 
 
 class Probers:
-    """A prober for each VNI in use; none is opened while ``paused`` is set."""
+    """Holds one path prober for each VNI in use. None is opened while ``paused`` is set."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
@@ -28,15 +28,15 @@ class Probers:
 
     @property
     def peers(self) -> frozenset[IPAddress] | None:
-        """The nodes that can be probed; None while there is no device."""
+        """The addresses that can be probed, or None if there is no probe device."""
         return self._probers[PROBE_VNI].peers if self._probers else None
 
     def last_heard(self, peer: IPAddress) -> float:
-        """Return when a node has last sent a probe, in monotonic seconds."""
+        """Return the monotonic time of the last probe received from ``peer``, or 0."""
         return max((prober.heard.get(peer, 0.0) for prober in self._probers.values()), default=0.0)
 
     async def open(self, others: Collection[IPAddress] = ()) -> bool:
-        """Prepare to probe our networks' nodes and ``others``; return whether that is possible."""
+        """Set up the probe devices for all peers and ``others``, and return whether that worked."""
         async with self._changing:
             known = await self._worker.call(lambda node: node.networks.vteps())
             await self._open(PROBE_VNI, others)
@@ -55,7 +55,7 @@ class Probers:
 
     def _keep(self, vni: int, prober: PathProber) -> None:
         self._probers[vni] = prober
-        if self.paused:  # since the device was requested
+        if self.paused:  # probing was paused while the device was being opened
             self.close()
 
     async def release_old_vni(self, peers: Collection[IPAddress]) -> None:
@@ -77,7 +77,7 @@ class Probers:
         return result
 
     async def _answering_vni(self, peer: IPAddress) -> int:
-        """Return the VNI on which a node answers first; 0 if it does not."""
+        """Return the VNI on which ``peer`` answers first, or 0 if it does not answer."""
 
         async def ask(vni: int, prober: PathProber) -> int:
             return vni if await prober.reaches(peer) else 0

@@ -1,16 +1,17 @@
-"""Probes the paths to other nodes for their MTU, and for whether offloaded checksums arrive intact.
+"""Measures the MTU of the path to another node, and tests checksum offload and encryption on it.
 
-Some networks silently drop packets above a size that the interface does not know of (VLANs of hosting
-companies), and some network cards write wrong checksums into VXLAN packets (vmxnet3). Connections between
-containers then hang indefinitely. The data plane finds both within 7 s after it has heard of a node (2 s for the
-probes of a bad path), or within 10 minutes if a path changes later. It adapts the MTU or computes checksums itself, until a
-later probe gets through.
+Some networks, such as hosting providers' VLANs, silently drop packets that fit the interface's MTU.
+Some network cards, such as vmxnet3, write wrong checksums into VXLAN packets. Either fault makes
+connections between containers hang. The data plane detects both within 7 s of learning about a
+node, or within 10 minutes if the path changes later. It then lowers the MTU or computes checksums
+in software, until a later probe succeeds.
 
-Each node has a VXLAN device with a VNI of its own in a namespace of its own, with the tunnel address inside as
-well as outside, and an echo service behind it. Docker engines do not answer, so silence proves nothing.
+Each node runs an echo service behind a dedicated VXLAN device in a private namespace. The device
+uses the tunnel address as both its inner and outer address. Docker engines have no such service, so
+a missing reply does not prove that a path is down.
 
-Nodes that share an encrypted network also send probes through its IPsec policies. The answers are
-not encrypted, so each node tests one direction.
+Nodes that share an encrypted network also send probes through its IPsec policies. Replies are not
+encrypted, so each node tests only its outbound direction.
 """
 
 from __future__ import annotations
@@ -44,18 +45,18 @@ PROBE_VNIS: Final = frozenset({PROBE_VNI, OLD_PROBE_VNI})
 PROBE_PORT: Final = 7
 
 NONCE: Final = 16
-"""Bytes at the beginning of a probe; the answer consists of them."""
+"""Size in bytes of the nonce that starts a probe. The reply contains only the nonce."""
 SMALL: Final = 128
-"""Size of an IP packet that every path carries."""
+"""Size in bytes of an IP packet that is small enough for any path."""
 MIN_MTU: Final = {4: 576, 6: 1280}
-"""What every path must carry by its standard, by IP version."""
+"""Smallest path MTU that the standards allow, by IP version."""
 MTU_STEP: Final = 4
 FIRST_TIMEOUT, MIN_TIMEOUT, TIMEOUT_FACTOR = 1.0, 0.1, 8
 """Seconds to wait for the first answer; later ones get a multiple of what that took."""
 FEW, MANY = 3, 5
 """Attempts until a packet counts as dropped; a lossy path must not be taken for one with a small MTU."""
 MAX_ROUNDS: Final = 2 * MANY
-"""Attempts after which a path is too lossy for any conclusion."""
+"""Number of attempts after which a path is considered too lossy to measure."""
 
 _HEADERS: Final = {4: 28, 6: 48}
 _SO_NO_CHECK, _UDP_NO_CHECK6_TX, _UDP_NO_CHECK6_RX = 11, 101, 102
@@ -66,14 +67,14 @@ _Kind = Literal["plain", "offloaded", "encrypted"]
 
 @dataclass(slots=True)
 class ProbeDevice:
-    """The VXLAN device for probes and its sockets; created and changed in the worker thread.
+    """The VXLAN device and sockets used for probes. Only the worker thread changes them.
 
     Attributes:
         mtu: the device's MTU, which is the size of the largest probe.
         echo: answers the probes of other nodes.
         offloaded: sends probes whose checksum the hardware computes.
         plain: sends probes without checksum.
-        peers: the tunnel endpoints that it reaches.
+        peers: the tunnel endpoints that the device has routes to.
     """
 
     settings: DataplaneSettings
@@ -91,10 +92,10 @@ class ProbeDevice:
     def create(
         cls, settings: DataplaneSettings, vni: int, underlay_mtu: int, host: int
     ) -> ProbeDevice:
-        """Create the device in a new namespace, which ends with it.
+        """Create the probe device in a new namespace, which lasts until the device is closed.
 
         Raises:
-            ConflictError: another device uses its VNI, for example of an agent that has just ended.
+            ConflictError: another device uses the VNI, perhaps that of the previous agent.
             HostError: the kernel refused.
         """
         vtep = settings.vtep
@@ -117,7 +118,7 @@ class ProbeDevice:
         return cls(settings, vni, vtep.version, device.mtu, netlink, index, echo, offloaded, plain)
 
     def follow_underlay(self, underlay_mtu: int) -> None:
-        """Adapt the size of the largest probe."""
+        """Adjust the probe device's MTU to that of the underlay."""
         mtu = overlay_mtu(underlay_mtu, self.version, encrypted=False)
         if mtu != self.mtu and mtu >= MIN_MTU[self.version]:
             self.netlink.request(rtnetlink.set_link(self.index, mtu=mtu))
@@ -142,7 +143,7 @@ class ProbeDevice:
         self.peers = frozenset(peers)
 
     def send(self, data: bytes, peer: IPAddress, kind: _Kind) -> None:
-        """Send a probe, from the host's network namespace."""
+        """Send one probe. The calling thread must be in the host's network namespace."""
         if kind == "encrypted":
             ports = self.plain.getsockname()[1], PROBE_PORT
             packet = probe_packet.build(self.vni, self.settings.vtep, peer, ports, data)
@@ -161,7 +162,10 @@ class ProbeDevice:
 def send_vxlan(
     settings: DataplaneSettings, packet: bytes, vtep: IPAddress, *, encrypted: bool
 ) -> None:
-    """Send a packet from the host as a VXLAN device would: its source port selects IPsec. It may be lost."""
+    """Send a prebuilt VXLAN packet from the host, treating errors as packet loss.
+
+    With ``encrypted``, the source port is one that the IPsec policies match.
+    """
     first, last = names.ENCRYPTED_SOURCE_PORTS if encrypted else names.PLAIN_SOURCE_PORTS
     with contextlib.suppress(OSError), _open_socket(vtep.version, _PMTUDISC_DONT) as sock:
         if vtep.version == 4:  # NAT cannot correct a checksum that is encrypted
@@ -204,14 +208,14 @@ class PathResult:
 
 
 class _InconclusiveError(Exception):
-    """The path loses all kinds of packets, or the node has disappeared."""
+    """A measurement failed because even small control packets were lost."""
 
 
 class PathProber:
     """Probes paths from the event loop, and answers the probes of other nodes.
 
     Attributes:
-        heard: when each of the nodes that the device reaches has last sent a probe, in monotonic seconds.
+        heard: the monotonic time of the last probe received from each peer.
     """
 
     def __init__(self, device: ProbeDevice) -> None:
@@ -230,7 +234,7 @@ class PathProber:
         return self._device.peers
 
     def close(self) -> None:
-        """Stop, before the device is closed; a measurement in progress ends without a result."""
+        """Stop reading the sockets and abort all measurements. Call before closing the device."""
         self._closed = True
         for answer in self._answers.values():
             if not answer.done():
@@ -257,13 +261,13 @@ class PathProber:
             answer.set_result(None)
 
     async def reaches(self, peer: IPAddress) -> bool:
-        """Tell whether a node answers at all."""
+        """Return whether ``peer`` answers a small, unencrypted probe."""
         return await self._arrives(peer, SMALL, FEW, FIRST_TIMEOUT)
 
     async def measure(self, peer: IPAddress, encrypted_mtu: int = 0) -> PathResult | None:
-        """Probe the path to another node; None if it does not answer reliably.
+        """Probe the path to ``peer``, or return None if it does not answer reliably.
 
-        ``encrypted_mtu`` is the largest MTU of the encrypted networks that they share, if any.
+        ``encrypted_mtu`` is the largest MTU of the encrypted networks shared with it, or 0.
         """
         start = time.monotonic()
         if not await self.reaches(peer):
@@ -290,7 +294,7 @@ class PathProber:
         return PathResult(mtu=mtu, checksum_offload=offload, encrypted_loss=loss) if mtu else None
 
     async def _find_mtu(self, peer: IPAddress, seconds: float) -> int:
-        """Return the size of the largest packet that arrives, a multiple of MTU_STEP; 0 if none does."""
+        """Return the path MTU, rounded down to ``MTU_STEP``, or 0 if it is below the minimum."""
         minimum = MIN_MTU[self._device.version]
         if not await self._passes(peer, minimum, MANY, seconds):
             return 0
@@ -306,9 +310,10 @@ class PathProber:
     async def _passes(
         self, peer: IPAddress, size: int, losses: int, seconds: float, *, kind: _Kind = "plain"
     ) -> bool:
-        """Tell whether a path carries a kind of packet.
+        """Return whether the path delivers probes of the given size and kind.
 
-        It does not if ``losses`` of them in a row are lost, although a small, plain packet right behind each is answered.
+        Each probe is followed by a small control packet. The result is false once ``losses``
+        consecutive probes are lost although their control packets arrive.
 
         Raises:
             _InconclusiveError: too many of these controls were lost as well.
@@ -333,7 +338,7 @@ class PathProber:
         *,
         kind: _Kind = "plain",
     ) -> bool:
-        """Tell whether one of several packets of ``size`` bytes is answered, each within some seconds."""
+        """Return whether any of ``attempts`` probes is answered, waiting ``seconds`` for each."""
         padding = bytes(size - _HEADERS[self._device.version] - NONCE)
         for _ in range(attempts):
             if self._closed:

@@ -1,4 +1,7 @@
-"""Compares the kernel objects on the path to an address with the wanted state, and describes the differences. Pure."""
+"""Describes how the kernel objects on the path to an address differ from the desired state.
+
+``swarm trace`` shows the results. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -16,18 +19,18 @@ from swarm.reports.facts import DifferenceFacts, KeyFacts, PathFacts
 from swarm.util.ip import IPAddress
 
 _FINGERPRINT: Final = 8
-"""Digits of a key's hash that are shown."""
+"""Length of a key's fingerprint, in hexadecimal digits."""
 
 
 def router_facts(
     network: WantedNetwork, endpoint_id: str, ip: IPAddress, observed: ScopeState | None
 ) -> PathFacts:
-    """Return the path from a local endpoint to an address of the same network, without encryption.
+    """Describe the path from a local endpoint to an address on its network, except for IPsec.
 
     Args:
-        network: has the endpoint.
-        endpoint_id: of the sender.
-        ip: of the receiver.
+        network: the endpoint's network.
+        endpoint_id: the ID of the sending endpoint.
+        ip: the destination address.
         observed: the state of the network's router; None if there is no router.
     """
     remote = None if ip in network.owners else network.remote.get(ip)
@@ -56,7 +59,7 @@ def router_facts(
 
 
 def _copies(item: KernelObject) -> bool:
-    """Tell whether an object is only for multicast and broadcast."""
+    """Return whether a kernel object is used only for multicast and broadcast."""
     match item:
         case objects.PlannedTable(name=name) | objects.SetElement(table=name):
             return name == names.MULTICAST_TABLE
@@ -97,7 +100,7 @@ def explain(operations: Iterable[Operation], observed: ScopeState) -> Iterator[D
 
 
 def _describe(item: KernelObject) -> tuple[str, str, str]:
-    """Return kind, name and value of an object."""
+    """Return the kind, name and value under which a kernel object is shown to users."""
     match item:
         case objects.Neighbour():
             return "neighbour", f"the neighbour entry of {item.ip}", item.mac
@@ -136,7 +139,7 @@ def _describe(item: KernelObject) -> tuple[str, str, str]:
 
 
 def key_facts(peer: IPAddress, wanted: ScopeState, observed: ScopeState) -> Iterator[KeyFacts]:
-    """Yield the IPsec associations with a node: the one that encrypts now, and all that decrypt."""
+    """Yield fingerprints of the active outbound and all inbound associations with ``peer``."""
     encrypting = {
         item.spi
         for item in observed.values()

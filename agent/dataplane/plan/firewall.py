@@ -1,24 +1,21 @@
-"""The nftables tables of the data plane. Pure.
+"""Builds the data plane's nftables tables. This module does no I/O.
 
-=================================  =====================  ======================================================
-table                              namespace              purpose
-=================================  =====================  ======================================================
-``netdev``, ``ip6``, ``inet``      each router            forwarding, and protection against forged addresses
-``overswarm``
-``inet overswarm-replies``         container              the source address of UDP replies into the routing mesh
-``inet overswarm``                 host                   outbound access of containers
-``inet overswarm-forward``         host                   other packets, on a host that did not forward before
-``inet``, ``netdev``               host                   drop packets of encrypted networks outside IPsec
-``overswarm-ipsec``
-=================================  =====================  ======================================================
+=====================  ===========  ==========================================================
+table                  namespace    purpose
+=====================  ===========  ==========================================================
+``overswarm``          each router  forwarding, and protection against spoofed addresses
+``overswarm-replies``  container    the source address of UDP replies into the routing mesh
+``overswarm``          host         outbound access of containers
+``overswarm-forward``  host         blocks other traffic on a host that did not forward before
+=====================  ===========  ==========================================================
 
-The tables for multicast and broadcast are in :mod:`agent.dataplane.plan.multicast`, and that for
-the data path port is in :mod:`agent.dataplane.plan.tunnel_rules`.
+The neighbouring modules ``multicast``, ``tunnel_rules`` and ``ipsec_rules`` build the tables for
+multicast, the data path port and encrypted networks.
 
-Address translation of services is in tables of its own (:mod:`agent.balancer`), because a NAT chain switches
-connection tracking on, which costs a router without services 5 to 10 % of its throughput.
+Services are translated in separate tables (:mod:`agent.balancer`). A NAT chain enables connection
+tracking, which would cost a router without services 5 to 10% of its throughput.
 
-A packet spends about 50 ns on each rule, so rules are in chains that only the affected packets traverse.
+Each rule costs about 50 ns per packet, so rules go into chains that only affected packets traverse.
 """
 
 from __future__ import annotations
@@ -58,9 +55,10 @@ def build_table(
     sets: Mapping[str, str] | None = None,
     devices: Iterable[str] = (),
 ) -> PlannedTable:
-    """Return a table object; packets fill those of its sets that have a timeout.
+    """Return a planned nftables table. Sets with a timeout are filled by rules, not by the agent.
 
-    An empty chain is named after a digest of the others. Release 0.2.0 replaces a table that lacks it.
+    Compatibility with 0.2 and earlier: an empty chain is named after a digest of the table, because
+    0.2.0 replaces any table that lacks this chain.
     """
     where, sets = f"{family} {name}", sets or {}
     lines = [set_command(where, *each) for each in sets.items()]
@@ -82,15 +80,15 @@ def build_table(
 
 def router_tables(devices: Collection[str]) -> Iterator[PlannedTable]:
     """Yield the tables of a router with these VXLAN devices."""
-    # The set "local4" or "local6" has the addresses on this node, which no packet from outside may claim as
-    # its source. Docker addresses frames to the MAC of the endpoint, not to that of the VXLAN device, so the
-    # kernel considers them another host's: those in the set "macs" are accepted.
+    # "local4" and "local6" hold this node's addresses, which no remote packet may use as a source.
+    # Docker addresses frames to the endpoint's MAC rather than the VXLAN device's. The kernel would
+    # discard them as meant for another host, so those in "macs" are marked as local.
     ingress = (
         "ether daddr @macs meta pkttype set host",
         "ip saddr @local4 goto local-source",
         "ip6 saddr @local6 goto local-source",
     )
-    # All routers of a network have the gateway's address, from which one with a smaller MTU reports that.
+    # All routers share the gateway address, and a remote one sends MTU errors from it.
     local_source = (
         "icmp type destination-unreachable icmp code frag-needed accept",
         "icmpv6 type packet-too-big accept",
@@ -106,11 +104,10 @@ def router_tables(devices: Collection[str]) -> Iterator[PlannedTable]:
         sets={"macs": "ether_addr", "local4": "ipv4_addr", "local6": "ipv6_addr"},
         devices=devices,
     )
-    # Containers may only use their own addresses. For IPv4, rp_filter enforces this at a lower cost.
+    # Containers may only use their own addresses. For IPv4, rp_filter is cheaper.
     spoofed = f"{_PORT} ip6 saddr != fe80::/10 fib saddr . iif oif missing drop"
     yield build_table("ip6", TABLE, {"guard": Chain("prerouting priority -300", (spoofed,))})
     # Nodes that disagree about where an endpoint is must not send its packets back and forth.
-    # Rules about which connections the ingress network's router accepts belong into this chain, too.
     relayed = f'{_VXLAN} oifname "{VXLAN_PREFIX}*" drop'
     yield build_table("inet", TABLE, {"forward": Chain("forward priority 0", (relayed, _CLAMP))})
 
@@ -128,14 +125,15 @@ def accepted_mac(mac: str) -> SetElement:
 # --- a container -----------------------------------------------------------------------------
 
 UDP_CLIENTS: Final = 1 << 20
-"""Clients of published UDP ports that a container remembers."""
+"""Maximum number of clients of published UDP ports that are tracked per container."""
 
 
 def replies_table(interface: str, addresses: Iterable[IPAddress]) -> PlannedTable:
-    """Return the table that gives UDP replies to clients of the routing mesh the right source address.
+    """Return the table that corrects the source address of UDP replies to routing mesh clients.
 
-    A server that is bound to all addresses lets the kernel choose it, by the default route. So the table remembers
-    who wrote to the ingress interface. The corrected address then selects the route back into the mesh.
+    If a server is bound to all addresses, the kernel picks the source address from the default
+    route. The table records the clients seen on the ingress interface and rewrites replies to them.
+    The corrected address then selects the route back into the mesh.
     """
     sets, arriving, leaving = {}, [], []
     for address in sorted(addresses, key=lambda each: each.version):
@@ -164,9 +162,10 @@ def replies_table(interface: str, addresses: Iterable[IPAddress]) -> PlannedTabl
 
 @functools.cache
 def outbound_table(port: int) -> PlannedTable:
-    """Return the table for containers' outbound interfaces; ``port`` is that of VXLAN.
+    """Return the table for containers' outbound traffic. ``port`` is the data path port.
 
-    Its rules match the interface group: names and addresses could also be those of the host's own interfaces.
+    Rules match the interface group, because the host's own interfaces could have similar names and
+    addresses.
     """
     from_container, to_container = f"iifgroup {DEVICE_GROUP}", f"oifgroup {DEVICE_GROUP}"
     forward = (
@@ -177,13 +176,13 @@ def outbound_table(port: int) -> PlannedTable:
         f'oifname "{MESH_DEVICE}" accept',
         f"{to_container} ct status dnat accept",  # to a published port
         f"{from_container} {to_container} drop",
-        # Nor may they reach Docker's containers by their outbound addresses, past the policy of their networks.
+        # Reaching Docker's containers by their outbound addresses would bypass network policies.
         f'{from_container} oifname "docker_gwbridge" ct direction original ct status & dnat == 0 drop',
         f"{from_container} accept",
         f"{to_container} ct state established,related accept",
         f"{to_container} drop",
     )
-    # Also towards a published port of another container, whose replies have to return through the host.
+    # This includes traffic to another container's published port: replies must pass the host.
     masquerade = (f"{from_container} masquerade",)
     guard = (
         f"{from_container} fib saddr . iif oif missing drop",
@@ -202,9 +201,10 @@ _CLOSED: Final = {4: "closed", 6: "closed6"}
 
 
 def closed_table(versions: Collection[int]) -> PlannedTable:
-    """Return the table of a host that did not forward these IP versions before.
+    """Return the table that blocks unrelated forwarding on a host where we enabled forwarding.
 
-    Its set "bridges" has the bridges that the host had then; see :mod:`agent.dataplane.host.host_forwarding`.
+    ``versions`` are the IP versions that the host did not forward before. The set "bridges" lists
+    the bridges that existed then. See :mod:`agent.dataplane.host.host_forwarding`.
     """
     later = {way: f'meta {way}kind "bridge" {way}name != @bridges' for way in ("iif", "oif")}
     rules = [
@@ -234,7 +234,7 @@ def earlier_bridge(name: str) -> SetElement:
 
 
 def closed_versions(chains: Collection[str]) -> frozenset[int]:
-    """Return the IP versions that the host did not forward before, by the chains of a table."""
+    """Return the IP versions that a :func:`closed_table` with these chains restricts."""
     return frozenset(version for version, name in _CLOSED.items() if name in chains)
 
 
@@ -298,7 +298,10 @@ def encrypted_vni(vni: int) -> Iterator[SetElement]:
 
 
 def command(item: PlannedTable | SetElement, *, put: bool, replaces: bool = False) -> str:
-    """Return the nft commands that create or delete a table or an element; ``replaces``: its key exists."""
+    """Return the nft commands that create or delete a table or a set element.
+
+    ``replaces`` means that an element with the same key already exists.
+    """
     if isinstance(item, PlannedTable):
         table = item.definition
         if put and item.previous is not None:

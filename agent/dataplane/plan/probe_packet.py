@@ -1,6 +1,7 @@
-"""Builds the packet that the device for probes would send, so that it can be encrypted. Pure.
+"""Builds path probes that the probe device cannot send itself. This module does no I/O.
 
-IPsec selects packets by their source port, and a VXLAN device has only one range of those.
+A VXLAN device has a single range of source ports, and IPsec selects packets by source port. Probes
+of encrypted paths are therefore assembled here and sent through a socket of the host.
 
 Source: RFC 7348 (VXLAN), RFC 791 and RFC 8200 (IP), RFC 768 (UDP), RFC 1071 (checksum).
 """
@@ -21,7 +22,7 @@ _ETHER_TYPES: Final = {4: b"\x08\x00", 6: b"\x86\xdd"}
 def build(
     vni: int, source: IPAddress, target: IPAddress, ports: tuple[int, int], data: bytes
 ) -> bytes:
-    """Return a VXLAN header and a frame with a UDP datagram, which has no checksum."""
+    """Return a VXLAN packet that carries ``data`` in a UDP datagram without a checksum."""
     datagram = struct.pack("!4H", *ports, 8 + len(data), 0) + data
     addresses = source.packed + target.packed
     if source.version == 4:

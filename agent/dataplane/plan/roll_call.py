@@ -1,8 +1,9 @@
-"""The packet that a node's kernel answers through the tunnel, also while its agent is absent. Pure.
+"""Builds the liveness probe, which a node's kernel answers even while its agent is down.
 
-It is an ARP probe for the gateway, which every router has as an address of its own. The answer goes to the MAC address of
-an endpoint on this node, for which that router has a forwarding entry. ARP passes every network policy, and a host that
-has lost its routers in a reboot does not answer.
+It is an ARP probe for the gateway address, which every router of a network owns. The reply goes to
+the MAC address of a local endpoint, for which the remote router has a forwarding entry. ARP passes
+every network policy, and a host that has lost its routers in a reboot does not reply. This module
+does no I/O.
 
 Source: RFC 5227 (probes), RFC 7348 (VXLAN); Linux ``net/ipv4/arp.c``, ``arp_process``.
 """
@@ -22,10 +23,10 @@ _ARP_REQUEST: Final = bytes.fromhex("0806 0001 0800 06 04 0001")  # from the Eth
 
 
 def packet(network: WantedNetwork, vtep: IPAddress, *, is_ingress: bool) -> bytes | None:
-    """Return the UDP payload for a node; None if this one has no IPv4 address on the network.
+    """Return a liveness probe for ``vtep``, or None if the network has no local IPv4 address.
 
-    The sender is what that node has known for the longest time: this node itself on the ingress network, and otherwise
-    its oldest endpoint.
+    The probe comes from the address that the peer has known longest: this node's own on the ingress
+    network, and otherwise that of the oldest local endpoint.
     """
     known = [(each.addresses[0].ip, each.mac) for each in network.endpoints.values()]
     for ip, mac in [(ip, "") for ip in network.vips] if is_ingress else known:

@@ -1,4 +1,4 @@
-"""The host's nftables table for packets to the data path port. Pure.
+"""The host's nftables table for packets to the data path port. This module does no I/O.
 
 Other nodes trust this host's address, so only its kernel and root may send VXLAN packets from it.
 The host's firewall and its own VXLAN tunnels share the port:
@@ -9,8 +9,9 @@ The host's firewall and its own VXLAN tunnels share the port:
 - Senders are only checked for this node's VNIs. IPsec authenticates ESP packets, and the VXLAN
   packet inside is checked after decryption.
 
-VNIs are in rules rather than in a named set: release 0.3.0 reads every element of this table as an
-address, and old versions of nft have no type for such a set.
+Compatibility with 0.3 and earlier: VNIs are listed in rules rather than in a named set, because
+0.3.0 reads every set element of this table as an address. Old versions of nft also lack a type for
+such a set.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ def accepted_sender(ip: IPAddress) -> SetElement:
 
 
 def received_bytes(tunnel_table: Listing | None) -> dict[str, int]:
-    """Return how much has arrived from each node, by its address."""
+    """Return the number of bytes received from each node, by address."""
     return {
         value["elem"]["val"]: value["elem"]["counter"]["bytes"]
         for item in tunnel_table or ()
