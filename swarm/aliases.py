@@ -73,6 +73,7 @@ MOVED = {
     "agent.balancer.mesh_upgrade": "agent.ports.compat_connections",
     "agent.balancer.port_claims": "agent.ports.claims",
     "agent.balancer.port_directory": "agent.ports.directory",
+    "agent.dataplane.plan.roll_call": "agent.dataplane.plan.liveness_probe",
     "swarm.addressing": "swarm.settings.addressing",
     "swarm.backoff": "swarm.util.backoff",
     "swarm.balancing": "swarm.settings.balancing",

@@ -17,7 +17,8 @@ from agent.dataplane.drivers import drops, host_ipsec
 from agent.dataplane.kernel.path_probe import PathResult, send_vxlan
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.mtu import VXLAN_OVERHEAD
-from agent.dataplane.plan import roll_call, tunnel_rules
+from agent.dataplane.plan import liveness_probe, tunnel_rules
+from agent.dataplane.plan.esp_link import Format
 from agent.dataplane.probers import Probers
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.worker import Worker
@@ -37,15 +38,15 @@ second. A path that has just failed or changed is probed ten times as often.
 """
 SILENT_AFTER: Final = 2
 """Number of consecutive unanswered probes after which a path is reported as down."""
-ROLL_CALLS: Final = 3
+LIVENESS_ATTEMPTS: Final = 3
 """Number of times a liveness probe is sent within one second, to tolerate packet loss."""
-ROLL_CALL_NETWORKS: Final = 3
+LIVENESS_NETWORKS: Final = 3
 """Maximum number of networks on which a liveness probe is sent to one node."""
 
 log = structlog.get_logger(component="agent.dataplane")
 
 
-class _Encrypted(NamedTuple):
+class _EncryptedPath(NamedTuple):
     """The encrypted path to one node: its packet format and the largest MTU of its networks."""
 
     format: str
@@ -54,10 +55,11 @@ class _Encrypted(NamedTuple):
 
     @property
     def has_conflict(self) -> bool:
+        """Whether one of the host's own IPsec policies has the same priority as ours."""
         return self.host_policy is not None and self.host_policy.priority == 0
 
 
-_PLAIN: Final = _Encrypted("", 0)
+_PLAIN: Final = _EncryptedPath("", 0)
 
 
 class Paths:
@@ -69,7 +71,9 @@ class Paths:
     def __init__(
         self, settings: DataplaneSettings, worker: Worker, adapt: Callable[[], Awaitable[object]]
     ) -> None:
-        self._settings, self._worker, self._adapt = settings, worker, adapt
+        self._settings = settings
+        self._worker = worker
+        self._adapt = adapt
         self._probers = Probers(worker)
         self._examinations = 0
         self._probing = asyncio.Lock()
@@ -107,24 +111,29 @@ class Paths:
             known = await self._worker.call(lambda node: node.networks.vteps())
             if not self._examinations:
                 await self._probers.release_old_vni(known)
-            if (only_due and self._is_up_to_date(known)) or not await self._probers.open():
+            if only_due and self._is_up_to_date(known):
                 return 0
-            encrypted, answers = await self._worker.call(_encrypted_paths, self._settings), 0
+            if not await self._probers.open():
+                return 0
+            encrypted = await self._worker.call(_encrypted_paths, self._settings)
+            answers = 0
             vteps = sorted(known.intersection(self._probers.peers or ()), key=lambda ip: ip.packed)
             interval = min(max(PROBE_INTERVAL[0], len(vteps)), PROBE_INTERVAL[1])
             for vtep in vteps:
                 now = time.monotonic()
                 if only_due and now < self.next_probe.get(vtep, 0.0):
                     continue
-                result = await self._probers.measure(vtep, encrypted.get(vtep, _PLAIN).mtu)
+                result = await self._measure_path(vtep, encrypted.get(vtep, _PLAIN))
                 if self._probers.peers is None:
                     break  # the device is being removed
-                self._unanswered[vtep] = 0 if result is not None else self._unanswered[vtep] + 1
                 is_settled = False
-                if result is not None:
+                if result is None:
+                    self._unanswered[vtep] += 1
+                else:
+                    self._unanswered[vtep] = 0
                     answers += 1
                     is_new = await self._apply_path_result(vtep, result)
-                    is_settled = not is_new and not result.encrypted_loss
+                    is_settled = not is_new and not result.has_loss
                 self.next_probe[vtep] = now + interval / (1 if is_settled else 10)
             return answers
 
@@ -153,29 +162,38 @@ class Paths:
             raise PreconditionError(f"no interface has the tunnel address {self._settings.source}")
         encrypted = await self._worker.call(_encrypted_paths, self._settings)
         results = await asyncio.gather(
-            *(self._probers.measure(vtep, encrypted.get(vtep, _PLAIN).mtu) for vtep in vteps)
+            *(self._measure_path(vtep, encrypted.get(vtep, _PLAIN)) for vtep in vteps)
         )
         return dict(zip(vteps, results, strict=True))
+
+    async def _measure_path(self, vtep: IPAddress, path: _EncryptedPath) -> PathResult | None:
+        is_upgrading = path.format == Format.UPGRADING
+        return await self._probers.measure(vtep, path.mtu, try_esp_in_udp=is_upgrading)
+
+    async def _measure_with_trace(
+        self, vteps: Collection[IPAddress]
+    ) -> tuple[dict[IPAddress, PathResult | None], drops.Trace]:
+        """Probe paths while the kernel reports which firewall rules drop the packets."""
+        port = self._settings.port
+        async with self._tracing:
+            with drops.listen() as sock:
+                try:
+                    await self._worker.run_in(HOST, lambda nft: drops.start(nft, port, vteps))
+                    results = await self._measure(vteps)
+                finally:
+                    # Tracing must stop even if this task is cancelled a second time.
+                    stopping = self._worker.run_in(HOST, lambda nft: drops.finish(nft, sock, vteps))
+                    trace = await asyncio.shield(stopping)
+        return results, trace
 
     async def _examine(self, vteps: Collection[IPAddress]) -> tuple[ProbeFacts, ...]:
         start = time.monotonic()
         results = await self._measure(vteps)
         trace = drops.Trace()
-        if silent := [
-            vtep for vtep, result in results.items() if not result or result.encrypted_loss
-        ]:
-            async with self._tracing:
-                port = self._settings.port
-                with drops.listen() as sock:
-                    try:
-                        await self._worker.run_in(HOST, lambda nft: drops.start(nft, port, silent))
-                        results |= await self._measure(silent)
-                    finally:
-                        # The worker starts and stops tracing even if this task is cancelled, twice.
-                        stopping = self._worker.run_in(
-                            HOST, lambda nft: drops.finish(nft, sock, silent)
-                        )
-                        trace = await asyncio.shield(stopping)
+        failing = [vtep for vtep, result in results.items() if not result or result.encrypted_loss]
+        if failing:
+            repeated, trace = await self._measure_with_trace(failing)
+            results |= repeated
         device_mtu = await self._worker.call(lambda node: node.underlay.device_mtu())
         encrypted = await self._worker.call(_encrypted_paths, self._settings)
         probes = []
@@ -200,7 +218,7 @@ class Paths:
                     encrypted_loss=result.encrypted_loss,
                     changed=await self._apply_path_result(vtep, result),
                 )
-                pause = PROBE_INTERVAL[0] / (10 if result.encrypted_loss else 1)
+                pause = PROBE_INTERVAL[0] / (10 if result.has_loss else 1)
                 self.next_probe[vtep] = time.monotonic() + pause
                 self._unanswered[vtep] = 0
             probes.append(facts)
@@ -211,36 +229,38 @@ class Paths:
         vteps = await self._worker.call(lambda node: node.networks.vteps())
         received = await self._received(vteps)
         encrypted = await self._worker.call(_encrypted_paths, self._settings)
-        return tuple(
-            PeerFacts(
+        peers = []
+        for vtep in vteps:
+            path = encrypted.get(vtep, _PLAIN)
+            loses_encrypted = self._encrypted_losses[vtep] >= SILENT_AFTER or path.has_conflict
+            facts = PeerFacts(
                 vtep=str(vtep),
                 silent=self._unanswered[vtep] >= SILENT_AFTER,
                 received_bytes=received[vtep],
-                encryption=encrypted.get(vtep, _PLAIN).format,
-                encrypted_silent=vtep in encrypted
-                and (self._encrypted_losses[vtep] >= SILENT_AFTER or encrypted[vtep].has_conflict),
+                encryption=path.format,
+                encrypted_silent=vtep in encrypted and loses_encrypted,
             )
-            for vtep in vteps
-        )
+            peers.append(facts)
+        return tuple(peers)
 
     async def answering(self, vteps: Collection[IPAddress]) -> set[IPAddress]:
         """Send liveness probes, and return the nodes whose traffic arrives within a second."""
         before = await self._received(vteps)
-        for _ in range(ROLL_CALLS):
-            await self._worker.call(self._call_roll, vteps)
-            await asyncio.sleep(1 / ROLL_CALLS)
+        for _ in range(LIVENESS_ATTEMPTS):
+            await self._worker.call(self._send_liveness_probes, vteps)
+            await asyncio.sleep(1 / LIVENESS_ATTEMPTS)
         after = await self._received(vteps)
         return {vtep for vtep in vteps if after[vtep] > before[vtep]}
 
-    def _call_roll(self, node: Reconciler, vteps: Collection[IPAddress]) -> None:
+    def _send_liveness_probes(self, node: Reconciler, vteps: Collection[IPAddress]) -> None:
         """Send liveness probes to each node on the oldest networks shared with it."""
-        asked: Counter[IPAddress] = Counter()
+        sent: Counter[IPAddress] = Counter()
         for network_id, network in node.networks.items():
             is_ingress = network_id == node.mesh.network_id
             for vtep in network.vteps.intersection(vteps):
-                packet = roll_call.packet(network, vtep, is_ingress=is_ingress)
-                if packet is not None and asked[vtep] < ROLL_CALL_NETWORKS:
-                    asked[vtep] += 1
+                packet = liveness_probe.packet(network, vtep, is_ingress=is_ingress)
+                if packet is not None and sent[vtep] < LIVENESS_NETWORKS:
+                    sent[vtep] += 1
                     send_vxlan(self._settings, packet, vtep, encrypted=network.requested.encrypted)
 
     async def _received(self, vteps: Collection[IPAddress]) -> dict[IPAddress, int]:
@@ -254,9 +274,12 @@ class Paths:
 
     async def _apply_path_result(self, vtep: IPAddress, result: PathResult) -> bool:
         """Adapt the networks to a probe's result, and return whether the path has changed."""
-        losses = self._encrypted_losses
-        losses[vtep] = losses[vtep] + 1 if result.encrypted_loss else 0
-        await self._worker.call(lambda node: node.encryption.path_answered(vtep))
+        if result.encrypted_loss:
+            self._encrypted_losses[vtep] += 1
+        else:
+            self._encrypted_losses[vtep] = 0
+        if result.esp_in_udp_passes:
+            await self._worker.call(lambda node: node.encryption.path_answered(vtep))
         changed = await self._worker.call(lambda node: node.underlay.record_path(vtep, result))
         if changed:
             log.warning("path.changed", peer=str(vtep), **asdict(result))
@@ -267,7 +290,9 @@ class Paths:
         self._probers.close()
 
 
-def _encrypted_paths(node: Reconciler, settings: DataplaneSettings) -> dict[IPAddress, _Encrypted]:
+def _encrypted_paths(
+    node: Reconciler, settings: DataplaneSettings
+) -> dict[IPAddress, _EncryptedPath]:
     """Return the encrypted paths that can be probed, by peer address.
 
     A peer accepts encrypted packets only if this node has an endpoint on a shared encrypted
@@ -275,17 +300,16 @@ def _encrypted_paths(node: Reconciler, settings: DataplaneSettings) -> dict[IPAd
     """
     mtus: dict[IPAddress, int] = {}
     for network_id, network in node.networks.items():
-        if network.requested.encrypted and (
-            network.endpoints or network_id == node.mesh.network_id
-        ):
-            mtus |= {vtep: max(network.mtu, mtus.get(vtep, 0)) for vtep in network.vteps}
-    policies = node.kernel.host_ipsec_policies() if mtus else []
-    return {
-        vtep: _Encrypted(
-            str(format_),
-            mtus[vtep],
-            host_ipsec.displaced(policies, settings.source, vtep, settings.port),
-        )
-        for vtep, format_ in node.encryption.formats().items()
-        if vtep in mtus
-    }
+        is_attached = bool(network.endpoints) or network_id == node.mesh.network_id
+        if network.requested.encrypted and is_attached:
+            for vtep in network.vteps:
+                mtus[vtep] = max(network.mtu, mtus.get(vtep, 0))
+    if not mtus:
+        return {}
+    policies = node.kernel.host_ipsec_policies()
+    paths = {}
+    for vtep, packet_format in node.encryption.formats().items():
+        if vtep in mtus:
+            host_policy = host_ipsec.displaced(policies, settings.source, vtep, settings.port)
+            paths[vtep] = _EncryptedPath(str(packet_format), mtus[vtep], host_policy)
+    return paths

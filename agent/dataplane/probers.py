@@ -10,7 +10,8 @@ import asyncio
 import contextlib
 from collections.abc import Collection
 
-from agent.dataplane.kernel.path_probe import OLD_PROBE_VNI, PROBE_VNI, PathProber, PathResult
+from agent.dataplane.kernel.path_probe import PathProber, PathResult
+from agent.dataplane.plan.probe_packet import OLD_PROBE_VNI, PROBE_VNI
 from agent.dataplane.worker import Worker
 from swarm.errors import ConflictError
 from swarm.util.ip import IPAddress
@@ -22,7 +23,7 @@ class Probers:
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
         self._probers: dict[int, PathProber] = {}
-        self._current: set[IPAddress] = set()  # nodes that answer on PROBE_VNI
+        self._on_current_vni: set[IPAddress] = set()
         self._changing = asyncio.Lock()
         self.paused = False
 
@@ -40,8 +41,8 @@ class Probers:
         async with self._changing:
             known = await self._worker.call(lambda node: node.networks.vteps())
             await self._open(PROBE_VNI, others)
-            self._current &= self.peers or set()
-            if self._probers and not self._current.issuperset((*known, *others)):
+            self._on_current_vni &= self.peers or set()
+            if self._probers and not self._on_current_vni.issuperset((*known, *others)):
                 with contextlib.suppress(ConflictError):  # the host has a tunnel with this VNI
                     await self._open(OLD_PROBE_VNI, others)
             return bool(self._probers)
@@ -61,30 +62,34 @@ class Probers:
     async def release_old_vni(self, peers: Collection[IPAddress]) -> None:
         """Remove the device with the old VNI, unless one of these nodes may need it."""
         async with self._changing:
-            if OLD_PROBE_VNI in self._probers and self._current.issuperset(peers):
+            if OLD_PROBE_VNI in self._probers and self._on_current_vni.issuperset(peers):
                 self._probers.pop(OLD_PROBE_VNI).close()
                 await self._worker.call(lambda node: node.kernel.close_probe_device(OLD_PROBE_VNI))
 
-    async def measure(self, peer: IPAddress, encrypted_mtu: int) -> PathResult | None:
+    async def measure(
+        self, peer: IPAddress, encrypted_mtu: int, *, try_esp_in_udp: bool = False
+    ) -> PathResult | None:
         """Probe a path, like :meth:`PathProber.measure`."""
-        vni = PROBE_VNI if peer in self._current else await self._answering_vni(peer)
+        vni = PROBE_VNI if peer in self._on_current_vni else await self._answering_vni(peer)
         prober = self._probers.get(vni)
-        result = await prober.measure(peer, encrypted_mtu) if prober else None
+        result = None
+        if prober is not None:
+            result = await prober.measure(peer, encrypted_mtu, try_esp_in_udp=try_esp_in_udp)
         if result is not None and vni == PROBE_VNI:
-            self._current.add(peer)
+            self._on_current_vni.add(peer)
         else:
-            self._current.discard(peer)
+            self._on_current_vni.discard(peer)
         return result
 
     async def _answering_vni(self, peer: IPAddress) -> int:
         """Return the VNI on which ``peer`` answers first, or 0 if it does not answer."""
 
-        async def ask(vni: int, prober: PathProber) -> int:
+        async def try_vni(vni: int, prober: PathProber) -> int:
             return vni if await prober.reaches(peer) else 0
 
         vni = 0
         async with asyncio.TaskGroup() as group:
-            attempts = [group.create_task(ask(*item)) for item in self._probers.items()]
+            attempts = [group.create_task(try_vni(*item)) for item in self._probers.items()]
             pending = set(attempts)
             while pending and not vni:
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
@@ -95,4 +100,5 @@ class Probers:
 
     def close(self) -> None:
         while self._probers:
-            self._probers.popitem()[1].close()
+            _, prober = self._probers.popitem()
+            prober.close()

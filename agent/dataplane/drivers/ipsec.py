@@ -11,7 +11,7 @@ from typing import Final
 from agent.dataplane.drivers import host_ipsec, xfrm
 from agent.dataplane.drivers.host_ipsec import HostPolicy
 from agent.dataplane.model import DataplaneSettings, IpsecKey
-from agent.dataplane.plan import firewall, ipsec_keys
+from agent.dataplane.plan import firewall, ipsec_keys, ipsec_rules
 from agent.dataplane.plan.objects import Delete, IpsecPolicy, Operation, Put, SecurityAssociation
 from agent.linux.netlink import NETLINK_XFRM, Message, NetlinkError, NetlinkSocket
 from swarm.errors import ConflictError, HostError, InvariantError
@@ -149,7 +149,7 @@ def check_support(settings: DataplaneSettings) -> None:
             if number not in _UNSUPPORTED:
                 raise
             raise HostError(_unsupported(settings, str(error))) from error
-        tables = firewall.ipsec_tables(settings.port, None)
+        tables = ipsec_rules.ipsec_tables(settings.port, None)
         try:
             with Nftables() as nft:
                 nft.run("\n".join(firewall.command(table, put=True) for table in tables))

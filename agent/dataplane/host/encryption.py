@@ -21,7 +21,7 @@ from dataclasses import replace
 
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.model import DataplaneSettings, IpsecKey, OverlayNetwork
-from agent.dataplane.plan import examination, firewall, ipsec_keys
+from agent.dataplane.plan import examination, ipsec_keys, ipsec_rules
 from agent.dataplane.plan.esp_link import Announcement, Format, Link
 from agent.dataplane.plan.ipsec_keys import IpsecKeyring
 from agent.dataplane.plan.objects import (
@@ -106,7 +106,7 @@ class Encryption:
         port, version = self._settings.port, self._settings.vtep.version
         objects = self._tables()
         for vni in vnis:
-            objects |= keyed(firewall.encrypted_vni(vni))
+            objects |= keyed(ipsec_rules.encrypted_vni(vni))
         objects |= keyed([ipsec_keys.block_policy(port, version)])
         collisions: list[str] = []
         for peer in sorted(peers, key=lambda ip: ip.packed):
@@ -128,10 +128,12 @@ class Encryption:
     def _tables(self) -> dict[Key, KernelObject]:
         settings = self._settings
         translated = settings.behind_nat and settings.vtep.version == 4
-        esp_port = self.socket.getsockname()[1] if self.socket else 0
+        esp_socket = None
+        if self.socket is not None:
+            esp_socket = settings.source, self.socket.getsockname()[1]
         return keyed(
-            firewall.ipsec_tables(
-                settings.port, self._underlay, translated=translated, esp_port=esp_port
+            ipsec_rules.ipsec_tables(
+                settings.port, self._underlay, translated=translated, esp_socket=esp_socket
             )
         )
 

@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import math
 import os
 import secrets
 import socket
@@ -33,36 +34,46 @@ from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.mtu import overlay_mtu
 from agent.dataplane.plan import probe_packet
 from agent.dataplane.plan.objects import VxlanDevice
+from agent.dataplane.plan.probe_packet import OLD_PROBE_VNI, PROBE_VNI
 from agent.linux import rtnetlink
 from agent.linux.rtnetlink import RouteSocket, loopback_up
 from swarm.linux.netns import in_new_netns
 from swarm.util.ip import IPAddress
 
-PROBE_VNI: Final = 0xFF6F76
-"""Managers allocate upwards from 4096."""
-OLD_PROBE_VNI: Final = 1
 PROBE_VNIS: Final = frozenset({PROBE_VNI, OLD_PROBE_VNI})
 PROBE_PORT: Final = 7
 
-NONCE: Final = 16
+NONCE_SIZE: Final = 16
 """Size in bytes of the nonce that starts a probe. The reply contains only the nonce."""
-SMALL: Final = 128
+SMALL_SIZE: Final = 128
 """Size in bytes of an IP packet that is small enough for any path."""
 MIN_MTU: Final = {4: 576, 6: 1280}
 """Smallest path MTU that the standards allow, by IP version."""
 MTU_STEP: Final = 4
-FIRST_TIMEOUT, MIN_TIMEOUT, TIMEOUT_FACTOR = 1.0, 0.1, 8
-"""Seconds to wait for the first answer; later ones get a multiple of what that took."""
-FEW, MANY = 3, 5
-"""Attempts until a packet counts as dropped; a lossy path must not be taken for one with a small MTU."""
-MAX_ROUNDS: Final = 2 * MANY
+FIRST_TIMEOUT = 1.0
+"""Seconds to wait for the first reply of a measurement."""
+MIN_TIMEOUT = 0.1
+"""Minimum seconds to wait for each reply after the first."""
+TIMEOUT_FACTOR: Final = 8
+"""Timeout for later replies, as a multiple of the first round-trip time."""
+FEW_ATTEMPTS: Final = 3
+"""Number of lost probes that rules out one size in the MTU search, or marks a peer as silent."""
+MANY_ATTEMPTS: Final = 5
+"""Number of lost probes that proves a fault. Random loss must not be mistaken for a small MTU."""
+MAX_ROUNDS: Final = 2 * MANY_ATTEMPTS
 """Number of attempts after which a path is considered too lossy to measure."""
 
 _HEADERS: Final = {4: 28, 6: 48}
-_SO_NO_CHECK, _UDP_NO_CHECK6_TX, _UDP_NO_CHECK6_RX = 11, 101, 102
-_IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER, _PMTUDISC_DONT, _PMTUDISC_PROBE = 10, 23, 0, 3
+_SO_NO_CHECK: Final = 11
+_UDP_NO_CHECK6_TX: Final = 101
+_UDP_NO_CHECK6_RX: Final = 102
+_UDP_CHECKSUM_OFFSET: Final = 6
+_IP_MTU_DISCOVER: Final = 10
+_IPV6_MTU_DISCOVER: Final = 23
+_PMTUDISC_DONT: Final = 0
+_PMTUDISC_PROBE: Final = 3
 
-_Kind = Literal["plain", "offloaded", "encrypted"]
+_Kind = Literal["plain", "offloaded", "encrypted", "like-esp-in-udp"]
 
 
 @dataclass(slots=True)
@@ -127,7 +138,8 @@ class ProbeDevice:
     def set_peers(self, peers: Collection[IPAddress]) -> None:
         """Make exactly these tunnel endpoints reachable."""
         for peer in self.peers.symmetric_difference(peers):
-            mac, target = names.vxlan_mac(peer, self.vni), ipaddress.ip_network(peer)
+            mac = names.vxlan_mac(peer, self.vni)
+            target = ipaddress.ip_network(peer)
             if peer in self.peers:
                 self.netlink.request(
                     rtnetlink.delete_route(target, protocol=names.ROUTE_PROTOCOL, index=self.index),
@@ -144,19 +156,22 @@ class ProbeDevice:
 
     def send(self, data: bytes, peer: IPAddress, kind: _Kind) -> None:
         """Send one probe. The calling thread must be in the host's network namespace."""
-        if kind == "encrypted":
-            ports = self.plain.getsockname()[1], PROBE_PORT
-            packet = probe_packet.build(self.vni, self.settings.vtep, peer, ports, data)
-            send_vxlan(self.settings, packet, peer, encrypted=True)
-        else:
+        if kind in {"plain", "offloaded"}:
             sock = self.offloaded if kind == "offloaded" else self.plain
             sock.sendto(data, (str(peer), PROBE_PORT))
+            return
+        ports = self.plain.getsockname()[1], PROBE_PORT
+        packet = probe_packet.build(self.vni, self.settings.vtep, peer, ports, data)
+        if kind == "encrypted":
+            send_vxlan(self.settings, packet, peer, encrypted=True)
+        else:
+            _send_like_esp_in_udp(self.settings, packet, peer)
 
     def close(self) -> None:
         """Remove the device."""
         self.netlink.results([rtnetlink.delete_link_group(names.DEVICE_GROUP)])
-        for each in (self.netlink, self.echo, self.offloaded, self.plain):
-            each.close()
+        for sock in (self.netlink, self.echo, self.offloaded, self.plain):
+            sock.close()
 
 
 def send_vxlan(
@@ -172,6 +187,17 @@ def send_vxlan(
             _disable_checksum(sock, 4)
         sock.bind((str(settings.source), first + secrets.randbelow(last - first)))
         sock.sendto(packet, (str(vtep), settings.port))
+
+
+def _send_like_esp_in_udp(settings: DataplaneSettings, packet: bytes, vtep: IPAddress) -> None:
+    """Send a probe that imitates ESP in UDP. VXLAN owns the source port, so the socket is raw."""
+    family = rtnetlink.FAMILY[vtep.version]
+    with socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_UDP) as sock:
+        sock.setblocking(False)
+        if vtep.version == 6:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_CHECKSUM, _UDP_CHECKSUM_OFFSET)
+        sock.bind((str(settings.source), 0))
+        sock.sendto(probe_packet.imitate_esp_in_udp(packet, settings.port), (str(vtep), 0))
 
 
 def _open_socket(version: int, discovery: int = _PMTUDISC_PROBE) -> socket.socket:
@@ -200,11 +226,18 @@ class PathResult:
         mtu: size of the largest IP packet inside the tunnel that arrives, bytes.
         checksum_offload: whether packets with offloaded checksums arrive.
         encrypted_loss: which encrypted packets are lost, ``all`` or ``large``; else empty.
+        esp_in_udp_passes: whether packets shaped like ESP in UDP arrive, or None if not tested.
     """
 
     mtu: int
     checksum_offload: bool
     encrypted_loss: str = ""
+    esp_in_udp_passes: bool | None = None
+
+    @property
+    def has_loss(self) -> bool:
+        """Whether the path drops encrypted packets, in their current or their intended format."""
+        return bool(self.encrypted_loss) or self.esp_in_udp_passes is False
 
 
 class _InconclusiveError(Exception):
@@ -245,8 +278,9 @@ class PathProber:
 
     def _answer(self) -> None:
         try:
-            nonce, sender = self._device.echo.recvfrom(NONCE)
-            if (peer := ipaddress.ip_address(sender[0])) in self._device.peers:
+            nonce, sender = self._device.echo.recvfrom(NONCE_SIZE)
+            peer = ipaddress.ip_address(sender[0])
+            if peer in self._device.peers:
                 self.heard[peer] = time.monotonic()
             self._device.echo.sendto(nonce, sender)
         except OSError:
@@ -254,7 +288,7 @@ class PathProber:
 
     def _receive(self, sock: socket.socket) -> None:
         try:
-            answer = self._answers.get(sock.recv(NONCE))
+            answer = self._answers.get(sock.recv(NONCE_SIZE))
         except OSError:
             return
         if answer is not None and not answer.done():
@@ -262,12 +296,15 @@ class PathProber:
 
     async def reaches(self, peer: IPAddress) -> bool:
         """Return whether ``peer`` answers a small, unencrypted probe."""
-        return await self._arrives(peer, SMALL, FEW, FIRST_TIMEOUT)
+        return await self._arrives(peer, SMALL_SIZE, FEW_ATTEMPTS, FIRST_TIMEOUT)
 
-    async def measure(self, peer: IPAddress, encrypted_mtu: int = 0) -> PathResult | None:
+    async def measure(
+        self, peer: IPAddress, encrypted_mtu: int = 0, *, try_esp_in_udp: bool = False
+    ) -> PathResult | None:
         """Probe the path to ``peer``, or return None if it does not answer reliably.
 
         ``encrypted_mtu`` is the largest MTU of the encrypted networks shared with it, or 0.
+        ``try_esp_in_udp`` also tests whether the link could switch to that format.
         """
         start = time.monotonic()
         if not await self.reaches(peer):
@@ -275,33 +312,51 @@ class PathProber:
         elapsed = time.monotonic() - start
         timeout = min(FIRST_TIMEOUT, max(MIN_TIMEOUT, TIMEOUT_FACTOR * elapsed))
         try:
-            offload = await self._passes(peer, SMALL, MANY, timeout, kind="offloaded")
+            offload = await self._passes(peer, SMALL_SIZE, MANY_ATTEMPTS, timeout, kind="offloaded")
             mtu = self._device.mtu
-            if not await self._passes(peer, mtu, MANY, timeout):
+            if not await self._passes(peer, mtu, MANY_ATTEMPTS, timeout):
                 mtu = await self._find_mtu(peer, timeout)
-            loss = ""
-            if encrypted_mtu and not await self._passes(
-                peer, SMALL, MANY, timeout, kind="encrypted"
-            ):
-                loss = "all"
-            # Networks with a larger MTU than the path's are about to be adapted.
-            elif 0 < encrypted_mtu < mtu and not await self._passes(
-                peer, encrypted_mtu, MANY, timeout, kind="encrypted"
-            ):
-                loss = "large"
+            if not mtu:
+                return None
+            loss = await self._find_encrypted_loss(peer, encrypted_mtu, mtu, timeout)
+            esp_in_udp_passes = None
+            if try_esp_in_udp:
+                esp_in_udp_passes = await self._passes(
+                    peer, mtu, MANY_ATTEMPTS, timeout, kind="like-esp-in-udp"
+                )
         except _InconclusiveError:
             return None
-        return PathResult(mtu=mtu, checksum_offload=offload, encrypted_loss=loss) if mtu else None
+        return PathResult(
+            mtu=mtu,
+            checksum_offload=offload,
+            encrypted_loss=loss,
+            esp_in_udp_passes=esp_in_udp_passes,
+        )
+
+    async def _find_encrypted_loss(
+        self, peer: IPAddress, encrypted_mtu: int, path_mtu: int, seconds: float
+    ) -> str:
+        """Return which encrypted probes are lost: ``all``, ``large``, or an empty string."""
+        if not encrypted_mtu:
+            return ""
+        if not await self._passes(peer, SMALL_SIZE, MANY_ATTEMPTS, seconds, kind="encrypted"):
+            return "all"
+        if encrypted_mtu >= path_mtu:
+            return ""  # the networks' MTU is about to be lowered
+        if not await self._passes(peer, encrypted_mtu, MANY_ATTEMPTS, seconds, kind="encrypted"):
+            return "large"
+        return ""
 
     async def _find_mtu(self, peer: IPAddress, seconds: float) -> int:
         """Return the path MTU, rounded down to ``MTU_STEP``, or 0 if it is below the minimum."""
         minimum = MIN_MTU[self._device.version]
-        if not await self._passes(peer, minimum, MANY, seconds):
+        if not await self._passes(peer, minimum, MANY_ATTEMPTS, seconds):
             return 0
-        good, bad = minimum // MTU_STEP, -(-self._device.mtu // MTU_STEP)
+        good = minimum // MTU_STEP
+        bad = math.ceil(self._device.mtu / MTU_STEP)
         while bad - good > 1:
             middle = (good + bad) // 2
-            if await self._passes(peer, middle * MTU_STEP, FEW, seconds):
+            if await self._passes(peer, middle * MTU_STEP, FEW_ATTEMPTS, seconds):
                 good = middle
             else:
                 bad = middle
@@ -322,7 +377,7 @@ class PathProber:
         for _ in range(MAX_ROUNDS):
             arrived, control = await asyncio.gather(
                 self._arrives(peer, size, 1, seconds, kind=kind),
-                self._arrives(peer, SMALL, 1, seconds),
+                self._arrives(peer, SMALL_SIZE, 1, seconds),
             )
             lost = lost + 1 if control else 0
             if arrived or lost == losses:
@@ -339,11 +394,11 @@ class PathProber:
         kind: _Kind = "plain",
     ) -> bool:
         """Return whether any of ``attempts`` probes is answered, waiting ``seconds`` for each."""
-        padding = bytes(size - _HEADERS[self._device.version] - NONCE)
+        padding = bytes(size - _HEADERS[self._device.version] - NONCE_SIZE)
         for _ in range(attempts):
             if self._closed:
                 return False
-            nonce = os.urandom(NONCE)
+            nonce = os.urandom(NONCE_SIZE)
             answer = self._answers[nonce] = asyncio.get_running_loop().create_future()
             try:
                 self._device.send(nonce + padding, peer, kind)

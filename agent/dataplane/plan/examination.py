@@ -34,23 +34,31 @@ def router_facts(
         observed: the state of the network's router; None if there is no router.
     """
     remote = None if ip in network.owners else network.remote.get(ip)
-    port, mac = names.port_name(endpoint_id), "" if remote is None else remote.mac
+    port = names.port_name(endpoint_id)
+    mac = "" if remote is None else remote.mac
     delivery = delivery_facts(network, endpoint_id, ip)
-    group = delivery is not None and bool(delivery.scope)
+    is_group_address = delivery is not None and bool(delivery.scope)
     if observed is None:
         missing = f"the router of network {network.requested.name} is missing on this node"
         differences = [DifferenceFacts(kind="router", text=missing)]
     else:
-        operations = [
-            each
-            for each in plan(network.objects(), observed)
-            if (group if _copies(each.object) else _is_on_path(each.object, port, ip, mac))
-        ]
+        operations = []
+        for operation in plan(network.objects(), observed):
+            if _is_for_multicast(operation.object):
+                is_relevant = is_group_address
+            else:
+                is_relevant = _is_on_path(operation.object, port, ip, mac)
+            if is_relevant:
+                operations.append(operation)
         differences = list(explain(operations, observed))
-    vtep = str(network.settings.vtep if ip in network.owners else "")
+    vtep = ""
+    if remote is not None:
+        vtep = str(remote.vtep)
+    elif ip in network.owners:
+        vtep = str(network.settings.vtep)
     return PathFacts(
         mtu=network.mtu,
-        vtep=vtep if remote is None else str(remote.vtep),
+        vtep=vtep,
         mac=mac,
         encrypted=network.requested.encrypted,
         differences=tuple(differences),
@@ -58,7 +66,7 @@ def router_facts(
     )
 
 
-def _copies(item: KernelObject) -> bool:
+def _is_for_multicast(item: KernelObject) -> bool:
     """Return whether a kernel object is used only for multicast and broadcast."""
     match item:
         case objects.PlannedTable(name=name) | objects.SetElement(table=name):
@@ -87,15 +95,19 @@ def _is_on_path(item: KernelObject, port: str, ip: IPAddress, mac: str) -> bool:
 def explain(operations: Iterable[Operation], observed: ScopeState) -> Iterator[DifferenceFacts]:
     """Yield a sentence about each object that a plan would change."""
     for operation in operations:
-        item, old = operation.object, observed.get(operation.object.key)
+        item = operation.object
+        old = observed.get(item.key)
         kind, name, value = _describe(item)
         if not isinstance(operation, Put):
             text = f"{name} should not exist"
         elif old is None:
             text = f"{name} is missing"
         else:
-            was = _describe(old)[2]
-            text = f"{name} is {was} instead of {value}" if was != value else f"{name} has changed"
+            _, _, old_value = _describe(old)
+            if old_value == value:
+                text = f"{name} has changed"
+            else:
+                text = f"{name} is {old_value} instead of {value}"
         yield DifferenceFacts(kind=kind, text=text)
 
 
@@ -146,13 +158,13 @@ def key_facts(peer: IPAddress, wanted: ScopeState, observed: ScopeState) -> Iter
         if isinstance(item, objects.IpsecPolicy) and item.remote == peer
     }
     for key, item in observed.items():
-        if (
-            not isinstance(item, objects.SecurityAssociation)
-            or peer not in {item.source, item.destination}
-            or (item.outbound and item.spi not in encrypting)  # of an earlier key
-        ):
+        if not isinstance(item, objects.SecurityAssociation):
             continue
-        material, expected = item.key_material, wanted.get(key)
+        is_superseded = item.outbound and item.spi not in encrypting
+        if is_superseded or peer not in {item.source, item.destination}:
+            continue
+        material = item.key_material
+        expected = wanted.get(key)
         if material is None and isinstance(expected, objects.SecurityAssociation):
             material = expected.key_material  # the kernel hides it
         digest = hashlib.sha256(material or b"").hexdigest()

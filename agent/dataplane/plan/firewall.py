@@ -29,14 +29,13 @@ from agent import nft
 from agent.dataplane.names import (
     DEVICE_GROUP,
     FORWARD_TABLE,
-    IPSEC_REQID,
-    IPSEC_TABLE,
     MESH_DEVICE,
     PORT_PREFIX,
     REPLIES_TABLE,
     TABLE,
     VXLAN_PREFIX,
 )
+from agent.dataplane.plan.matches import IP
 from agent.dataplane.plan.objects import PlannedTable, SetElement
 from agent.nft.table import Chain, change_commands, delete_commands, replace_commands, set_command
 from swarm.util.ip import IPAddress
@@ -44,7 +43,8 @@ from swarm.util.ip import IPAddress
 _CLAMP: Final = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"
 """Limit a TCP connection's segment size to what both sides of the router can carry."""
 
-_VXLAN, _PORT = f'iifname "{VXLAN_PREFIX}*"', f'iifname "{PORT_PREFIX}*"'
+_FROM_TUNNEL: Final = f'iifname "{VXLAN_PREFIX}*"'
+_FROM_CONTAINER: Final = f'iifname "{PORT_PREFIX}*"'
 
 
 def build_table(
@@ -60,10 +60,12 @@ def build_table(
     Compatibility with 0.2 and earlier: an empty chain is named after a digest of the table, because
     0.2.0 replaces any table that lacks this chain.
     """
-    where, sets = f"{family} {name}", sets or {}
-    lines = [set_command(where, *each) for each in sets.items()]
+    where = f"{family} {name}"
+    sets = sets or {}
+    lines = [set_command(where, set_name, types) for set_name, types in sets.items()]
     for chain, (hook, rules, kind) in chains.items():
-        lines.append(f"add chain {where} {chain}" + (hook and f" {{ type {kind} hook {hook}; }}"))
+        declaration = f" {{ type {kind} hook {hook}; }}" if hook else ""
+        lines.append(f"add chain {where} {chain}{declaration}")
         lines += [f"add rule {where} {chain} {rule}" for rule in rules]
     digest = hashlib.sha256("\n".join(lines).encode()).hexdigest()[:16]
     definition = nft.Table(
@@ -105,10 +107,10 @@ def router_tables(devices: Collection[str]) -> Iterator[PlannedTable]:
         devices=devices,
     )
     # Containers may only use their own addresses. For IPv4, rp_filter is cheaper.
-    spoofed = f"{_PORT} ip6 saddr != fe80::/10 fib saddr . iif oif missing drop"
+    spoofed = f"{_FROM_CONTAINER} ip6 saddr != fe80::/10 fib saddr . iif oif missing drop"
     yield build_table("ip6", TABLE, {"guard": Chain("prerouting priority -300", (spoofed,))})
     # Nodes that disagree about where an endpoint is must not send its packets back and forth.
-    relayed = f'{_VXLAN} oifname "{VXLAN_PREFIX}*" drop'
+    relayed = f'{_FROM_TUNNEL} oifname "{VXLAN_PREFIX}*" drop'
     yield build_table("inet", TABLE, {"forward": Chain("forward priority 0", (relayed, _CLAMP))})
 
 
@@ -135,17 +137,18 @@ def replies_table(interface: str, addresses: Iterable[IPAddress]) -> PlannedTabl
     route. The table records the clients seen on the ingress interface and rewrites replies to them.
     The corrected address then selects the route back into the mesh.
     """
-    sets, arriving, leaving = {}, [], []
-    for address in sorted(addresses, key=lambda each: each.version):
-        ip, clients = "ip" if address.version == 4 else "ip6", f"clients{address.version}"
+    sets = {}
+    arriving = []
+    leaving = []
+    for address in sorted(addresses, key=lambda address: address.version):
+        ip = IP[address.version]
+        clients = f"clients{address.version}"
         sets[clients] = (
             f"ipv{address.version}_addr . inet_service . inet_service; size {UDP_CLIENTS}; "
             "flags dynamic,timeout; timeout 2m"  # as long as connection tracking on the way
         )
-        request, reply = (
-            f"{ip} saddr . udp sport . udp dport",
-            f"{ip} daddr . udp dport . udp sport",
-        )
+        request = f"{ip} saddr . udp sport . udp dport"
+        reply = f"{ip} daddr . udp dport . udp sport"
         arriving.append(f'iifname "{interface}" update @{clients} {{ {request} }}')
         leaving.append(
             f"{reply} @{clients} update @{clients} {{ {reply} }} {ip} saddr set {address}"  # noqa: S608  # not SQL
@@ -167,7 +170,9 @@ def outbound_table(port: int) -> PlannedTable:
     Rules match the interface group, because the host's own interfaces could have similar names and
     addresses.
     """
-    from_container, to_container = f"iifgroup {DEVICE_GROUP}", f"oifgroup {DEVICE_GROUP}"
+    from_container = f"iifgroup {DEVICE_GROUP}"
+    to_docker = 'oifname "docker_gwbridge"'
+    to_container = f"oifgroup {DEVICE_GROUP}"
     forward = (
         f"{from_container} {_CLAMP}",
         f"{to_container} {_CLAMP}",
@@ -177,7 +182,7 @@ def outbound_table(port: int) -> PlannedTable:
         f"{to_container} ct status dnat accept",  # to a published port
         f"{from_container} {to_container} drop",
         # Reaching Docker's containers by their outbound addresses would bypass network policies.
-        f'{from_container} oifname "docker_gwbridge" ct direction original ct status & dnat == 0 drop',
+        f"{from_container} {to_docker} ct direction original ct status & dnat == 0 drop",
         f"{from_container} accept",
         f"{to_container} ct state established,related accept",
         f"{to_container} drop",
@@ -206,26 +211,23 @@ def closed_table(versions: Collection[int]) -> PlannedTable:
     ``versions`` are the IP versions that the host did not forward before. The set "bridges" lists
     the bridges that existed then. See :mod:`agent.dataplane.host.host_forwarding`.
     """
-    later = {way: f'meta {way}kind "bridge" {way}name != @bridges' for way in ("iif", "oif")}
-    rules = [
-        *(f'{way}name "{MESH_DEVICE}" accept' for way in ("iif", "oif")),
-        *(f"{way}group {DEVICE_GROUP} accept" for way in ("iif", "oif")),
-        f"{later['iif']} accept",
-        f"{later['oif']} ct state established,related accept",
-        f"{later['oif']} ct status dnat accept",
-    ]
-    return build_table(
-        "inet",
-        FORWARD_TABLE,
-        {
-            _CLOSED[version]: Chain(
-                "forward priority 0",
-                (f"meta nfproto != ipv{version} accept", *rules, "drop"),
-            )
-            for version in sorted(versions)
-        },
-        sets={"bridges": "ifname"},
+    from_new_bridge = 'meta iifkind "bridge" iifname != @bridges'
+    to_new_bridge = 'meta oifkind "bridge" oifname != @bridges'
+    rules = (
+        f'iifname "{MESH_DEVICE}" accept',
+        f'oifname "{MESH_DEVICE}" accept',
+        f"iifgroup {DEVICE_GROUP} accept",
+        f"oifgroup {DEVICE_GROUP} accept",
+        f"{from_new_bridge} accept",
+        f"{to_new_bridge} ct state established,related accept",
+        f"{to_new_bridge} ct status dnat accept",
+        "drop",
     )
+    chains = {}
+    for version in sorted(versions):
+        other_version = f"meta nfproto != ipv{version} accept"
+        chains[_CLOSED[version]] = Chain("forward priority 0", (other_version, *rules))
+    return build_table("inet", FORWARD_TABLE, chains, sets={"bridges": "ifname"})
 
 
 def earlier_bridge(name: str) -> SetElement:
@@ -236,62 +238,6 @@ def earlier_bridge(name: str) -> SetElement:
 def closed_versions(chains: Collection[str]) -> frozenset[int]:
     """Return the IP versions that a :func:`closed_table` with these chains restricts."""
     return frozenset(version for version, name in _CLOSED.items() if name in chains)
-
-
-# --- encrypted networks ----------------------------------------------------------------------
-
-
-def ipsec_tables(
-    port: int, underlay: tuple[int, str] | None, *, translated: bool = False, esp_port: int = 0
-) -> Iterator[PlannedTable]:
-    """Yield the tables that drop VXLAN packets of encrypted networks outside IPsec.
-
-    The VNI is in the 24 bits at byte 12 after the start of the UDP header. There are two tables, so that
-    losing one of them does not open the network.
-
-    Args:
-        port: of VXLAN.
-        underlay: index and name of the device that the tunnels use; None if the kernel has no egress hook.
-        translated: this node is behind IPv4 NAT, which cannot correct an encrypted UDP checksum. It is cleared:
-            ESP has already authenticated the packet.
-        esp_port: of the socket for ESP inside UDP, whose packets begin with 0x80.
-    """
-    vxlan, sets = f"udp dport {port} @th,68,1 1 @th,96,24 @vnis", {"vnis": "typeof @th,96,24"}
-    accept = "udp checksum set 0 accept" if translated else "accept"
-    received = (
-        # The host's own IPsec may have put up to two layers around ours.
-        *(f"{vxlan} ipsec in spnum {layer} reqid {IPSEC_REQID} {accept}" for layer in range(3)),
-        f"{vxlan} counter drop",
-    )
-    # The host's own tunnel is no substitute: it may end at a gateway.
-    sent = (f"{vxlan} ipsec out reqid {IPSEC_REQID} accept", f"{vxlan} counter drop")
-    chains = {
-        "input": Chain("input priority -300", received),
-        # What another host forwards through this one would be encrypted after address translation.
-        "forward": Chain("forward priority -300", (f"{vxlan} counter drop",)),
-        # Packets that are about to be encrypted still look like UDP here.
-        "output": Chain("postrouting priority 300", sent),
-    }
-    if esp_port:
-        # After the host's firewall. In IPv4, nftables would update the checksum of 0, for "none".
-        redirect = f"udp dport {port} @th,64,8 0x80 udp dport set {esp_port}"
-        rule = f"{redirect} meta nfproto ipv4 udp checksum set 0"
-        chains["esp-in-udp"] = Chain("input priority 500", (rule,))
-    yield build_table("inet", IPSEC_TABLE, chains, sets=sets)
-    egress = {}
-    if underlay is not None:
-        # At the device, encrypted packets are ESP. The chain's name tells the device, because some versions
-        # do not list it, and the index, because the hook disappears with the device.
-        index, device = underlay
-        hook = f'egress device "{device}" priority 0'
-        egress[f"egress-{index}-{device.encode().hex()}"] = Chain(hook, (f"{vxlan} counter drop",))
-    yield build_table("netdev", IPSEC_TABLE, egress, sets=sets)
-
-
-def encrypted_vni(vni: int) -> Iterator[SetElement]:
-    """Yield the set elements that protect a VNI."""
-    for family in ("inet", "netdev"):
-        yield SetElement(family=family, table=IPSEC_TABLE, set="vnis", value=str(vni))
 
 
 # --- commands --------------------------------------------------------------------------------
@@ -309,7 +255,8 @@ def command(item: PlannedTable | SetElement, *, put: bool, replaces: bool = Fals
         return "\n".join(replace_commands(table, {}) if put else delete_commands(table.name))
     value = f'"{item.value}"' if item.table == FORWARD_TABLE else item.value  # an interface name
     where = f"element {item.family} {item.table} {item.set}"
-    add = f"add {where} {{ {value}{item.data and ' : '}{item.data} }}"
+    entry = f"{value} : {item.data}" if item.data else value
+    add = f"add {where} {{ {entry} }}"
     delete = f"delete {where} {{ {value} }}"
     if not put:
         return f"{add}\n{delete}"

@@ -6,8 +6,7 @@ The host's firewall and its own VXLAN tunnels share the port:
 - Packets are tracked, because firewalls admit them by their state. A conntrack zone of their own
   keeps them from being mistaken for replies to a container's connection.
 - Their addresses are never translated, so a forwarded packet cannot get this host's address.
-- Senders are only checked for this node's VNIs. IPsec authenticates ESP packets, and the VXLAN
-  packet inside is checked after decryption.
+- Senders are checked for this node's VNIs and for ESP in UDP. Other VNIs are left alone.
 
 Compatibility with 0.3 and earlier: VNIs are listed in rules rather than in a named set, because
 0.3.0 reads every set element of this table as an address. Old versions of nft also lack a type for
@@ -21,12 +20,12 @@ from typing import Final, NamedTuple
 
 from agent.dataplane.names import TUNNEL_TABLE, TUNNEL_ZONE
 from agent.dataplane.plan.firewall import build_table
+from agent.dataplane.plan.matches import ICMP_ERRORS, IP, IS_ESP_IN_UDP, VNI
 from agent.dataplane.plan.objects import PlannedTable, SetElement
 from agent.nft.table import Chain
 from swarm.linux.nftables import Listing
 from swarm.util.ip import IPAddress
 
-_VNI: Final = "@th,96,24"
 _IS_VXLAN: Final = "@th,64,8 & 0x08 != 0"
 
 
@@ -41,22 +40,29 @@ def table(
     port: int, version: int, vnis: Collection[int], foreign: Iterable[ForeignTunnel] = ()
 ) -> PlannedTable:
     """Return the table of a node whose tunnels use this UDP port, IP version and these VNIs."""
-    ip = "ip" if version == 4 else "ip6"
+    ip = IP[version]
     tunnel = f"udp dport {port} meta nfproto ipv{version}"
     # After the raw table, where an administrator may have switched tracking off.
-    zone = f"{tunnel} ct state != untracked ct zone set {TUNNEL_ZONE}"
-    checked = (f"{tunnel} {_IS_VXLAN} {_VNI} {_any_of(vnis)} goto members",) if vnis else ()
+    set_zone = f"ct state != untracked ct zone set {TUNNEL_ZONE}"
+    zone = f"{tunnel} {set_zone}"
+    # Outside its connection's zone an ICMP error counts as invalid, and firewalls drop it.
+    error_zone = f"{ICMP_ERRORS[version].about_port(port)} {set_zone}"
+    checked = []
+    if vnis:
+        checked.append(f"{tunnel} {_IS_VXLAN} {VNI} {_any_of(vnis)} goto members")
+    checked.append(f"{tunnel} {IS_ESP_IN_UDP} {ip} saddr != @senders drop")
     # The packets of the host's tunnels belong to the user whose data they carry; ours have no
     # owner. The remotes matter because another node may have a network with the same VNI.
-    exempt = sorted(
-        f"{_IS_VXLAN} {_VNI} {vni} {f'{ip} daddr {_any_of(remotes)} ' if remotes else ''}accept"
-        for vni, remotes in foreign
-        if vni not in vnis
-    )
+    exempt = []
+    for vni, remotes in foreign:
+        if vni not in vnis:
+            to_remotes = f"{ip} daddr {_any_of(remotes)} " if remotes else ""
+            exempt.append(f"{_IS_VXLAN} {VNI} {vni} {to_remotes}accept")
+    exempt.sort()
     chains = {
-        "input": Chain("prerouting priority -290", (zone,)),
+        "input": Chain("prerouting priority -290", (zone, error_zone)),
         # Fragments are reassembled and IPsec is removed before this hook.
-        "senders": Chain("input priority -300", checked),
+        "senders": Chain("input priority -300", tuple(checked)),
         "members": Chain("", (f"{ip} saddr @senders accept", "counter drop")),
         "output": Chain("output priority -290", (zone, f"{tunnel} meta skuid != 0 goto users")),
         "users": Chain("", (*exempt, "counter drop")),
@@ -84,9 +90,10 @@ def accepted_sender(ip: IPAddress) -> SetElement:
 
 def received_bytes(tunnel_table: Listing | None) -> dict[str, int]:
     """Return the number of bytes received from each node, by address."""
-    return {
-        value["elem"]["val"]: value["elem"]["counter"]["bytes"]
-        for item in tunnel_table or ()
-        for value in item.get("set", {}).get("elem", ())
-        if isinstance(value, dict) and "counter" in value.get("elem", {})
-    }
+    received = {}
+    for item in tunnel_table or ():
+        for entry in item.get("set", {}).get("elem", ()):
+            if isinstance(entry, dict) and "counter" in entry.get("elem", {}):
+                element = entry["elem"]
+                received[element["val"]] = element["counter"]["bytes"]
+    return received

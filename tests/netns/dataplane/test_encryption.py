@@ -10,7 +10,7 @@ from support.namespaces import dataplanes, packets
 from support.namespaces.world import World
 
 from agent.dataplane.model import IpsecKey
-from agent.dataplane.plan import firewall
+from agent.dataplane.plan import ipsec_rules
 from agent.dataplane.plan.ipsec_keys import block_policy
 from agent.dataplane.plan.objects import Delete, IpsecPolicy, KernelObject, Put, keyed
 from agent.dataplane.plan.planner import plan
@@ -25,8 +25,8 @@ def protection(node: Any, port: int = 4789) -> list[KernelObject]:
     """Return the nftables rules and the policy that protect VNI 4112 on a node."""
     index = int(node.sh("ip -o link show eth0").split(":")[0])
     return [
-        *firewall.ipsec_tables(port, (index, "eth0"), esp_port=61400),
-        *firewall.encrypted_vni(VNI),
+        *ipsec_rules.ipsec_tables(port, (index, "eth0"), esp_socket=(node.vtep, 61400)),
+        *ipsec_rules.encrypted_vni(VNI),
         block_policy(port, node.vtep.version),
     ]
 
@@ -75,7 +75,7 @@ def test_the_kernel_shows_what_was_put(world: World, v6: bool) -> None:
     state, _ = one.call(dataplanes.ipsec, one.settings, [Put(other)], wanted)
     assert state == wanted | {other.key: other}
     # An agent that had another port before finds and removes what is left of that.
-    outdated = [Put(replace(allow, port=4790)), *map(Put, firewall.encrypted_vni(7))]
+    outdated = [Put(replace(allow, port=4790)), *map(Put, ipsec_rules.encrypted_vni(7))]
     state, _ = one.call(dataplanes.ipsec, one.settings, outdated)
     state, _ = one.call(dataplanes.ipsec, one.settings, plan({}, state, create_first=True))
     assert state == {}

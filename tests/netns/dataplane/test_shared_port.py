@@ -72,6 +72,17 @@ def test_a_stateful_firewall_admits_many_connections_with_few_entries(world, rul
     assert names.SOURCE_PORTS_IN_USE < entries <= 2 * names.SOURCE_PORTS_IN_USE
 
 
+@pytest.mark.parametrize("v6", [False, True])
+def test_icmp_errors_about_tunnel_packets_are_related(world, v6):
+    one, two = world.pair(NET, v6=v6)
+    client = connect(world, one, two)
+    rule = "nft 'table inet site { chain c { type filter hook input priority 0; %s; }; }'"
+    one.sh(rule % "ct state related counter")
+    two.sh(rule % "udp dport 4789 reject")
+    client.call(packets.send_payload, "10.0.1.3", 7778, b"hello")
+    eventually(lambda: one.sh("nft list table inet site"), lambda text: "packets 0 " not in text)
+
+
 def test_the_administrator_may_switch_tracking_off(world):
     one, two = world.pair(NET)
     for chain in ("PREROUTING", "OUTPUT"):

@@ -272,7 +272,7 @@ def test_a_check_repairs(make: Any, settings: DataplaneSettings, kernel: Any) ->
     kernel.device = (7, "bond0")
     assert reconciler.encryption.check(0).drift > 0
     chains = kernel.ipsec[PlannedTable, "netdev", "overswarm-ipsec"].definition.chains
-    assert [name for name, chain in chains.items() if chain.rules] == [f"egress-7-{b'bond0'.hex()}"]
+    assert [name for name, chain in chains.items() if chain.hook] == [f"egress-7-{b'bond0'.hex()}"]
     kernel.mtu = None  # no device has the tunnel address for a moment
     assert reconciler.encryption.check(0).drift == 0
 

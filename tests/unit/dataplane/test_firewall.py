@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 
 from agent.dataplane import OverlayNetwork, OverlaySubnet
-from agent.dataplane.plan import firewall, multicast
+from agent.dataplane.plan import firewall, ipsec_rules, multicast
 
 SUBNET = OverlaySubnet(
     cidr=ipaddress.ip_network("10.0.0.0/24"), gateway=ipaddress.ip_address("10.0.0.1"), vni=4097
@@ -13,7 +13,7 @@ SUBNET = OverlaySubnet(
 NETWORK = OverlayNetwork(id="n" * 25, name="n", subnets=(SUBNET,))
 TABLES = [
     *firewall.router_tables(["vx-001000", "vx-001001"]),
-    *firewall.ipsec_tables(4789, (2, "eth0")),
+    *ipsec_rules.ipsec_tables(4789, (2, "eth0")),
     firewall.outbound_table(4789),
     firewall.closed_table([4, 6]),
     *(multicast._table(NETWORK, version) for version in (4, 6)),
@@ -26,8 +26,8 @@ def test_the_previous_release_recognises_the_tables() -> None:
         "780d2daafbe2c9ec",  # but for this one, which now admits errors about the MTU
         "6666c0a97b704632",
         "0017ae5392737c79",
-        "c50d7e434f315bb7",  # and these two, which now tell VXLAN from ESP inside UDP
-        "1c396af069f64760",
+        "3d6f878ceb1719e3",  # and these two, which now handle ESP in UDP and ICMP errors
+        "06b0e375b94a5402",
         "a239afcdd17f6991",
         "c937544686dabad6",  # and this one, which now matches our interfaces by their group
         "cae0a7041ecda8bf",

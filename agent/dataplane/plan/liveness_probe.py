@@ -14,11 +14,11 @@ import struct
 from typing import Final
 
 from agent.dataplane import names
+from agent.dataplane.plan.probe_packet import VXLAN_FLAGS
 from agent.dataplane.plan.wanted import WantedNetwork
 from swarm.util.ip import IPAddress
 
 _VXLAN: Final = struct.Struct("!II")  # flags, VNI
-_HAS_VNI: Final = 0x08 << 24
 _ARP_REQUEST: Final = bytes.fromhex("0806 0001 0800 06 04 0001")  # from the Ethernet type on
 
 
@@ -28,16 +28,21 @@ def packet(network: WantedNetwork, vtep: IPAddress, *, is_ingress: bool) -> byte
     The probe comes from the address that the peer has known longest: this node's own on the ingress
     network, and otherwise that of the oldest local endpoint.
     """
-    known = [(each.addresses[0].ip, each.mac) for each in network.endpoints.values()]
-    for ip, mac in [(ip, "") for ip in network.vips] if is_ingress else known:
-        if ip.version == 4 and (subnet := network.requested.subnet_of(ip)) is not None:
-            vni = network.requested.vni_of(subnet)
-            source = _packed(mac or names.vxlan_mac(network.settings.vtep, vni))
-            frame = _packed(names.vxlan_mac(vtep, vni)) + source + _ARP_REQUEST
-            unknown = bytes(4 + 6)  # the sender's IP address, and the target's MAC address
-            return (
-                _VXLAN.pack(_HAS_VNI, vni << 8) + frame + source + unknown + subnet.gateway.packed
-            )
+    if is_ingress:
+        senders = [(ip, "") for ip in network.vips]
+    else:
+        endpoints = network.endpoints.values()
+        senders = [(endpoint.addresses[0].ip, endpoint.mac) for endpoint in endpoints]
+    for ip, mac in senders:
+        subnet = network.requested.subnet_of(ip)
+        if ip.version != 4 or subnet is None:
+            continue
+        vni = network.requested.vni_of(subnet)
+        source = _packed(mac or names.vxlan_mac(network.settings.vtep, vni))
+        destination = _packed(names.vxlan_mac(vtep, vni))
+        unspecified = bytes(4 + 6)  # the sender's IP address and the target's MAC address
+        request = _ARP_REQUEST + source + unspecified + subnet.gateway.packed
+        return _VXLAN.pack(VXLAN_FLAGS, vni << 8) + destination + source + request
     return None
 
 

@@ -1,0 +1,131 @@
+"""Builds the nftables tables that keep the plain text of encrypted networks off the wire.
+
+The ``inet`` table filters in the IP stack, and the ``netdev`` table at the underlay device. Either
+one stops outgoing plain text if the other is deleted. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from agent.dataplane.names import DEVICE_GROUP, ENCRYPTED_SOURCE_PORTS, IPSEC_REQID, IPSEC_TABLE
+from agent.dataplane.plan.firewall import build_table
+from agent.dataplane.plan.matches import ICMP_ERRORS, IP, IS_ESP_IN_UDP, VNI
+from agent.dataplane.plan.objects import PlannedTable, SetElement
+from agent.dataplane.plan.probe_packet import OLD_PROBE_VNI, PROBE_SPI, PROBE_VNI, VXLAN_FLAGS
+from agent.nft.table import Chain
+from swarm.util.ip import IPAddress
+
+_SETS: Final = {"vnis": f"typeof {VNI}"}
+_FIRST_ENCRYPTED_PORT: Final = ENCRYPTED_SOURCE_PORTS[0]
+_DECRYPTED: Final = tuple(f"ipsec in spnum {layer} reqid {IPSEC_REQID}" for layer in range(3))
+"""Matches for packets that our associations decrypted, inside up to two layers of other IPsec."""
+
+
+def ipsec_tables(
+    port: int,
+    underlay: tuple[int, str] | None,
+    *,
+    translated: bool = False,
+    esp_socket: tuple[IPAddress, int] | None = None,
+) -> Iterator[PlannedTable]:
+    """Yield the tables that drop packets of encrypted networks outside IPsec.
+
+    Args:
+        port: the data path port.
+        underlay: index and name of the tunnels' device, or None if the kernel has no egress hook.
+        translated: whether this node is behind IPv4 NAT, which cannot correct an encrypted UDP
+            checksum. The checksum is then cleared, since ESP has authenticated the packet.
+        esp_socket: address and port of the socket that receives ESP in UDP.
+    """
+    vxlan = _encrypted_vxlan(port)
+    drop_plain_text = (f"{vxlan} counter drop", *_icmp_jumps(port))
+    # Packets that are about to be encrypted still look like VXLAN in the postrouting hook.
+    # The host's own IPsec is no substitute for ours, because it may end at a gateway.
+    sent = (f"{vxlan} ipsec out reqid {IPSEC_REQID} accept", *drop_plain_text)
+    # Another host's packet must not get encrypted here, and a decrypted one must not travel on.
+    forwarded = [f"{vxlan} counter drop"]
+    forwarded += [f"{decrypted} counter drop" for decrypted in _DECRYPTED]
+    chains = {
+        **_icmp_chains(),
+        "input": _input_chain(port, translated=translated),
+        "forward": Chain("forward priority -300", tuple(forwarded)),
+        "output": Chain("postrouting priority 300", sent),
+    }
+    if esp_socket is not None:
+        chains["esp-in-udp"] = _redirect_chain(port, *esp_socket)
+    yield build_table("inet", IPSEC_TABLE, chains, sets=_SETS)
+
+    egress = {}
+    if underlay is not None:
+        # The chain's name contains the device, because some versions of nft do not list it.
+        # It contains the index, because the hook is lost when the device is recreated.
+        index, device = underlay
+        hook = f'egress device "{device}" priority 0'
+        egress = _icmp_chains()
+        egress[f"egress-{index}-{device.encode().hex()}"] = Chain(hook, drop_plain_text)
+    yield build_table("netdev", IPSEC_TABLE, egress, sets=_SETS)
+
+
+def encrypted_vni(vni: int) -> Iterator[SetElement]:
+    """Yield the set elements that mark a VNI as encrypted in both tables."""
+    for family in ("inet", "netdev"):
+        yield SetElement(family=family, table=IPSEC_TABLE, set="vnis", value=str(vni))
+
+
+def _encrypted_vxlan(port: int) -> str:
+    """Return a match for VXLAN packets that have the I flag and an encrypted network's VNI."""
+    return f"udp dport {port} @th,68,1 1 {VNI} @vnis"
+
+
+def _input_chain(port: int, *, translated: bool) -> Chain:
+    """Return the chain that accepts an encrypted network's packets only after decryption."""
+    vxlan = _encrypted_vxlan(port)
+    accept = "udp checksum set 0 accept" if translated else "accept"
+    rules = [f"{vxlan} {decrypted} {accept}" for decrypted in _DECRYPTED]
+    rules.append(f"{vxlan} counter drop")
+    # Docker may still send on a network that this node has left. Neither the VNI nor the source
+    # port would identify an ICMP error about such a packet, so no firewall may get to reject it.
+    from_docker = f"udp dport {port} udp sport < {_FIRST_ENCRYPTED_PORT}"
+    rules += [f"{from_docker} {decrypted} drop" for decrypted in _DECRYPTED]
+    # Containers have raw sockets by default, so they could send IP protocol 50.
+    rules.append(f"iifgroup {DEVICE_GROUP} meta l4proto 50 drop")
+    return Chain("input priority -300", tuple(rules))
+
+
+def _icmp_jumps(port: int) -> Iterator[str]:
+    """Yield the rules that pass outgoing ICMP errors about tunnels to :func:`_icmp_chains`."""
+    for version, error in ICMP_ERRORS.items():
+        yield f'{error.about_port(port)} oifname != "lo" goto icmp-errors{version}'
+
+
+def _icmp_chains() -> dict[str, Chain]:
+    """Return the chains that drop ICMP errors that quote a decrypted packet.
+
+    Linux sends such an error unencrypted, for example when a firewall rejects the packet. The VNI
+    identifies this node's networks, and the source port those that it has just left.
+    """
+    chains = {}
+    for version, error in ICMP_ERRORS.items():
+        from_encrypted_port = f"{error.quoted_source_port} >= {_FIRST_ENCRYPTED_PORT}"
+        rules = (
+            f"{error.quoted_vni} @vnis counter drop",
+            f"{error.not_about_mtu} {from_encrypted_port} counter drop",
+        )
+        chains[f"icmp-errors{version}"] = Chain("", rules)
+    return chains
+
+
+def _redirect_chain(port: int, address: IPAddress, socket_port: int) -> Chain:
+    """Return the chain that passes ESP in UDP to its socket, after the host's firewall."""
+    is_probe = f"@th,64,32 {PROBE_SPI:#x} {VNI} {{ {OLD_PROBE_VNI}, {PROBE_VNI} }}"
+    # In IPv4 a checksum of 0 means "none", but nftables would update it like any other.
+    clear_checksum = "meta nfproto ipv4 udp checksum set 0"
+    rules = (
+        # Only redirected packets may reach the socket, because their senders have been checked.
+        f"udp dport {socket_port} {IP[address.version]} daddr {address} drop",
+        f"udp dport {port} {is_probe} @th,64,32 set {VXLAN_FLAGS:#x} {clear_checksum}",
+        f"udp dport {port} {IS_ESP_IN_UDP} udp dport set {socket_port} {clear_checksum}",
+    )
+    return Chain("input priority 500", rules)
