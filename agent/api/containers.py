@@ -50,7 +50,9 @@ class Containers:
     async def create(
         self, spec: ContainerSpec, networks: Sequence[AttachRequest], publish: Sequence[str]
     ) -> Container:
-        """Create a container's namespaces; :meth:`start` attaches its networks and starts its command."""
+        """Create a container's namespaces; :meth:`start` attaches its networks and starts its
+        command.
+        """
         if len(networks) > MAX_NETWORKS:
             raise InvalidArgumentError(f"a container can be on at most {MAX_NETWORKS} networks")
         if len({request.target for request in networks}) != len(networks):
@@ -68,7 +70,8 @@ class Containers:
     async def start(self, reference: str) -> list[Attachment]:
         """Attach a created container to its networks in order, then start its command.
 
-        If anything fails, the container is detached again. It can be started later, unless it has ``auto_remove``.
+        If anything fails, the container is detached again. It can be started later, unless it has
+        ``auto_remove``.
         """
         workload = self._runtime.get(reference)
         spec = workload.spec
@@ -96,13 +99,13 @@ class Containers:
     async def remove(self, reference: str, *, force: bool) -> str:
         """Detach and remove a container; return its id."""
         workload = self._runtime.get(reference)
-        if workload.state is State.CREATED:  # later, its end detaches it
+        if workload.state is State.CREATED:  # A started container is detached when it exits.
             await self._member.container_gone(workload.spec.id)
         await self._runtime.remove(workload.spec.id, force=force)
         return workload.spec.id
 
     async def connect(self, request: AttachRequest) -> Attachment:
-        """Attach a container that has not ended to another network."""
+        """Attach a created or running container to an additional network."""
         workload = self._runtime.get(request.container_id)
         if workload.state.over:
             raise PreconditionError(f"container {workload.spec.name} is not running")
@@ -111,7 +114,7 @@ class Containers:
         return attachment
 
     async def disconnect(self, reference: str, network: str, *, force: bool = False) -> None:
-        """Detach a container, or a namespace attached under that name, from a network."""
+        """Detach a container or a named external namespace from a network."""
         container_id = self._container_id(reference)
         networks = self._member.networks()
         network_id = networks.local.find(network).network.id
@@ -124,7 +127,10 @@ class Containers:
             raise NotFoundError(f"container {reference} is not connected to network {network}")
 
     async def identify(self, netns: str) -> tuple[str, str]:
-        """Return container id and name for the network namespace of another program."""
+        """Return the container ID and name of an external network namespace.
+
+        Both are generated if the namespace is not attached yet.
+        """
         attachments = self._member.networks().attachments()
         known = await asyncio.to_thread(find_namespace, netns, attachments)
         if known is not None:
@@ -133,12 +139,7 @@ class Containers:
         return container_id, container_id[:12]
 
     async def detach_namespace(self, reference: str, network: str = "") -> None:
-        """Detach the namespace of another program from one network, or from all.
-
-        Args:
-            reference: its name, or the beginning of an endpoint's id.
-            network: name, id or beginning of the id; empty means all networks.
-        """
+        """Detach an external network namespace from one network, or from all networks."""
         if not reference:
             raise InvalidArgumentError("no endpoint was specified")
         networks = self._member.networks()
@@ -156,7 +157,10 @@ class Containers:
             await networks.detach(entry.endpoint_id)
 
     def endpoints(self, container_id: str | None = None) -> list[Attachment]:
-        """Return the endpoints of this host, or of one container; none outside a cluster."""
+        """Return the endpoints of this host, or of one container.
+
+        The list is empty if the host is not part of a swarm.
+        """
         networks = self._member.current_networks
         return [] if networks is None else networks.attachments(container_id)
 
@@ -204,7 +208,9 @@ def _check_published(requests: Iterable[AttachRequest], attached: Iterable[Attac
 
 
 def find_namespace(path: str, attachments: Iterable[Attachment]) -> Attachment | None:
-    """Return an endpoint of another program in the same namespace, which can have several paths.
+    """Return an existing attachment of the external network namespace at ``path``, if any.
+
+    Namespaces are compared by inode, because one namespace can have several paths.
 
     Blocks; call it in a worker thread.
     """

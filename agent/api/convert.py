@@ -1,4 +1,4 @@
-"""Protobuf messages of the local API to and from domain objects."""
+"""Converts between the local API's protobuf messages and domain objects."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def join_options(request: local_pb2.JoinRequest) -> JoinOptions:
 def _node_options(
     request: local_pb2.InitRequest | local_pb2.RestoreRequest | local_pb2.JoinRequest,
 ) -> dict[str, Any]:
-    """Return the options that all ways into a cluster have."""
+    """Return the node options that init, join and restore requests have in common."""
     try:
         availability = NodeAvailability(request.availability)
     except ValueError:
@@ -83,7 +83,7 @@ def _node_options(
 
 
 def workload_spec(request: local_pb2.CreateContainerRequest, name: str) -> ContainerSpec:
-    """Convert a container's options; ``name`` is for one without a name."""
+    """Build a container spec from a create request, using ``name`` as the default name."""
     return ContainerSpec(
         id=secrets.token_hex(32),
         name=request.name or name,
@@ -107,7 +107,7 @@ def workload_spec(request: local_pb2.CreateContainerRequest, name: str) -> Conta
 def attach_request(
     options: local_pb2.EndpointSettings, container_id: str, name: str
 ) -> AttachRequest:
-    """Return the request for one of our containers, still without its namespace."""
+    """Build a request to attach a container to a network. The caller must fill in ``netns``."""
     return AttachRequest(
         target=options.network,
         container_id=container_id,
@@ -132,13 +132,13 @@ def netns_path(request: local_pb2.AttachNamespaceRequest) -> str:
 
 
 def set_time(field: Message, seconds: float | None) -> None:
-    """Set a Timestamp field to seconds since the epoch, if there are any."""
+    """Set a Timestamp field from a Unix time. Leave it unset if ``seconds`` is None."""
     if seconds is not None:
         field.FromNanoseconds(int(seconds * 1e9))  # type: ignore[attr-defined]  # well-known types have it
 
 
 def endpoint(attachment: Attachment, networks: Mapping[str, str]) -> local_pb2.LocalEndpoint:
-    """Convert an endpoint; ``networks`` has the names of the networks by id."""
+    """Convert an attachment to its protobuf message. ``networks`` maps network IDs to names."""
     return local_pb2.LocalEndpoint(
         endpoint_id=attachment.endpoint_id,
         network_id=attachment.network_id,
@@ -157,7 +157,7 @@ def endpoint(attachment: Attachment, networks: Mapping[str, str]) -> local_pb2.L
 def container(
     workload: Container, attachments: Iterable[Attachment], networks: Mapping[str, str]
 ) -> local_pb2.Container:
-    """Convert a container with its endpoints."""
+    """Convert a container and its endpoints to a protobuf message."""
     spec, attachments = workload.spec, list(attachments)
     message = local_pb2.Container(
         id=spec.id,
@@ -194,7 +194,7 @@ def network(local: LocalNetwork, mtu: int, traffic: VxlanCounters) -> local_pb2.
 
 
 def remote_endpoints(local: LocalNetwork) -> list[local_pb2.RemoteEndpoint]:
-    """Convert the endpoints on other nodes, except those whose node is dead."""
+    """Return protobuf messages for a network's endpoints on other nodes, skipping dead nodes."""
     found: list[local_pb2.RemoteEndpoint] = []
     for key, endpoint in local.remote.by_key.items():
         record = local.record(key)
@@ -215,7 +215,7 @@ def remote_endpoints(local: LocalNetwork) -> list[local_pb2.RemoteEndpoint]:
 
 
 def held_routes(local: LocalNetwork) -> list[local_pb2.HeldRoute]:
-    """Convert a network's floating addresses and gateways' prefixes."""
+    """Return a network's floating addresses and gateway routes, each with its current holder."""
     options, current = local.overlay.options, local.routes.current
     return [
         local_pb2.HeldRoute(

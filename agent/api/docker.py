@@ -1,8 +1,9 @@
-"""The socket ``docker.sock``, and the API process behind it (:mod:`swarmctl.engineapi`).
+"""Listens on ``docker.sock`` and runs the API process (:mod:`swarmctl.engineapi`) on demand.
 
-The process starts when the first client connects, and ends after a while without clients, so that hosts where nobody
-uses ``docker`` do not pay for it. Clients wait in the socket's queue while it starts. The socket itself outlives the
-daemon (:mod:`agent.keeper`), because a container that mounts it holds on to its inode.
+The process starts when the first client connects, and ends after a while without clients, so that
+hosts where nobody uses ``docker`` do not pay for it. Clients wait in the socket's queue while it
+starts. The socket itself outlives the daemon (:mod:`agent.keeper`), because a container that mounts
+it holds on to its inode.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ from swarm.net.sockets import listen_tcp, listen_unix, split_target
 from swarm.util.backoff import Backoff
 
 GROUP: Final = "docker"
-"""Owns the socket. Its members can become root: an engine lets them mount any directory."""
+"""The group that owns the Docker API socket.
+
+Its members can become root, because an engine lets them mount any directory.
+"""
 
 _ACL: Final = "system.posix_acl_access"
 
@@ -43,7 +47,8 @@ log = structlog.get_logger(component="api")
 class DockerSocket:
     """Serves ``docker.sock`` in the run directory: call ``open()``, ``run()`` and ``close()``.
 
-    The group of the daemon's own socket may use it, too, so that the ``swarm`` command can use both.
+    The group of the daemon's own socket may use it, too, so that the ``swarm`` command can use
+    both.
     """
 
     def __init__(self, options: Options, keeper: SocketKeeper) -> None:
@@ -63,9 +68,12 @@ class DockerSocket:
         ]
 
     def open(self) -> bool:
-        """Listen, on the socket of the previous daemon if possible. Clients wait until :meth:`run`.
+        """Start listening, reusing the previous daemon's socket if possible.
 
-        Returns whether it worked. A failure is only logged, because the daemon works without this socket.
+        Clients are queued until :meth:`run` is called.
+
+        Returns whether it worked. A failure is only logged, because the daemon works without this
+        socket.
         """
         inherited = self._keeper.inherited[API].pop(API, None)
         try:
@@ -85,8 +93,8 @@ class DockerSocket:
                 self._path.unlink(missing_ok=True)
 
     async def run(self) -> None:
-        """Start the process for clients until cancelled, then stop it."""
-        # Up to release 0.3.0, it outlived a crash of its daemon.
+        """Run the API process whenever clients connect. Cancellation stops the process."""
+        # Compatibility with 0.3 and earlier: the API process survived a crash of its daemon.
         await processes.stop(self._pid_path)
         if self._listener is None:
             return
@@ -132,12 +140,12 @@ class DockerSocket:
             os.chown(self._path, -1, grp.getgrnam(GROUP).gr_gid)
         with contextlib.suppress(OSError):  # the previous daemon may have had another group
             os.removexattr(self._path, _ACL)
-        with contextlib.suppress(KeyError, OSError):  # no such group, or no such lists here
+        with contextlib.suppress(KeyError, OSError):  # no such group, or no ACL support
             os.setxattr(self._path, _ACL, _access_list(grp.getgrnam(self._group).gr_gid))
 
 
 def _access_list(group: int) -> bytes:
-    """Return a POSIX access control list: the owner, the owning group and another group may read and write.
+    """Encode a POSIX ACL that lets the owner, the owning group and ``group`` read and write.
 
     Source: linux/posix_acl_xattr.h.
     """

@@ -21,10 +21,10 @@ log = structlog.get_logger(component="api")
 
 
 class ErrorInterceptor(grpc.aio.ServerInterceptor):
-    """Ends a failed call with the status and text of its :class:`SwarmError`, or with INTERNAL for a bug.
+    """Converts a handler's :class:`SwarmError` to a gRPC status. Bugs are reported as INTERNAL.
 
-    If a container's command cannot be executed, the trailing metadata has the exit code a shell would
-    return (126 or 127).
+    If a container's command cannot be executed, the trailing metadata has the exit code a shell
+    would return (126 or 127).
     """
 
     async def intercept_service(

@@ -1,4 +1,4 @@
-"""RPCs that only a manager answers, forwarded unchanged to the manager process of this node."""
+"""Forwards manager RPCs unchanged to this node's manager process."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from swarm.net import grpc_options
 from swarm.net.grpc_errors import explain
 
 EXEC: Final = "/overswarm.v1.Exec/Run"
-"""The one RPC with streams in both directions."""
+"""The only forwarded RPC that uses bidirectional streaming."""
 
 PREFIXES: Final = (
     "/docker.swarmkit.v1.Control/",
@@ -41,21 +41,24 @@ STREAMS: Final = frozenset(
         "/overswarm.v1.Scheduler/Watch",
     }
 )
-"""The RPCs among them with a stream of responses."""
+"""The forwarded RPCs that return a stream of responses."""
 
 TIMEOUT: Final = 60.0
-"""Longest time for a call that returns one response, in seconds."""
+"""Maximum duration of a forwarded unary call, in seconds."""
 
 CLOSE_GRACE: Final = 1.0
-"""Seconds for calls on a failed channel to learn of the failure."""
+"""Grace period for pending calls when a failed channel is closed, in seconds."""
 
 IDLE_SECONDS: Final = 30
-"""A channel without calls disconnects after this time. So does a replaced one, which goes on connecting while the
-traceback of an error refers to one of its calls."""
+"""Idle timeout of the channel to the manager, in seconds.
+
+The timeout also stops a replaced channel, which keeps reconnecting for as long as a traceback
+refers to one of its calls.
+"""
 
 
 class ManagerProxy(grpc.GenericRpcHandler):
-    """Forwards requests and responses as bytes.
+    """Forwards RPCs to the local manager process without decoding the messages.
 
     Args:
         run_dir: contains the manager process's socket.
@@ -111,7 +114,7 @@ class ManagerProxy(grpc.GenericRpcHandler):
         return response
 
     async def _fail(self, error: grpc.aio.AioRpcError, context: Context) -> None:
-        """End a call as the manager did, or with the reason why it did not."""
+        """Abort a call with the manager's error, or with the reason why the manager is down."""
         code, text = error.code(), explain(error, "the manager of this node")
         metadata = tuple(error.trailing_metadata() or ())
         if outage := explain_outage(error, self._problem()):
@@ -119,7 +122,10 @@ class ManagerProxy(grpc.GenericRpcHandler):
         await context.abort(code, text, metadata)
 
     async def _connect(self) -> grpc.aio.Channel:
-        """Return the channel. One that has failed is replaced: until its next attempt, it would refuse calls."""
+        """Return the channel to the manager, replacing it if it has failed.
+
+        A failed channel would reject calls until its next connection attempt.
+        """
         self._require_manager()
         old = self._channel
         if old is not None and old.get_state() is not grpc.ChannelConnectivity.TRANSIENT_FAILURE:

@@ -1,7 +1,7 @@
 """Redirects the engine's default socket path to our API (``replace-docker-socket``).
 
-Unix sockets are found by inode, so the engine keeps serving under a second name, without a restart or any change to
-its configuration. Its usual name becomes a symbolic link.
+Unix sockets are found by inode, so the engine keeps serving under a second name, without a restart
+or any change to its configuration. Its usual name becomes a symbolic link.
 """
 
 from __future__ import annotations
@@ -15,13 +15,17 @@ from typing import Final
 import structlog
 
 POLL_SECONDS: Final = 0.2
-"""Less than a starting engine takes from creating its socket to starting containers that mount it."""
+"""Polling interval for a new engine socket, in seconds.
+
+It must be shorter than the time between an engine creating its socket and starting the containers
+that mount it.
+"""
 
 log = structlog.get_logger(component="api")
 
 
 class Redirect:
-    """Redirects ``usual``, the engine's socket, to ``ours``.
+    """Replaces the engine's socket path ``usual`` with a symbolic link to the socket ``ours``.
 
     Attributes:
         engine: where the engine is reached meanwhile, such as ``/run/docker-engine.sock``.
@@ -35,14 +39,15 @@ class Redirect:
         self._problem = ""
 
     def apply(self) -> None:
-        """Redirect the usual path if the engine has it; a failure is logged."""
+        """Redirect the default socket path if it leads to the engine. Failures are only logged."""
         try:
             if not os.path.lexists(self._usual) or self._is_applied():
                 return
             if stat.S_ISDIR(self._usual.lstat().st_mode):
                 return  # the engine cannot have started
             staged = self._usual.with_name(f".{self._usual.name}.new")
-            # The usual path works at every moment. If it is a link to the engine, that link is kept.
+            # The usual path works at every moment. If it is a link to the engine, that link is
+            # kept.
             staged.unlink(missing_ok=True)
             os.link(self._usual, staged, follow_symlinks=False)
             staged.replace(self.engine)
@@ -63,7 +68,7 @@ class Redirect:
             self.apply()
 
     def undo(self) -> None:
-        """Give the usual path back to the engine, if it leads to us; a failure is logged."""
+        """Restore the engine's socket to its default path. Failures are only logged."""
         try:
             if not self._is_applied():
                 return
@@ -77,7 +82,7 @@ class Redirect:
             log.info("docker_socket.restored", path=str(self._usual))
 
     def _is_applied(self) -> bool:
-        """Return whether the usual path is a link to our socket, in whatever spelling."""
+        """Return whether the default socket path is a symbolic link to our socket."""
         directory = self._usual.parent
         return self._usual.is_symlink() and (
             os.path.realpath(self._usual) == os.path.realpath(directory / self._target)

@@ -34,6 +34,8 @@ MAX_GRACE: Final = 86_400.0
 
 
 class LocalService:
+    """Implements the RPCs of the daemon's local API."""
+
     def __init__(self, member: Member, runtime: Runtime, containers: Containers) -> None:
         self._member = member
         self._answers = Answers(member, runtime)
@@ -347,6 +349,6 @@ class LocalService:
         return convert.endpoint(attachment, self._network_names())
 
     def _network_names(self) -> dict[str, str]:
-        """Return the names of the networks in use here by id."""
+        """Map the ID of each network in use on this node to its name."""
         networks = self._member.current_networks
         return {} if networks is None else {each.id: each.name for each in networks.local.in_use()}

@@ -1,4 +1,8 @@
-"""A keeper of release 0.3.0 runs this file after an upgrade; see :mod:`agent.keeper.legacy`."""
+"""Entry point for the process that keeps ``docker.sock`` open during an upgrade from 0.3.0.
+
+Compatibility with 0.3 and earlier: that release runs this file by its path. See
+:mod:`agent.keeper.legacy`.
+"""
 
 import os
 import sys

@@ -59,4 +59,4 @@ async def _copy_input(
                 case _:
                     pass
     except SwarmError:
-        return  # the command has ended, which the output reports
+        return  # The command has exited. The output stream reports that.

@@ -1,7 +1,8 @@
-"""Restores a table that keeps ports closed, while no daemon runs.
+"""Restores the nftables table that protects published ports while no daemon is running.
 
-After ``nft flush ruleset``, an engine's proxy still listens on the ports that it publishes. What is
-held is a subscription to nftables: its key is the table, and its file has the table's commands.
+After ``nft flush ruleset``, an engine's proxy still listens on the ports that it publishes. The
+keeper therefore holds a socket that is subscribed to nftables events. ``Held.key`` names the table,
+and the file at ``Held.path`` contains the commands that create it.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from swarm.linux.nftables import Nftables, NftablesError
 
 
 async def table_changed(subscription: socket.socket, table: str) -> None:
-    """Wait for a transaction that may concern a table, given as family and name."""
+    """Wait for an nftables transaction that may affect ``table``, given as "FAMILY NAME"."""
     name = table.split()[1].encode()
     while True:
         await readable(subscription.fileno())
@@ -26,7 +27,7 @@ async def table_changed(subscription: socket.socket, table: str) -> None:
 
 
 async def restore_table(held: Held) -> None:
-    """Write the table now, and whenever its rules differ from that."""
+    """Write an nftables table, and rewrite it whenever another program changes its rules."""
     written: list[object] = []
     with Nftables() as nft:
 
@@ -35,7 +36,7 @@ async def restore_table(held: Held) -> None:
             return [item["rule"]["expr"] for item in listing if "rule" in item]
 
         while True:
-            with contextlib.suppress(NftablesError):  # another transaction has come between
+            with contextlib.suppress(NftablesError):  # A concurrent transaction interfered.
                 if not written or rules() != written:
                     nft.run(Path(held.path).read_text(encoding="ascii"))  # noqa: ASYNC240  # tmpfs
                     written = rules()

@@ -1,7 +1,8 @@
-"""How sockets pass from a daemon to its keeper, and from there to the next daemon.
+"""The protocol that passes sockets from a daemon to its keeper process and on to the next daemon.
 
-That daemon may be of another release, so this must not change: it connects to the control socket,
-reads messages until EOF, and sends one byte once it serves all the sockets that it needs.
+The next daemon connects to the control socket, reads messages until EOF, and sends one byte once it
+serves all the sockets that it needs. The protocol must not change, because that daemon may belong
+to another release.
 """
 
 from __future__ import annotations
@@ -23,18 +24,21 @@ GUARD: Final = "guard"
 ESP: Final = "esp"
 KINDS: Final = (DNS, API, ESP, PORT, GUARD)
 
-CONTROL_SOCKET: Final = "dns.sock"  # where release 0.3.0 looks for it
+CONTROL_SOCKET: Final = "dns.sock"  # Compatibility with 0.3 and earlier: 0.3.0 expects this name.
 TIMEOUT: Final = 10.0
 
 _BATCH: Final = 32
-"""Containers in one message. Their descriptors arrive with low numbers, which are scarce."""
+"""Maximum number of containers whose DNS sockets are sent in one message.
+
+Received file descriptors get low numbers, which are scarce.
+"""
 _MAX_MESSAGE: Final = 1 << 20
 _QUEUE: Final = 64 << 20
 _SO_SNDBUFFORCE: Final = 32  # asm-generic/socket.h
 
 
 class Held(NamedTuple):
-    """One socket, or the UDP and the TCP socket of a DNS server.
+    """A socket, or a DNS server's UDP and TCP sockets, kept open across daemon restarts.
 
     Attributes:
         path: a file without which the keeper closes the sockets.
@@ -62,7 +66,11 @@ class Held(NamedTuple):
 
 
 def send(channel: socket.socket, entries: Collection[Held]) -> int:
-    """Return the number of messages. Release 0.3.0 ignores those with a single socket."""
+    """Send sockets and their metadata over ``channel``, and return the number of messages.
+
+    Compatibility with 0.3 and earlier: other kinds than DNS are sent one per message, because 0.3.0
+    ignores messages with a single socket.
+    """
     with contextlib.suppress(PermissionError):
         channel.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _QUEUE)
     servers = [held for held in entries if held.kind == DNS]
@@ -77,7 +85,7 @@ def send(channel: socket.socket, entries: Collection[Held]) -> int:
 
 
 def receive(channel: socket.socket) -> list[Held]:
-    """Return what arrives until EOF or an error."""
+    """Receive sockets and their metadata from ``channel`` until EOF or an error."""
     entries: dict[tuple[str, str], Held] = {}
     with contextlib.suppress(OSError):
         while (message := socket.recv_fds(channel, _MAX_MESSAGE, 2 * _BATCH))[0]:
@@ -85,13 +93,14 @@ def receive(channel: socket.socket) -> list[Held]:
             kind, rows = (DNS, content) if isinstance(content, list) else content.popitem()
             groups = zip(sockets[::2], sockets[1::2], strict=False) if kind == DNS else zip(sockets)
             for (key, path, *settings), group in zip(rows, groups, strict=False):
-                if (kind, key) in entries:  # the daemon died while it replaced the parked ones
+                if (kind, key) in entries:  # The daemon died while replacing its parked sockets.
                     entries[kind, key].close()
                 entries[kind, key] = Held(kind, key, path, settings, group)
     return list(entries.values())
 
 
 def adopt(descriptor: int) -> socket.socket:
+    """Wrap a received file descriptor in a non-blocking, non-inheritable socket."""
     sock = socket.socket(fileno=descriptor)
     sock.set_inheritable(False)
     sock.setblocking(False)
@@ -99,7 +108,7 @@ def adopt(descriptor: int) -> socket.socket:
 
 
 def listen(path: Path, kind: socket.SocketKind) -> socket.socket:
-    """Create a control socket. It replaces that of the previous keeper atomically."""
+    """Listen on a control socket at ``path``, atomically replacing any existing one."""
     staged = path.with_suffix(".new")
     staged.unlink(missing_ok=True)
     with socket.socket(socket.AF_UNIX, kind) as control:

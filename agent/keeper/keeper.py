@@ -1,4 +1,4 @@
-"""The daemon's side of the keeper."""
+"""Starts the keeper process and gives it the sockets that must survive a daemon restart."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ log = structlog.get_logger(component="keeper")
 
 
 class SocketKeeper:
-    """This daemon's keeper process, which exists while it has sockets, and the previous daemon's.
+    """Inherits the previous daemon's sockets, and keeps sockets open for the next daemon.
+
+    A keeper process runs for as long as there are sockets to hold.
 
     Attributes:
         inherited: the previous daemon's sockets, by kind and key. Their new owner removes them.
@@ -41,7 +43,7 @@ class SocketKeeper:
         self._has_left = False
 
     def take_over(self) -> None:
-        """Get the sockets of the previous daemon. This blocks."""
+        """Receive the previous daemon's sockets from its keeper process. This call blocks."""
         self._inherit(self._path, socket.SOCK_SEQPACKET, handover.receive)
         if not self.inherited[API]:
             self._inherit(self._path.with_name(legacy.CONTROL), socket.SOCK_STREAM, legacy.receive)
@@ -63,7 +65,10 @@ class SocketKeeper:
                 self._previous[previous].add(held.kind)
 
     def take(self, kind: str) -> list[Held]:
-        """Return the sockets of one kind, inherited or not, to a new owner. They stay held."""
+        """Return all open sockets of one kind, including inherited ones.
+
+        The caller becomes their owner, but the keeper continues to hold them.
+        """
         self.inherited[kind].clear()
         return [held for held in self._held[kind] if held.is_open]
 
@@ -74,7 +79,10 @@ class SocketKeeper:
         self.hold(kind, ())
 
     def hold(self, kind: str, entries: Iterable[Held]) -> None:
-        """Replace the sockets of one kind. The previous keeper ends after its last kind."""
+        """Replace the sockets of one kind that are kept open across restarts.
+
+        The previous daemon's keeper exits once all of its kinds have been replaced.
+        """
         if self._has_left:
             return
         while self.inherited[kind]:
@@ -89,7 +97,7 @@ class SocketKeeper:
                     previous.send(b"1")
 
     async def run(self) -> None:
-        """Replace the process whenever it is killed, until cancelled."""
+        """Restart the keeper process whenever it dies, until cancelled."""
         while True:
             await next_poll(POLL_SECONDS)
             if self._process is not None and self._process.poll() is not None:
@@ -97,7 +105,7 @@ class SocketKeeper:
                 self._park()
 
     def leave(self) -> None:
-        """Have the keeper serve the sockets from now on."""
+        """Let the keeper process take over serving the sockets, because the daemon is exiting."""
         self._has_left = True
         for held in self._held.pop(API, ()):
             legacy.leave_if_downgraded(held)
@@ -106,7 +114,7 @@ class SocketKeeper:
         self._disconnect()
 
     def stop(self) -> None:
-        """End the process."""
+        """Kill the keeper process and remove its control sockets."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
@@ -122,6 +130,7 @@ class SocketKeeper:
             self._process.stdin.close()
 
     def _park(self) -> None:
+        """Replace the sockets in the keeper's queue, starting or stopping the keeper as needed."""
         entries = [held for of_kind in self._held.values() for held in of_kind]
         # The owner of another kind may have closed sockets since its last call.
         entries = [held for held in entries if held.is_open]

@@ -1,4 +1,4 @@
-"""A socket that only has to stay open, and whose user starts late or not at all."""
+"""Keeps a single socket open across daemon restarts, even before any component claims it."""
 
 from __future__ import annotations
 
@@ -14,19 +14,22 @@ log = structlog.get_logger(component="keeper")
 
 
 class KeptSocket:
-    """The only socket of its kind. A file in the run directory says that it is needed."""
+    """A single socket that stays open across daemon restarts.
+
+    The keeper process holds it for as long as a marker file exists in the run directory.
+    """
 
     def __init__(self, keeper: SocketKeeper, kind: str, run_dir: Path) -> None:
         self._keeper, self._kind, self._marker = keeper, kind, run_dir / f"{kind}.kept"
         self.socket: socket.socket | None = None
 
     def take_over(self) -> None:
-        """Keep what the previous daemon has left."""
+        """Adopt the socket inherited from the previous daemon, if there is one."""
         held = self._keeper.inherited[self._kind].get(self._kind)
         self.keep(held.sockets[0] if held else None)
 
     def keep(self, sock: socket.socket | None) -> None:
-        """Keep a copy of this socket in place of the previous one."""
+        """Replace the kept socket with a duplicate of ``sock``, or close it if ``sock`` is None."""
         previous, self.socket = self.socket, sock.dup() if sock else None
         entries = []
         try:

@@ -1,7 +1,8 @@
-"""Upgrades from release 0.3.0, and downgrades to it, where ``docker.sock`` has its own keeper.
+"""Keeps ``docker.sock`` open during an upgrade from release 0.3.0, or a downgrade to it.
 
-That one runs ``agent/api/standby.py LISTENER CONTROL PATH INODE COMMAND...`` of the release that is
-installed when its daemon ends. It sends one byte with the listener, and ends when it gets one back.
+In 0.3.0, the socket has its own keeper process. When the daemon exits, that keeper runs
+``agent/api/standby.py LISTENER CONTROL PATH INODE COMMAND...`` from whichever release is installed.
+It sends the listener together with one byte, and exits when it receives a byte in reply.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ def receive(channel: socket.socket) -> list[Held]:
 
 
 async def offer(held: Held, control: socket.socket | None = None) -> None:
-    """Return once a daemon has taken the listener in the old way, or it is no longer needed."""
+    """Offer the API socket with the protocol of 0.3.0 until it is taken or no longer needed."""
     with control or _listen(held) as listener:
         while held.is_needed:
             if await readable(listener.fileno(), within=POLL_SECONDS) and held.is_needed:
@@ -39,7 +40,9 @@ async def offer(held: Held, control: socket.socket | None = None) -> None:
 
 
 def leave_if_downgraded(held: Held) -> None:
-    """Start that release's keeper if its files have replaced ours."""
+    """Start the keeper process of release 0.3.0 if that release has been installed over
+    this one.
+    """
     if not Path(__file__).exists():
         with contextlib.suppress(OSError), _listen(held) as control:
             descriptors = (held.sockets[0].fileno(), control.fileno())

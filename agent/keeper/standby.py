@@ -1,4 +1,4 @@
-"""What the keeper does while no daemon runs."""
+"""The keeper process's main loop, which serves the daemon's sockets while it is down."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ from swarm.errors import HostError
 from swarm.linux import libc
 
 GRACE_SECONDS: Final = 10.0
-"""How long clients of the Docker API wait for a restarting daemon."""
+"""Seconds that Docker API clients wait for a restarting daemon before the keeper serves them."""
 POLL_SECONDS: Final = 1.0
 
 StandIn: TypeAlias = Callable[[Held], Awaitable[None]]
-"""Serves the sockets of one kind. They are closed when it returns."""
+"""A coroutine function that serves sockets while the daemon is down.
+
+The sockets are closed when it returns.
+"""
 
 
 class Standby:
@@ -36,7 +39,10 @@ class Standby:
     async def run(
         self, entries: list[Held], control: socket.socket, stand_ins: Mapping[str, StandIn]
     ) -> None:
-        """Kinds without a stand-in are only kept open."""
+        """Serve the sockets until the next daemon takes over or none is needed any more.
+
+        Sockets whose kind has no handler in ``stand_ins`` are only kept open.
+        """
 
         async def serve(held: Held) -> None:
             with contextlib.closing(held):
@@ -72,7 +78,7 @@ class Standby:
     def _hand_over(self, successor: socket.socket, entries: Collection[Held]) -> None:
         self._successor.set(successor)
         successor.settimeout(handover.TIMEOUT)
-        with contextlib.suppress(OSError):  # it has died, which the next read shows
+        with contextlib.suppress(OSError):  # If the successor has died, the next read detects it.
             handover.send(successor, entries)
             for held in entries:
                 if held.kind == handover.PORT:  # the successor decides when a port is free
@@ -80,7 +86,7 @@ class Standby:
             successor.shutdown(socket.SHUT_WR)
 
     async def serve_api(self, held: Held, daemon: int | None = None) -> None:
-        """Serve waiting clients if no daemon comes, so that the engine stays usable."""
+        """Serve the Docker API if no daemon starts in time, so that the engine stays usable."""
         if daemon is not None:
             with contextlib.suppress(OSError):
                 await readable(libc.pidfd_open(daemon))  # it may still be shutting down
