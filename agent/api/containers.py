@@ -139,21 +139,26 @@ class Containers:
         return container_id, container_id[:12]
 
     async def detach_namespace(self, reference: str, network: str = "") -> None:
-        """Detach an external network namespace from one network, or from all networks."""
+        """Detach an external network namespace from one network, or from all networks.
+
+        Args:
+            reference: the namespace's name, or a prefix of an endpoint ID.
+            network: a name, ID or ID prefix. An empty string selects all networks.
+        """
         if not reference:
             raise InvalidArgumentError("no endpoint was specified")
         networks = self._member.networks()
         foreign = [entry for entry in networks.attachments() if entry.owner.is_foreign]
-        found = [entry for entry in foreign if entry.container_name == reference]
-        if not found:
+        selected = [entry for entry in foreign if entry.container_name == reference]
+        if not selected:
             match = lookup("endpoint", reference, foreign, lambda entry: (entry.endpoint_id, ""))
-            found = [match] if match else []
+            selected = [match] if match else []
         if network:
             network_id = networks.local.find(network).id
-            found = [entry for entry in found if entry.network_id == network_id]
-        if not found:
+            selected = [entry for entry in selected if entry.network_id == network_id]
+        if not selected:
             raise NotFoundError(f"no such attached namespace: {reference}")
-        for entry in reversed(found):
+        for entry in reversed(selected):
             await networks.detach(entry.endpoint_id)
 
     def endpoints(self, container_id: str | None = None) -> list[Attachment]:
@@ -168,9 +173,12 @@ class Containers:
         try:
             return self._runtime.get(reference).spec.id
         except NotFoundError:
-            for each in self.endpoints():
-                if each.owner.is_foreign and reference in {each.container_name, each.container_id}:
-                    return each.container_id
+            for endpoint in self.endpoints():
+                if endpoint.owner.is_foreign and reference in {
+                    endpoint.container_name,
+                    endpoint.container_id,
+                }:
+                    return endpoint.container_id
             raise
 
     async def _attach(self, request: AttachRequest, workload: Container) -> Attachment:
@@ -180,11 +188,9 @@ class Containers:
 
     async def _update_hosts_file(self, container_id: str) -> None:
         """Write the container's current addresses into its /etc/hosts."""
-        addresses = [
-            address.partition("/")[0]
-            for entry in self.endpoints(container_id)
-            for address in entry.addresses
-        ]
+        addresses = []
+        for endpoint in self.endpoints(container_id):
+            addresses += [address.partition("/")[0] for address in endpoint.addresses]
         try:
             await self._runtime.set_addresses(container_id, addresses)
         except (NotFoundError, OSError):
@@ -201,7 +207,9 @@ class Containers:
 
 
 def _check_published(requests: Iterable[AttachRequest], attached: Iterable[Attachment]) -> None:
-    if any(each.publish for each in requests) and not any(each.published for each in attached):
+    wants_ports = any(request.publish for request in requests)
+    has_ports = any(attachment.published for attachment in attached)
+    if wants_ports and not has_ports:
         raise PreconditionError(
             "no port can be published: all networks of the container are internal"
         )

@@ -52,14 +52,15 @@ def restore_options(request: local_pb2.RestoreRequest) -> RestoreOptions:
 
 
 def join_options(request: local_pb2.JoinRequest) -> JoinOptions:
+    credentials = None
+    if request.certificate:
+        credentials = Credentials(
+            root_pem=request.root_ca, cert_pem=request.certificate, key_pem=request.key
+        )
     return JoinOptions(
         remote_addrs=tuple(request.remote_addrs),
         token=request.token.strip(),
-        credentials=Credentials(
-            root_pem=request.root_ca, cert_pem=request.certificate, key_pem=request.key
-        )
-        if request.certificate
-        else None,
+        credentials=credentials,
         **_node_options(request),
     )
 
@@ -158,7 +159,8 @@ def container(
     workload: Container, attachments: Iterable[Attachment], networks: Mapping[str, str]
 ) -> local_pb2.Container:
     """Convert a container and its endpoints to a protobuf message."""
-    spec, attachments = workload.spec, list(attachments)
+    spec = workload.spec
+    attachments = list(attachments)
     message = local_pb2.Container(
         id=spec.id,
         name=spec.name,
@@ -166,12 +168,12 @@ def container(
         state=local_pb2.ContainerState.Value(f"CONTAINER_STATE_{workload.state.name}"),
         pid=workload.pid,
         exit_code=workload.exit_code or 0,
-        endpoints=[endpoint(each, networks) for each in attachments],
+        endpoints=[endpoint(attachment, networks) for attachment in attachments],
         labels=dict(spec.labels),
         error=workload.message,
         hostname=spec.effective_hostname,
         netns=workload.netns_path,
-        published=[port for each in attachments for port in each.published],
+        published=[port for attachment in attachments for port in attachment.published],
     )
     set_time(message.created_at, spec.created_at)
     set_time(message.started_at, workload.started_at)
@@ -195,11 +197,11 @@ def network(local: LocalNetwork, mtu: int, traffic: VxlanCounters) -> local_pb2.
 
 def remote_endpoints(local: LocalNetwork) -> list[local_pb2.RemoteEndpoint]:
     """Return protobuf messages for a network's endpoints on other nodes, skipping dead nodes."""
-    found: list[local_pb2.RemoteEndpoint] = []
+    endpoints: list[local_pb2.RemoteEndpoint] = []
     for key, endpoint in local.remote.by_key.items():
         record = local.record(key)
         if not local.is_silent(key):
-            found.append(
+            endpoints.append(
                 local_pb2.RemoteEndpoint(
                     endpoint_id=key,
                     network_id=local.id,
@@ -211,29 +213,31 @@ def remote_endpoints(local: LocalNetwork) -> list[local_pb2.RemoteEndpoint]:
                     service_name="" if record is None else record.service_name,
                 )
             )
-    return found
+    return endpoints
 
 
 def held_routes(local: LocalNetwork) -> list[local_pb2.HeldRoute]:
     """Return a network's floating addresses and gateway routes, each with its current holder."""
-    options, current = local.overlay.options, local.routes.current
-    return [
-        local_pb2.HeldRoute(
+    options = local.overlay.options
+    holders = local.routes.current
+    routes = []
+    for target in gateways.targets(options):
+        in_floating_range = options.floating_at(target.network_address) is not None
+        route = local_pb2.HeldRoute(
             prefix=str(target),
-            floating=options.floating_at(target.network_address) is not None
-            and target.num_addresses == 1,
-            holder=str(current.get(target, "")),
+            floating=in_floating_range and target.num_addresses == 1,
+            holder=str(holders.get(target, "")),
         )
-        for target in gateways.targets(options)
-    ]
+        routes.append(route)
+    return routes
 
 
 def gossip(running: Gossip) -> local_pb2.GossipStatusResponse:
     stats = running.stats()
     return local_pb2.GossipStatusResponse(
         self_name=running.node_name,
-        members=[_member(each) for each in running.members()],
-        networks=[each.id for each in running.networks()],
+        members=[_member(member) for member in running.members()],
+        networks=[status.id for status in running.networks()],
         key_fingerprints=stats.keys,
         health_score=stats.health,
         counters={
@@ -249,24 +253,24 @@ def gossip(running: Gossip) -> local_pb2.GossipStatusResponse:
         },
         tables=[
             local_pb2.GossipTable(
-                network=each.network,
-                table=each.table,
-                entries=each.visible,
-                own=each.own,
-                tombstones=each.tombstones,
-                hidden=each.hidden,
+                network=status.network,
+                table=status.table,
+                entries=status.visible,
+                own=status.own,
+                tombstones=status.tombstones,
+                hidden=status.hidden,
             )
-            for each in running.tables()
+            for status in running.tables()
         ],
         network_states=[
             local_pb2.GossipNetwork(
-                id=each.id,
-                peers=each.peers,
-                in_sync=each.in_sync,
-                own_queue=each.own_queue,
-                relay_queue=each.relay_queue,
+                id=status.id,
+                peers=status.peers,
+                in_sync=status.in_sync,
+                own_queue=status.own_queue,
+                relay_queue=status.relay_queue,
             )
-            for each in running.networks()
+            for status in running.networks()
         ],
         seeds=[join_address(host, port) for host, port in running.seeds()],
     )

@@ -59,13 +59,13 @@ class DockerSocket:
         self._listener: socket.socket | None = None
         self._pid_path = options.run_dir / "engineapi.pid"
         engines = SOCKETS if options.engine is None else (options.engine,)
-        self._command = [
-            *(sys.executable, "-P", "-m", "swarmctl.engineapi"),
-            *("--daemon", str(options.run_dir / DAEMON_SOCKET)),
-            *(word for path in engines for word in ("--engine", str(path))),
-            *(word for name in options.api_name for word in ("--name", name)),
-            *("--log-level", options.log_level),
-        ]
+        self._command = [sys.executable, "-P", "-m", "swarmctl.engineapi"]
+        self._command += ["--daemon", str(options.run_dir / DAEMON_SOCKET)]
+        for path in engines:
+            self._command += ["--engine", str(path)]
+        for name in options.api_name:
+            self._command += ["--name", name]
+        self._command += ["--log-level", options.log_level]
 
     def open(self) -> bool:
         """Start listening, reusing the previous daemon's socket if possible.
@@ -81,7 +81,7 @@ class DockerSocket:
         except HostError as error:
             log.warning("engineapi.unavailable", reason=str(error))
             return False
-        self._permit()
+        self._grant_group_access()
         self._keeper.hold(API, [Held(API, API, str(self._path), (self._command,), (listener,))])
         return True
 
@@ -117,7 +117,8 @@ class DockerSocket:
         while True:
             await processes.readable(*descriptors)
             try:
-                if not (code := await processes.run_api(command, self._pid_path, descriptors)):
+                code = await processes.run_api(command, self._pid_path, descriptors)
+                if not code:
                     backoff.reset()
                     continue
                 reason = f"exit code {code}"
@@ -129,13 +130,13 @@ class DockerSocket:
     def _listen(self) -> socket.socket:
         with contextlib.suppress(OSError):
             self._path.rmdir()  # Docker creates a directory for a mount whose source is missing
-        before = os.umask(0o117)  # other users must not be able to connect at any moment
+        old_umask = os.umask(0o117)  # other users must not be able to connect at any moment
         try:
             return listen_unix(self._path)
         finally:
-            os.umask(before)
+            os.umask(old_umask)
 
-    def _permit(self) -> None:
+    def _grant_group_access(self) -> None:
         with contextlib.suppress(KeyError, PermissionError):
             os.chown(self._path, -1, grp.getgrnam(GROUP).gr_gid)
         with contextlib.suppress(OSError):  # the previous daemon may have had another group
@@ -149,12 +150,13 @@ def _access_list(group: int) -> bytes:
 
     Source: linux/posix_acl_xattr.h.
     """
-    nobody, read_write = 0xFFFFFFFF, 6
+    no_id = 0xFFFFFFFF
+    read_write = 6
     entries = (
-        (0x01, read_write, nobody),  # owner
-        (0x04, read_write, nobody),  # owning group
+        (0x01, read_write, no_id),  # owner
+        (0x04, read_write, no_id),  # owning group
         (0x08, read_write, group),
-        (0x10, read_write, nobody),  # mask
-        (0x20, 0, nobody),  # others
+        (0x10, read_write, no_id),  # mask
+        (0x20, 0, no_id),  # others
     )
     return struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)

@@ -58,9 +58,9 @@ def _with_errors(handler: Handler, method: str) -> Handler:
             if error is None:
                 await context.abort(grpc.StatusCode.INTERNAL, f"internal error: {failure}")
                 raise
-            metadata = (
-                ((EXIT_CODE_KEY, str(error.exit_code)),) if isinstance(error, CommandError) else ()
-            )
+            metadata: tuple[tuple[str, str], ...] = ()
+            if isinstance(error, CommandError):
+                metadata = ((EXIT_CODE_KEY, str(error.exit_code)),)
             await context.abort(grpc.StatusCode[error.status], str(error), metadata)
             raise
 

@@ -90,7 +90,8 @@ class ManagerProxy(grpc.GenericRpcHandler):
 
     async def _stream(self, method: str, request: object, context: Context) -> None:
         channel = await self._connect()
-        stream: Any = (channel.stream_stream if method == EXEC else channel.unary_stream)(method)
+        make_stub = channel.stream_stream if method == EXEC else channel.unary_stream
+        stream: Any = make_stub(method)
         call = stream(request, metadata=context.invocation_metadata())
         try:
             async for message in call:
@@ -115,7 +116,8 @@ class ManagerProxy(grpc.GenericRpcHandler):
 
     async def _fail(self, error: grpc.aio.AioRpcError, context: Context) -> None:
         """Abort a call with the manager's error, or with the reason why the manager is down."""
-        code, text = error.code(), explain(error, "the manager of this node")
+        code = error.code()
+        text = explain(error, "the manager of this node")
         metadata = tuple(error.trailing_metadata() or ())
         if outage := explain_outage(error, self._problem()):
             code, text = grpc.StatusCode.UNAVAILABLE, outage

@@ -76,12 +76,12 @@ class ApiServer:
             self.path.unlink(missing_ok=True)
         except OSError as error:
             raise HostError(f"cannot prepare {self.path}: {error.strerror}") from error
-        before = os.umask(0o117)  # other users must not be able to connect at any moment
+        old_umask = os.umask(0o117)  # other users must not be able to connect at any moment
         try:
             server.add_insecure_port(f"unix:{self.path}")
         except RuntimeError as error:
             raise HostError(f"cannot listen on {self.path}") from error
         finally:
-            os.umask(before)
+            os.umask(old_umask)
         with contextlib.suppress(KeyError, PermissionError):
             os.chown(self.path, -1, grp.getgrnam(self._group).gr_gid)

@@ -46,7 +46,8 @@ class LocalService:
     # -- this node ---------------------------------------------------------------------------
 
     async def Info(self, _: local_pb2.InfoRequest, __: Context) -> local_pb2.InfoResponse:
-        member, containers = self._member, self._runtime.list()
+        member = self._member
+        containers = self._runtime.list()
         response = local_pb2.InfoResponse(
             version=version(),
             hostname=member.settings.node_name,
@@ -54,12 +55,13 @@ class LocalService:
             error=member.error,
             problem=member.problem,
             engine=str(find_engine(member.settings.engine) or ""),
-            containers_running=sum(each.state is State.RUNNING for each in containers),
+            containers_running=sum(container.state is State.RUNNING for container in containers),
             containers_total=len(containers),
             networks=len(self._network_names()),
         )
         convert.set_time(response.started_at, self._started_at)
-        if (info := member.info) is not None:
+        info = member.info
+        if info is not None:
             response.node_id = info.node_id
             response.cluster_id = info.cluster_id
             response.manager = info.manager
@@ -69,7 +71,8 @@ class LocalService:
             response.data_path_addr = info.addresses.data_path
             response.local_advertise_addr = info.addresses.advertise_nat
             response.local_data_path_addr = info.addresses.data_path_nat
-        if (running := member.running) is not None:
+        running = member.running
+        if running is not None:
             response.data_path_port = running.data_path_port
             response.fast_path = running.dataplane.fast_path if running.dataplane else ""
             response.managers.extend(
@@ -151,13 +154,12 @@ class LocalService:
     ) -> local_pb2.CreateContainerResponse:
         names = {container.spec.name for container in self._runtime.list()}
         spec = convert.workload_spec(request, generate_name(random.SystemRandom(), names))
-        dns, publish = tuple(request.dns), tuple(request.publish)
-        networks = [
-            replace(
-                convert.attach_request(each, spec.id, spec.name), upstreams=dns, publish=publish
+        networks = []
+        for settings in request.networks:
+            attach = convert.attach_request(settings, spec.id, spec.name)
+            networks.append(
+                replace(attach, upstreams=tuple(request.dns), publish=tuple(request.publish))
             )
-            for each in request.networks
-        ]
         workload = await self._containers.create(spec, networks, request.publish)
         return local_pb2.CreateContainerResponse(id=workload.spec.id, name=workload.spec.name)
 
@@ -166,7 +168,7 @@ class LocalService:
     ) -> local_pb2.StartContainerResponse:
         attachments = await self._containers.start(request.container)
         return local_pb2.StartContainerResponse(
-            endpoints=[self._endpoint(each) for each in attachments]
+            endpoints=[self._endpoint(attachment) for attachment in attachments]
         )
 
     async def AttachContainer(
@@ -219,31 +221,31 @@ class LocalService:
     ) -> local_pb2.ListContainersResponse:
         await self._member.wait_for_restore()
         if request.container:
-            found = [self._runtime.get(request.container)]
+            containers = [self._runtime.get(request.container)]
         else:
-            found = [
-                each for each in self._runtime.list() if request.all or each.state is State.RUNNING
+            containers = [
+                container
+                for container in self._runtime.list()
+                if request.all or container.state is State.RUNNING
             ]
         networks = self._network_names()
         attachments: dict[str, list[Attachment]] = {}
-        for each in self._containers.endpoints():
-            attachments.setdefault(each.container_id, []).append(each)
-        return local_pb2.ListContainersResponse(
-            containers=[
-                convert.container(each, attachments.get(each.spec.id, ()), networks)
-                for each in found
-            ]
-        )
+        for attachment in self._containers.endpoints():
+            attachments.setdefault(attachment.container_id, []).append(attachment)
+        response = local_pb2.ListContainersResponse()
+        for container in containers:
+            endpoints = attachments.get(container.spec.id, ())
+            response.containers.append(convert.container(container, endpoints, networks))
+        return response
 
     async def LogsContainer(
         self, request: local_pb2.LogsContainerRequest, context: Context
     ) -> None:
         async for entry in self._runtime.logs(request.container, follow=request.follow):
-            await context.write(
-                local_pb2.LogsContainerResponse(stderr=entry.data)
-                if entry.stream == "stderr"
-                else local_pb2.LogsContainerResponse(stdout=entry.data)
-            )
+            if entry.stream == "stderr":
+                await context.write(local_pb2.LogsContainerResponse(stderr=entry.data))
+            else:
+                await context.write(local_pb2.LogsContainerResponse(stdout=entry.data))
 
     # -- networks ----------------------------------------------------------------------------
 
@@ -314,17 +316,18 @@ class LocalService:
             if request.network:
                 raise
             return response
-        found = (
-            [networks.local.find(request.network)] if request.network else networks.local.in_use()
-        )
-        for network in found:
-            response.local.extend(self._endpoint(each) for each in network.attachments.values())
+        if request.network:
+            selected = [networks.local.find(request.network)]
+        else:
+            selected = networks.local.in_use()
+        for network in selected:
+            for attachment in network.attachments.values():
+                response.local.append(self._endpoint(attachment))
             response.remote.extend(convert.remote_endpoints(network))
             if request.network:
                 response.routes.extend(convert.held_routes(network))
-                response.multicast_dropped = (
-                    await networks.local.counters(network.id)
-                ).multicast_dropped
+                counters = await networks.local.counters(network.id)
+                response.multicast_dropped = counters.multicast_dropped
         return response
 
     async def GossipStatus(
@@ -351,4 +354,6 @@ class LocalService:
     def _network_names(self) -> dict[str, str]:
         """Map the ID of each network in use on this node to its name."""
         networks = self._member.current_networks
-        return {} if networks is None else {each.id: each.name for each in networks.local.in_use()}
+        if networks is None:
+            return {}
+        return {network.id: network.name for network in networks.local.in_use()}

@@ -33,11 +33,10 @@ async def copy(
         await context.write(local_pb2.StreamResponse(attached=True))
         input_task = group.create_task(_copy_input(session, requests))
         async for stream, data in session:
-            await context.write(
-                local_pb2.StreamResponse(stderr=data)
-                if stream == "stderr"
-                else local_pb2.StreamResponse(stdout=data)
-            )
+            if stream == "stderr":
+                await context.write(local_pb2.StreamResponse(stderr=data))
+            else:
+                await context.write(local_pb2.StreamResponse(stdout=data))
         input_task.cancel()
         await context.write(local_pb2.StreamResponse(exit_code=session.exit_code or 0))
 

@@ -22,7 +22,8 @@ async def table_changed(subscription: socket.socket, table: str) -> None:
     name = table.split()[1].encode()
     while True:
         await readable(subscription.fileno())
-        if sum(data is None or name in data for data, _ in receive(subscription)):
+        events = list(receive(subscription))  # Drain the socket, even after a match.
+        if any(data is None or name in data for data, _ in events):
             return
 
 

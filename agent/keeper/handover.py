@@ -77,7 +77,8 @@ def send(channel: socket.socket, entries: Collection[Held]) -> int:
     batches = [servers[start : start + _BATCH] for start in range(0, len(servers), _BATCH)]
     batches += [[held] for held in entries if held.kind != DNS]
     for batch in batches:
-        kind, rows = batch[0].kind, [(held.key, held.path, *held.settings) for held in batch]
+        kind = batch[0].kind
+        rows = [(held.key, held.path, *held.settings) for held in batch]
         descriptors = [sock.fileno() for held in batch for sock in held.sockets]
         text = json.dumps(rows if kind == DNS else {kind: rows})
         socket.send_fds(channel, [text.encode()], descriptors)
@@ -88,10 +89,20 @@ def receive(channel: socket.socket) -> list[Held]:
     """Receive sockets and their metadata from ``channel`` until EOF or an error."""
     entries: dict[tuple[str, str], Held] = {}
     with contextlib.suppress(OSError):
-        while (message := socket.recv_fds(channel, _MAX_MESSAGE, 2 * _BATCH))[0]:
-            content, sockets = json.loads(message[0]), list(map(adopt, message[1]))
-            kind, rows = (DNS, content) if isinstance(content, list) else content.popitem()
-            groups = zip(sockets[::2], sockets[1::2], strict=False) if kind == DNS else zip(sockets)
+        while True:
+            data, descriptors, _, _ = socket.recv_fds(channel, _MAX_MESSAGE, 2 * _BATCH)
+            if not data:
+                break
+            content = json.loads(data)
+            sockets = [adopt(descriptor) for descriptor in descriptors]
+            if isinstance(content, list):
+                content = {DNS: content}
+            kind, rows = content.popitem()
+            groups: list[tuple[socket.socket, ...]]
+            if kind == DNS:  # UDP and TCP sockets alternate.
+                groups = list(zip(sockets[::2], sockets[1::2], strict=False))
+            else:
+                groups = [(sock,) for sock in sockets]
             for (key, path, *settings), group in zip(rows, groups, strict=False):
                 if (kind, key) in entries:  # The daemon died while replacing its parked sockets.
                     entries[kind, key].close()

@@ -86,7 +86,8 @@ class SocketKeeper:
         if self._has_left:
             return
         while self.inherited[kind]:
-            self.inherited[kind].popitem()[1].close()
+            _, unclaimed = self.inherited[kind].popitem()
+            unclaimed.close()
         self._held[kind] = list(entries)
         self._park()
         for previous, kinds in tuple(self._previous.items()):
@@ -131,9 +132,10 @@ class SocketKeeper:
 
     def _park(self) -> None:
         """Replace the sockets in the keeper's queue, starting or stopping the keeper as needed."""
-        entries = [held for of_kind in self._held.values() for held in of_kind]
-        # The owner of another kind may have closed sockets since its last call.
-        entries = [held for held in entries if held.is_open]
+        entries = []
+        for of_kind in self._held.values():
+            # The owner of another kind may have closed sockets since its last call.
+            entries += [held for held in of_kind if held.is_open]
         if not entries:
             self.stop()
             return
@@ -141,7 +143,8 @@ class SocketKeeper:
             if self._process is None or self._process.poll() is not None:
                 self._start()
             writer, reader = self._queue
-            outdated, self._messages = self._messages, handover.send(writer, entries)
+            outdated = self._messages
+            self._messages = handover.send(writer, entries)
             for _ in range(outdated):
                 reader.recv(1)  # without room for descriptors, the kernel closes them
         except OSError as error:
@@ -152,7 +155,9 @@ class SocketKeeper:
         self._disconnect()
         self._queue = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
         with handover.listen(self._path, socket.SOCK_SEQPACKET) as control:
-            descriptors = (self._queue[1].fileno(), control.fileno())
+            _, reader = self._queue
+            descriptors = (reader.fileno(), control.fileno())
             arguments = map(str, (self._path.parent, os.getpid(), *descriptors))
             command = (sys.executable, "-P", "-m", "agent.dns_standby", *arguments)
-            self._process, self._messages = start_keeper(command, descriptors), 0
+            self._process = start_keeper(command, descriptors)
+            self._messages = 0

@@ -20,7 +20,9 @@ class KeptSocket:
     """
 
     def __init__(self, keeper: SocketKeeper, kind: str, run_dir: Path) -> None:
-        self._keeper, self._kind, self._marker = keeper, kind, run_dir / f"{kind}.kept"
+        self._keeper = keeper
+        self._kind = kind
+        self._marker = run_dir / f"{kind}.kept"
         self.socket: socket.socket | None = None
 
     def take_over(self) -> None:
@@ -30,7 +32,8 @@ class KeptSocket:
 
     def keep(self, sock: socket.socket | None) -> None:
         """Replace the kept socket with a duplicate of ``sock``, or close it if ``sock`` is None."""
-        previous, self.socket = self.socket, sock.dup() if sock else None
+        previous = self.socket
+        self.socket = sock.dup() if sock else None
         entries = []
         try:
             if self.socket is None:

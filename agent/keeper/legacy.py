@@ -24,7 +24,8 @@ CONTROL: Final = "keeper.sock"
 
 
 def receive(channel: socket.socket) -> list[Held]:
-    listeners = map(handover.adopt, socket.recv_fds(channel, 1, 1)[1])
+    _, descriptors, _, _ = socket.recv_fds(channel, 1, 1)
+    listeners = map(handover.adopt, descriptors)
     return [Held(API, API, sock.getsockname(), (), (sock,)) for sock in listeners]
 
 

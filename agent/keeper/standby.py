@@ -52,9 +52,12 @@ class Standby:
                 return await asyncio.Future[None]()
 
         async with asyncio.TaskGroup() as group:
-            tasks, inode = {group.create_task(serve(held)): held for held in entries}, self._inode()
-            # A successor that has replaced the control socket has a keeper of its own.
-            while tasks and ((successor := self._successor.value) or self._inode() == inode):
+            tasks = {group.create_task(serve(held)): held for held in entries}
+            inode = self._inode()
+            while tasks:
+                successor = self._successor.value
+                if successor is None and self._inode() != inode:
+                    break  # A daemon that has replaced the control socket has its own keeper.
                 is_ready = await readable((successor or control).fileno(), within=POLL_SECONDS)
                 for task, held in tuple(tasks.items()):
                     if task.done() or not (held.is_open and held.is_needed):
@@ -98,7 +101,8 @@ class Standby:
 
 
 async def _run_api(held: Held) -> None:
-    await readable(listener := held.sockets[0].fileno())
+    listener = held.sockets[0].fileno()
+    await readable(listener)
     command = (*held.settings[0], "--listen-fd", str(listener))
     pid_path = Path(held.path).with_name("standby-api.pid")
     with contextlib.suppress(HostError):
