@@ -1,4 +1,7 @@
-"""What the agent asks of a container engine, and how Podman provides it. For Docker, see :mod:`agent.engines.docker`."""
+"""The agent's interface to a container engine, and its implementation for Podman.
+
+For Docker, see :mod:`agent.engines.docker`.
+"""
 
 from __future__ import annotations
 
@@ -23,29 +26,38 @@ from swarm.model import EngineDescription, NodeDescription
 
 PODMAN_PING: Final = 10.0
 IDLE_PODMAN_PING: Final = 300.0
-"""Seconds between two pings, with and without tasks. Podman logs each request, and systemd starts it for one."""
+"""Interval between pings of Podman while the node has no tasks, in seconds.
+
+Pings are infrequent because Podman logs every request, and systemd starts it on demand.
+"""
 
 log = structlog.get_logger(component="engines")
 
 
 @dataclass(slots=True, weakref_slot=True)
 class _Pull:
-    """One pull for all tasks that ask for an image while it runs; ``error`` is None until it has ended."""
+    """An image pull, shared by all tasks that request the image while it is in progress.
+
+    ``error`` is None until the pull has finished, and empty if it succeeded.
+    """
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     error: str | None = None
     has_older: bool = False
-    """After a failure: whether the engine has the image already."""
+    """Whether the engine has a local copy of the image to fall back on after a failed pull."""
 
 
 class Adapter(ABC):
-    """An engine. Methods raise EngineError, or UnavailableError if it does not answer.
+    """The interface to a container engine.
+
+    Methods raise EngineError if a request fails, or UnavailableError if there is no response.
 
     Attributes:
         api: the client for most calls.
-        plain: speaks HTTP/1.0, so each call is a new connection, which an engine that is stopping refuses.
+        plain: an HTTP/1.0 client. Each call opens a new connection, so it fails as soon as the
+            engine starts to shut down.
         root: the engine's root directory, as this process sees it.
-        keeps_containers: whether its containers go on while it stops or restarts.
+        keeps_containers: whether containers keep running while the engine stops or restarts.
     """
 
     keeps_containers = False
@@ -65,20 +77,23 @@ class Adapter(ABC):
 
     @abstractmethod
     def events(self, since: float) -> AsyncIterator[Event]:
-        """Yield what happens to containers and networks after a Unix time, until the engine ends."""
+        """Yield container and network events from Unix time ``since`` until the engine exits."""
 
     @abstractmethod
     async def next_change(
         self, container_id: str, events: asyncio.Queue[Event], health_interval: float
     ) -> None:
-        """Wait until a running container may have ended, or changed its health; the interval is 0 without a check."""
+        """Wait until a running container may have exited or changed its health status.
+
+        ``health_interval`` is 0 if the container has no health check.
+        """
 
     @abstractmethod
     async def describe(self) -> NodeDescription:
         """Return the engine's version, labels, plugins and generic resources."""
 
     async def has_interrupted(self, finished_at: float) -> bool:
-        """Return whether a container has ended with the host or the engine, and not by itself."""
+        """Return whether a container was stopped by a shutdown of the host or the engine."""
         return finished_at < time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
 
     async def data_paths(self) -> tuple[str, ...]:
@@ -90,7 +105,7 @@ class Adapter(ABC):
         return False
 
     async def id_maps(self) -> tuple[IdMap, IdMap]:
-        """Return which ids the users and the groups of containers have on the host."""
+        """Return the mappings from container UIDs and GIDs to host IDs."""
         return IdMap(), IdMap()
 
     async def ping(self) -> None:
@@ -103,15 +118,15 @@ class Adapter(ABC):
         return found
 
     async def pull(self, image: str, login: str) -> None:
-        """Pull an image, so that a tag means its newest version. If that fails, an older one will do.
+        """Pull the latest version of an image, falling back to the local copy on failure.
 
         Raises:
-            PreconditionError: it cannot be pulled, and the engine does not have it.
+            PreconditionError: the pull failed and there is no local copy.
         """
         if ("@" in image or image.startswith("sha256:")) and await self._has_image(image):
             return
         if ":" not in image.rpartition("/")[2] and "@" not in image:
-            image += ":latest"  # without a tag, the engine pulls all
+            image += ":latest"  # Otherwise the engine pulls every tag.
         pull = self._pulls.get((image, login))
         if pull is None or pull.error is not None:
             pull = self._pulls[image, login] = _Pull()
@@ -127,7 +142,7 @@ class Adapter(ABC):
         log.warning("image.not_updated", image=image, reason=pull.error)
 
     async def _download(self, image: str, login: str) -> str:
-        """Return why the pull has failed; empty if it has not."""
+        """Pull an image and return the error message, or an empty string on success."""
         reason = ""
         try:
             async with self.api.stream(
@@ -151,7 +166,11 @@ class Adapter(ABC):
 
 
 class Podman(Adapter):
-    """Podman's API service. Its containers do not depend on it, and its events can be turned off."""
+    """The adapter for Podman's API service.
+
+    Containers keep running without the service. Its events are not used, because they can be
+    disabled.
+    """
 
     keeps_containers = True
 
@@ -169,5 +188,8 @@ class Podman(Adapter):
         await self.api.call("POST", f"/containers/{container_id}/wait", timeout=health_interval)
 
     async def describe(self) -> NodeDescription:
-        """Podman has no labels or generic resources, and accepts drivers that it does not list."""
+        """Return a node description that contains only Podman's version.
+
+        Podman has no labels or generic resources, and accepts drivers that it does not list.
+        """
         return NodeDescription(engine=EngineDescription(engine_version=self.version.release))

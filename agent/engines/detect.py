@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 DOCKER: Final = Path("/run/docker.sock")
 PODMAN: Final = Path("/run/podman/podman.sock")
 SOCKETS: Final = (DOCKER, PODMAN)
-"""Where Docker and Podman serve the Engine API, the preferred one first."""
+"""Default Engine API sockets of Docker and Podman, in order of preference."""
 
 TASK_LABEL: Final = "com.docker.swarm.task.id"
 """Label of the containers that belong to service tasks."""
@@ -26,7 +26,7 @@ TASK_OPTION: Final = "overswarm.task"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineVersion:
-    """Which engine a host has; ``api`` is the newest API version that it serves."""
+    """The kind and version of a container engine. ``api`` is its newest API version."""
 
     api: tuple[int, ...]
     podman: bool = False
@@ -39,7 +39,7 @@ class EngineVersion:
 
 
 class Event(NamedTuple):
-    """Something that has happened to a ``container`` or a ``network``."""
+    """An engine event about a container or a network."""
 
     kind: str
     action: str
@@ -47,9 +47,9 @@ class Event(NamedTuple):
 
 
 def find_engine(chosen: Path | None = None) -> Path | None:
-    """Return the socket of this host's engine, None if there is none now.
+    """Return the socket path of this host's container engine, or None if there is none.
 
-    An engine may be installed or started at any time, so ask again when one is needed.
+    Do not cache the result, because an engine may be installed or started at any time.
 
     Args:
         chosen: the daemon's option ``--engine``; only this socket is considered then.
@@ -64,7 +64,7 @@ def root_of(path: Path) -> Path:
     Docker may run in a mount namespace of its own, for example as a snap.
 
     Raises:
-        OSError: nobody serves it.
+        OSError: no process is listening on the socket.
     """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
         client.setblocking(False)  # an engine that hangs may have a full backlog

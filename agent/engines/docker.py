@@ -1,4 +1,4 @@
-"""Docker: its events and labels, and the containers on our networks."""
+"""The adapter for Docker, which queries and manages its containers and networks."""
 
 from __future__ import annotations
 
@@ -29,21 +29,30 @@ from swarm.model import Driver, IPAMOptions, Network, NodeDescription
 from swarm.util.ip import IPNetwork
 
 JOIN_SECONDS: Final = 0.25
-"""Time for questions from inside a call of dockerd. While it starts the containers of its last run, it answers none."""
+"""Timeout for API requests made while handling a driver call from dockerd, in seconds.
+
+dockerd does not respond to API requests while it restores containers at startup.
+"""
 
 PING_SECONDS: Final = 10.0
 
 INSPECT_SECONDS: Final = 120.0
-"""Docker describes a container only after its start is over."""
+"""Timeout for inspecting or starting a container, in seconds.
+
+Docker blocks an inspect request until the container has finished starting.
+"""
 
 NETWORK_OPTION: Final = "network"
-"""IPAM option with the id of our network, because the driver is told neither its name nor its id."""
+"""IPAM option that carries the swarm network's ID.
+
+Docker passes neither that ID nor the network's name to the driver.
+"""
 
 SHORT_ID: Final = 12
 DATA_ROOT: Final = "/var/lib/docker"
 
 _ENDPOINT_SETTINGS: Final = ("IPAMConfig", "Aliases", "Links", "DriverOpts", "GwPriority")
-"""What a user can set when connecting a container."""
+"""Endpoint settings that a user can specify when connecting a container to a network."""
 
 _EVENTS: Final = {
     "type": ["container", "network"],
@@ -57,13 +66,13 @@ log = structlog.get_logger(component="engines")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Container:
-    """A container on our networks.
+    """A Docker container that is connected to swarm networks.
 
     Attributes:
         id: 64 hex digits.
         name: without a slash.
-        aliases: by the id of the endpoint.
-        priorities: ``gw-priority``, likewise.
+        aliases: additional DNS names, by endpoint ID.
+        priorities: the ``gw-priority`` setting, by endpoint ID.
     """
 
     id: str
@@ -75,10 +84,10 @@ class Container:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineNetwork:
-    """A network as Docker knows it.
+    """A network in the local Docker engine.
 
     Attributes:
-        swarm_id: id of the overlay network that it stands for; empty with other drivers.
+        swarm_id: the ID of the corresponding overlay network. It is empty for other drivers.
     """
 
     id: str
@@ -89,7 +98,7 @@ class EngineNetwork:
 
 
 class Docker(Adapter):
-    """A Docker engine, or whatever :meth:`identify` finds behind the socket."""
+    """The adapter for Docker. Call :meth:`identify` to check whether the engine is Podman."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(Engine(path), Engine(path, chunked=False), EngineVersion(api=()))
@@ -100,7 +109,7 @@ class Docker(Adapter):
         await self.plain.close()
 
     async def identify(self) -> Adapter:
-        """Ask for the engine's version, and return the adapter for it."""
+        """Query the engine's version and return the matching adapter, for Docker or Podman."""
         self.version = await self._get("/version", _read_version, client=self.plain)
         return Podman(self.api, self.plain, self.version) if self.version.podman else self
 
@@ -115,7 +124,7 @@ class Docker(Adapter):
     async def next_change(
         self, container_id: str, events: asyncio.Queue[Event], health_interval: float
     ) -> None:
-        del container_id, health_interval  # the events tell
+        del container_id, health_interval  # Docker reports every change as an event.
         await events.get()
 
     async def describe(self) -> NodeDescription:
@@ -130,7 +139,11 @@ class Docker(Adapter):
         return await self._get("/info", lambda info: id_maps(info, self.root))
 
     async def has_interrupted(self, finished_at: float) -> bool:
-        """Docker creates its default network at each start, after it has stopped the containers of its last run."""
+        """Return whether a container was stopped by a shutdown of the host or of Docker.
+
+        Docker recreates its default bridge network at startup, after stopping leftover containers.
+        That network's creation time therefore marks the last restart.
+        """
         if not self.keeps_containers:
             try:
                 if finished_at < await self._get("/networks/bridge", _created, client=self.plain):
@@ -150,7 +163,7 @@ class Docker(Adapter):
         client: Engine | None = None,
         timeout: float | None = None,  # noqa: ASYNC109  # the client enforces it
     ) -> T:
-        """Return what ``read`` finds in an answer."""
+        """Send a GET request to the engine and parse the response with ``read``."""
         query = {"all": "1", "filters": json.dumps(filters)} if filters else None
         answer = await (client or self.api).call("GET", path, query=query, timeout=timeout)
         try:
@@ -161,9 +174,10 @@ class Docker(Adapter):
     # -- containers ----------------------------------------------------------------------------
 
     async def joining(self, network_id: str, endpoint_id: str) -> Container | None:
-        """Return the container that dockerd is connecting, without aliases; None if it does not tell in time.
+        """Return the container that dockerd is connecting, or None if the lookup fails.
 
-        It must not be asked for the container itself until the call that connects it is answered.
+        The result has no aliases. They require inspecting the container, which blocks until the
+        driver call that connects it has returned.
         """
         with contextlib.suppress(TimeoutError, UnavailableError, EngineError):
             async with asyncio.timeout(JOIN_SECONDS):
@@ -184,7 +198,7 @@ class Docker(Adapter):
         return None
 
     async def data_root(self) -> str:
-        """Return the directory of dockerd's files; the default while it has never answered."""
+        """Return Docker's data directory, or the default one if Docker has not reported it yet."""
         if not self._data_root and self.version.api:
             with contextlib.suppress(TimeoutError, SwarmError):
                 await asyncio.wait_for(self.describe(), JOIN_SECONDS)
@@ -204,9 +218,9 @@ class Docker(Adapter):
             return ()
 
     async def endpoints(self, network_id: str) -> dict[str, str]:
-        """Return the ids of the containers on one of Docker's networks, by the id of their endpoint.
+        """Map the endpoint IDs on a Docker network to their container IDs.
 
-        The id is empty while dockerd is connecting the container.
+        A container ID is empty while dockerd is still connecting the container.
         """
         return await self._get(
             f"/networks/{network_id}",
@@ -217,12 +231,12 @@ class Docker(Adapter):
         )
 
     async def container(self, container_id: str) -> Container:
-        """Describe a container, as soon as its start is over."""
+        """Inspect a container. This waits if the container is still starting."""
         path = f"/containers/{container_id}/json"
         return await self._get(path, _read_container, timeout=INSPECT_SECONDS)
 
     async def _stopped(self, network: str = "") -> list[Any]:
-        """Describe the stopped containers that no service owns, or only those on a network."""
+        """Inspect all stopped standalone containers, optionally only those on ``network``."""
         ids = await self._get(
             "/containers/json",
             lambda found: [
@@ -240,7 +254,7 @@ class Docker(Adapter):
         return containers
 
     async def failed_restarts(self) -> dict[str, str]:
-        """Return why containers with a restart policy that have run before could not start again, by id."""
+        """Map the ID of each exited container with a restart policy to its last start error."""
         return {
             each["Id"]: each["State"]["Error"]
             for each in await self._stopped()
@@ -255,8 +269,12 @@ class Docker(Adapter):
     # -- networks ------------------------------------------------------------------------------
 
     async def can_have_networks(self) -> bool:
-        """Tell whether this is Docker, and not in swarm mode, where it has overlay networks of its own."""
-        if self.version.podman or not self.version.api:  # the latter: it has never answered
+        """Return whether our networks can be created in this engine.
+
+        The engine must be Docker and not in swarm mode, where it has its own overlay networks.
+        """
+        # The API version is empty until the engine has responded.
+        if self.version.podman or not self.version.api:
             return False
         return not await self.is_in_swarm_mode()
 
@@ -269,15 +287,15 @@ class Docker(Adapter):
         return await self._get("/networks", lambda found: [_read_network(each) for each in found])
 
     async def create_network(self, network: Network, name: str) -> str:
-        """Make one of the swarm's networks known to Docker; return its id there."""
+        """Create Docker's copy of a swarm network and return the copy's ID."""
         request = _overlay_request(network) if is_overlay(network) else _local_request(network)
         request |= {"Name": name, "CheckDuplicate": True}
         return str((await self.api.call("POST", "/networks/create", request))["Id"])
 
     async def reconnect_stopped(self, name: str, network_id: str) -> None:
-        """Move stopped containers to a network that was created again, as after ``docker network prune``.
+        """Reconnect stopped containers to a recreated network, for example after a prune.
 
-        They remember the id of the old one, and would fail to start.
+        The containers still refer to the old network's ID, and would fail to start.
         """
         for container in await self._stopped(name):
             settings = container["NetworkSettings"]["Networks"].get(name)
@@ -318,7 +336,7 @@ def _overlay_request(network: Network) -> dict[str, Any]:
 
 
 def _local_request(network: Network) -> dict[str, Any]:
-    """Return the request for a node-local network, such as a macvlan."""
+    """Build the Engine API request that creates a node-local network, such as a macvlan."""
     spec = network.spec
     request: dict[str, Any] = {
         "Driver": (network.driver_state or Driver()).name,

@@ -25,7 +25,7 @@ from swarm.settings.policy import OUTBOUND
 
 RETRY: Final = 1.0
 SOCKET_CHECK: Final = 10.0
-"""Seconds until the driver's socket is back after somebody has removed it."""
+"""Interval between checks that the driver's socket still exists, in seconds."""
 
 CONNECT_PAUSE: Final = 0.05
 
@@ -33,11 +33,11 @@ log = structlog.get_logger(component="engines")
 
 
 class DockerPlugin:
-    """Our networks in one Docker engine.
+    """Integrates one Docker engine with the swarm's networks by serving a network driver.
 
     Args:
-        engine: its state and events.
-        docker: its client.
+        engine: provides the engine's state and events.
+        docker: the engine's API client.
         gate: provides this node's networks while they are running.
         state_dir: the daemon's state directory.
         inherited: the driver's socket, if systemd holds it.
@@ -64,11 +64,11 @@ class DockerPlugin:
             data_root=docker.data_root,
             name_servers=docker.name_servers,
             group=self._group,
-            # Docker 28 and later do, and one that has not answered yet may.
+            # Docker 28 and later check the MAC address. Assume so while the version is unknown.
             checks_mac=lambda: not docker.version.api or docker.version.api >= (1, 48),
         )
         self._server: asyncio.Task[None] | None = None
-        self._inode = 0  # of the driver's socket
+        self._inode = 0  # The inode of the driver's socket.
         self._binding = asyncio.Lock()
 
     async def run(self) -> None:
@@ -86,7 +86,7 @@ class DockerPlugin:
                 await self._engine.state.changed(pause)
 
     async def connect(self, networks: Networks, session: Session) -> None:
-        """Follow the engine and the managers for as long as these networks run."""
+        """Keep Docker's networks and endpoints in sync with this node's, until cancelled."""
 
         def in_use() -> set[str]:
             assigned = {each.network.id for task in session.tasks() for each in task.networks}
@@ -112,7 +112,8 @@ class DockerPlugin:
     async def _locate_engine(self) -> None:
         """Find dockerd's root directory, and serve the driver's socket there.
 
-        This does not wait for an answer, because dockerd starts the containers of its last run first.
+        No API request is made, because dockerd needs the driver to restore its containers before it
+        responds to any.
         """
         async with self._binding:
             self._driver.root = await asyncio.to_thread(root_of, self._docker.path)
@@ -134,7 +135,7 @@ class DockerPlugin:
     # -- containers ------------------------------------------------------------------------------
 
     async def _follow_engine(self, networks: Networks) -> None:
-        """Follow the engine's events, and compare everything with it after each gap in them."""
+        """Process engine events, and reconcile all endpoints whenever events may have been lost."""
         await self._engine.up()
         with self._engine.events() as events:
             event = CONNECTED
@@ -142,7 +143,7 @@ class DockerPlugin:
                 if event is CONNECTED and self._engine.last is self._docker:
                     await self._locate_engine()
                     await self._reconcile(networks)
-                    self._driver.turned_away.set()  # perhaps before this agent ran
+                    self._driver.turned_away.set()  # Starts may have failed before this agent ran.
                 if event.kind != "container":
                     self.networks.changed.set()
                 elif event.action == "rename":
@@ -150,7 +151,7 @@ class DockerPlugin:
                 event = await events.get()
 
     async def _reconcile(self, networks: Networks) -> None:
-        """Detach endpoints that the engine no longer has, and learn what the others are called now."""
+        """Detach endpoints that the engine no longer has, and refresh the names of the others."""
         await self._driver.detach_left(networks)
         owned = (own for own in networks.attachments() if own.owner is NetnsOwner.DOCKER)
         before = {attachment.endpoint_id: attachment for attachment in owned}

@@ -1,9 +1,10 @@
 """Implements the network driver and the IPAM driver that dockerd calls.
 
-To connect a container, dockerd calls ``RequestAddress`` for each IP version, ``CreateEndpoint`` and ``Join``. The
-container's namespace may not exist before ``Join`` is answered. So the answer names an interface of the host, which
-dockerd moves into the container. As soon as it is there, we configure the rest and announce the container.
-After ``Leave``, dockerd moves it back, so it is deleted only in ``DeleteEndpoint``.
+To connect a container, dockerd calls ``RequestAddress`` for each IP version, ``CreateEndpoint`` and
+``Join``. The container's namespace may not exist before ``Join`` is answered. So the answer names
+an interface of the host, which dockerd moves into the container. As soon as it is there, we
+configure the rest and announce the container. After ``Leave``, dockerd moves it back, so it is
+deleted only in ``DeleteEndpoint``.
 
 Source: moby ``libnetwork/drivers/remote``, ``libnetwork/ipams/remote``, ``libnetwork/endpoint.go``.
 """
@@ -46,26 +47,35 @@ from swarm.settings import policy
 from swarm.util.ip import parse_interface
 
 START_SECONDS: Final = 300.0
-"""Longest time from ``Join`` until the container has its interface. It is usually 0.3 s."""
+"""Timeout from ``Join`` until the container has its interface, in seconds (typically 0.3)."""
 
 POLL: Final = 0.01
 MAX_NAMESPACE_POLL: Final = 0.05
-"""Seconds between two checks whether a container has its namespace, which engines before Docker 28 create after ``Join``. When
-many start together, each is checked less often. It is urgent: our DNS server must be there before the command runs."""
+"""Maximum polling interval for a container's network namespace to appear, in seconds.
+
+Engines before Docker 28 create the namespace after ``Join``. The interval grows with the number of
+starting containers. It must stay short, because DNS has to be ready before the command runs.
+"""
 
 LEASE_SECONDS: Final = 60.0
-"""Longest time from ``RequestAddress`` to ``Join``. An engine that crashes in between never releases the address."""
+"""Seconds for which an address stays reserved between ``RequestAddress`` and ``Join``.
+
+An engine that crashes between the two calls never releases the address.
+"""
 
 RENAME_SECONDS: Final = 5.0
-"""How long dockerd and a change of an interface's name or MAC address wait for each other."""
+"""Timeout for synchronizing a change of interface name or MAC address with dockerd, in seconds."""
 
 POLICY_ATTEMPTS: Final = 8
-"""How often the engine is asked who joins a network that has a policy."""
+"""Maximum number of attempts to identify a container that joins a network with a policy."""
 
 INTERFACE_PREFIX: Final = "ov"
 MAX_TEXT: Final = 4096
 MAX_LEFT: Final = 4096
-"""Endpoints that are remembered as removed while the networks do not run; the engine's list tells the rest."""
+"""Maximum number of endpoint removals queued while the node's networks are not running.
+
+Any others are found later by comparing with the engine's list of endpoints.
+"""
 
 _CONSTANT: Final[Mapping[str, Mapping[str, Any]]] = {
     "Plugin.Activate": {"Implements": ["NetworkDriver", "IpamDriver"]},
@@ -83,7 +93,7 @@ _CONSTANT: Final[Mapping[str, Mapping[str, Any]]] = {
     },
     "IpamDriver.ReleasePool": {},
 }
-"""Calls that always have the same answer."""
+"""Fixed responses to driver calls that need no handler, by call name."""
 
 log = structlog.get_logger(component="engines")
 
@@ -94,9 +104,9 @@ class _Lease:
 
     Attributes:
         id: empty for a task, which has its addresses already.
-        networks: that gave the addresses.
-        endpoint_id: once dockerd has created it.
-        interface: the name that the user has chosen for it in the container, if any.
+        networks: the instance that granted the lease.
+        endpoint_id: empty until dockerd has created the endpoint.
+        interface: the interface name that the user has chosen, if any.
         derives_mac: we replace ``mac``, which dockerd chose, once it has set the interface up.
     """
 
@@ -112,14 +122,17 @@ class _Lease:
     is_joining: bool = False
 
     def address(self, version: int) -> str:
-        """Return the address of an IP version in CIDR form, empty if there is none."""
+        """Return the leased IPv4 or IPv6 address in CIDR form, or an empty string."""
         found = (each for each in self.addresses if parse_interface(each).version == version)
         return next(found, "")
 
 
 @dataclass(slots=True)
 class _Rename:
-    """An interface with a chosen name. dockerd may ignore that, so we rename it once dockerd is done with it."""
+    """A pending rename of a container's interface to the name that the user chose.
+
+    dockerd may ignore that name, so the driver applies it after dockerd has set the interface up.
+    """
 
     name: str
     netns: str
@@ -128,15 +141,16 @@ class _Rename:
 
 
 class Driver:
-    """The driver ``overswarm`` of one engine.
+    """The ``overswarm`` network and IPAM driver for one Docker engine.
 
     Args:
         gate: provides this node's networks while they are running. Only new addresses need them.
-        joining: returns a container that is being connected, given the ids of Docker's network and endpoint; None if it
-            is not known yet.
-        settled: is called with the ids of Docker's network and the endpoint once the container has its interface.
+        joining: returns a container that is being connected, given the ids of Docker's network and
+            endpoint; None if it is not known yet.
+        settled: is called with the ids of Docker's network and the endpoint once the container has
+            its interface.
         data_root: returns the directory of dockerd's files, below ``root``.
-        name_servers: returns those in dockerd's configuration.
+        name_servers: returns the DNS servers in dockerd's configuration.
         group: owns the tasks that wait for interfaces.
         checks_mac: returns whether dockerd fails if a MAC address changes while it sets a link up.
 
@@ -173,7 +187,7 @@ class Driver:
 
     @property
     def calls(self) -> Mapping[str, Call]:
-        """All calls by name."""
+        """The handler for each driver call, by call name."""
         return {
             **{name: partial(_answer, answer) for name, answer in _CONSTANT.items()},
             "IpamDriver.RequestPool": self._request_pool,
@@ -217,7 +231,10 @@ class Driver:
         return {"Address": address, "Data": {}}
 
     async def _lease(self, network_id: str, version: int, wanted: str, mac: str) -> _Lease:
-        """Return the lease for a request. It has the addresses of both IP versions, and dockerd asks for each."""
+        """Find or create the address lease for a ``RequestAddress`` call.
+
+        One lease covers both IP versions, although dockerd requests each separately.
+        """
         networks = await self._gate.require()
         lease = self._find_lease(
             lambda each: mac != "" and (each.network_id, each.mac) == (network_id, mac)
@@ -263,7 +280,7 @@ class Driver:
         return {}
 
     def _find_lease(self, condition: Callable[[_Lease], bool]) -> _Lease | None:
-        # Leases end with the networks that gave them.
+        # Leases become invalid when the Networks instance that granted them stops.
         self._leases = [lease for lease in self._leases if lease.networks is self._gate.current]
         return next((lease for lease in self._leases if condition(lease)), None)
 
@@ -302,7 +319,7 @@ class Driver:
         if lease is None:
             raise self._lease_lost()
         lease.is_joining = True
-        # Below another root, /var/run would lead back to ours.
+        # /var/run is an absolute symbolic link, which would resolve outside dockerd's root.
         sandbox = _text(request, "SandboxKey").replace("/var/run/", "/run/", 1)
         netns = str(self.root / sandbox.lstrip("/"))
         networks, task = lease.networks, lease.task
@@ -321,7 +338,8 @@ class Driver:
             )
         else:
             wanted = task.request
-        # Docker's resolver asks other servers from inside the container, which outbound rules would refuse.
+        # Docker's resolver forwards queries from inside the container, where outbound rules would
+        # block them.
         upstreams: tuple[str, ...] = (ENGINE_RESOLVER,)
         if policy.OUTBOUND in (wanted.labels or ()):
             upstreams = wanted.upstreams or await self._name_servers()
@@ -352,7 +370,11 @@ class Driver:
         return {**answer, "DisableGatewayService": own_gateway}
 
     async def _describe_endpoint(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
-        """From version 28 on, dockerd asks this after it has set the interface up, and before it runs the command."""
+        """Handle ``EndpointOperInfo`` by making the final changes to a container's interface.
+
+        Docker 28 and later make this call after setting the interface up and before running the
+        container's command.
+        """
         endpoint_id = _text(request, "EndpointID")
         if may_change := self._mac_changes.get(endpoint_id):
             may_change.set()
@@ -379,7 +401,10 @@ class Driver:
     async def _container(
         self, lease: _Lease, netns: str, docker_network: str, endpoint_id: str
     ) -> tuple[str, str, Mapping[str, str] | None]:
-        """Return id, name and labels of the container with this namespace. All its endpoints have the same."""
+        """Return the ID, name and labels of the container that owns a network namespace.
+
+        All endpoints of a container share these values.
+        """
         for attachment in lease.networks.attachments():
             if attachment.owner is NetnsOwner.DOCKER and attachment.netns == netns:
                 return attachment.container_id, attachment.container_name, attachment.labels
@@ -393,7 +418,11 @@ class Driver:
         return hashlib.sha256(netns.encode()).hexdigest(), "", None
 
     async def _leave(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
-        """An interface that dockerd cannot take back stays on its list, and breaks ``docker stats``."""
+        """Handle ``Leave`` by preparing the interface for dockerd to move back to the host.
+
+        If that move failed, dockerd would keep listing the interface, which breaks ``docker
+        stats``.
+        """
         endpoint_id = _text(request, "EndpointID")
         if (waiting := self._waiting.get(endpoint_id)) is not None:
             waiting.cancel()
@@ -413,12 +442,12 @@ class Driver:
         return {}
 
     async def detach_left(self, networks: Networks) -> None:
-        """Detach the endpoints that dockerd removed while the networks did not run."""
+        """Detach the endpoints that dockerd removed while the node's networks were down."""
         while self._left:
             await networks.detach(self._left.popleft())
 
     def relocate(self, netns: str) -> str:
-        """Return the path of a container's namespace after a restart of dockerd, whose root may have moved."""
+        """Rebase a namespace path onto dockerd's current root, which a restart may have changed."""
         _, moved, inside = netns.partition("/root/")
         return str(self.root / inside) if moved else netns
 
@@ -427,7 +456,7 @@ class Driver:
     def await_interface(
         self, networks: Networks, docker_network: str, attachment: Attachment, mac: str = ""
     ) -> None:
-        """Complete an endpoint as soon as dockerd has moved its interface into the container.
+        """Finish configuring an endpoint in the background once its interface is in place.
 
         ``mac`` is the address that dockerd gives the interface, by default the endpoint's.
         """
@@ -479,7 +508,7 @@ def _unconnected_task(networks: Networks, network_id: str, ip: str) -> TaskEndpo
 
 
 async def _renamed(attachment: Attachment, name: str, rename: _Rename) -> str:
-    """Give an interface its chosen name if that is possible; return the name that it has afterwards."""
+    """Try to rename a container's interface, and return the name that it ends up with."""
     await wait_for(rename.may_begin, RENAME_SECONDS)
     try:
         await asyncio.to_thread(rename_link, attachment.netns, name, rename.name)
@@ -496,7 +525,7 @@ async def _renamed(attachment: Attachment, name: str, rename: _Rename) -> str:
 
 
 def check_docker_labels(labels: Mapping[str, str]) -> None:
-    """Check the policy labels of a standalone container of Docker; raise InvalidArgumentError."""
+    """Raise InvalidArgumentError if a standalone Docker container has invalid policy labels."""
     policy.check_labels(labels, standalone=True)
     if policy.OUTBOUND in labels:
         raise InvalidArgumentError(
@@ -510,7 +539,7 @@ async def _answer(constant: Mapping[str, Any], _: object) -> Mapping[str, Any]:
 
 
 def _pool(request: Mapping[str, Any]) -> tuple[str, ipaddress.IPv4Network | ipaddress.IPv6Network]:
-    """Return the network's id and the subnet of a pool."""
+    """Parse a request's ``PoolID`` into a network ID and a subnet."""
     network_id, _, subnet = _text(request, "PoolID").partition("/")
     try:
         return network_id, ipaddress.ip_network(subnet)
@@ -519,7 +548,7 @@ def _pool(request: Mapping[str, Any]) -> tuple[str, ipaddress.IPv4Network | ipad
 
 
 def _text(request: object, key: str) -> str:
-    """Return a string of a request, or of an object in it; empty if it is missing."""
+    """Return a string field of a JSON object, or an empty string if the field is missing."""
     value = (request.get(key) or "") if isinstance(request, Mapping) else None
     if not isinstance(value, str) or len(value) > MAX_TEXT:
         raise InvalidArgumentError(f"{key} must be a string")

@@ -1,4 +1,6 @@
-"""Converts what Docker says about itself into a node's labels, plugins and generic resources. Pure.
+"""Converts Docker's system information into a node's labels, plugins and generic resources.
+
+This module does no I/O.
 
 Source: moby ``daemon/cluster/executor/container/executor.go``, ``Describe``.
 """
@@ -24,7 +26,10 @@ _CAPABILITIES: Final = {"volumedriver": "Volume", "networkdriver": "Network", "l
 
 
 def engine_facts(info: Mapping[str, Any], plugins: Sequence[Mapping[str, Any]]) -> NodeDescription:
-    """Convert Docker's answers to ``/info`` and ``/plugins``; raise WireError if they are malformed."""
+    """Build a node description from Docker's ``/info`` and ``/plugins`` responses.
+
+    Raises WireError if they are malformed.
+    """
     try:
         labels = dict(each.split("=", 1) for each in info.get("Labels") or () if "=" in each)
         found = sorted(set(_plugins(info, plugins)))
@@ -42,7 +47,7 @@ def engine_facts(info: Mapping[str, Any], plugins: Sequence[Mapping[str, Any]]) 
 
 
 def data_paths(info: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the directories in which an engine may store data, given its answer to ``/info``."""
+    """Return the directories where an engine may store data, given its ``/info`` response."""
     root = str(info.get("DockerRootDir") or "")
     paths = (root, f"{root}/volumes", f"{root}/containers") if root else ()
     # With containerd's image store, images and layers are outside Docker's directory.

@@ -1,7 +1,7 @@
-"""This host's container engine: whether it answers, and its events.
+"""Tracks the availability of this host's container engine and distributes its events.
 
-Every part of the agent reaches the engine through the one :class:`HostEngine`. The HTTP library is loaded only when the
-engine's socket appears, so that a host without an engine never loads it.
+Every part of the agent reaches the engine through the one :class:`HostEngine`. The HTTP library is
+loaded only when the engine's socket appears, so that a host without an engine never loads it.
 """
 
 from __future__ import annotations
@@ -30,43 +30,49 @@ if TYPE_CHECKING:
     from agent.engines.docker import Docker
 
 RETRY: Final = 0.5
-"""Seconds between two attempts while there is no engine, or it does not answer."""
+"""Interval between connection attempts while the engine is missing or down, in seconds."""
 
 CHECK_INTERVAL: Final = 2.0
 ANSWER_TIMEOUT: Final = 8.0
-"""Seconds after which an engine that accepts a check, but does not answer it, is down until it does."""
+"""Minimum time without a response before the engine is reported as down, in seconds."""
 
 SLOW_FACTOR: Final = 2.0
 MAX_ANSWER_TIMEOUT: Final = 25.0
-"""A slow engine gets this many times what its recent answers took, up to so many seconds, or it would go down with each check."""
+"""Upper limit of the engine's response timeout, in seconds.
+
+The timeout grows to ``SLOW_FACTOR`` times the recent latency. Otherwise every check would report a
+slow engine as down.
+"""
 
 NO_ENGINE: Final = (
     "this node cannot run images: it has no container engine. Install Docker or Podman"
 )
 
 CONNECTED: Final = Event(kind="engine", action="connect", id="")
-"""Follows each gap in the events, in which anything may have happened."""
+"""Synthetic event sent after each (re)connection to the engine. Events may have been missed."""
 
 log = structlog.get_logger(component="engines")
 
 
 class Phase(StrEnum):
+    """The state of the connection to the container engine."""
+
     ABSENT = "absent"
-    """There has been no engine so far."""
+    """No container engine has been found yet."""
     CONNECTING = "connecting"
-    """The first attempt after the daemon's start, or after the events have ended."""
+    """The first connection attempt since startup, or since the event stream ended, is pending."""
     UP = "up"
     DOWN = "down"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineState:
-    """Whether the engine answers.
+    """The availability of the container engine.
 
     Attributes:
-        since: on the event loop's clock, when it came up, or else when it was last known to be up.
-        problem: while it is down, a sentence for users that ends with the remedy.
-        is_slow: the outage began with a question that it accepted, so it may only be busy.
+        since: the event loop time at which the engine came up or, if it is not up, was last seen.
+        problem: while the engine is down, a message for users that ends with the remedy.
+        is_slow: whether the outage began with a timeout, so that the engine may just be busy.
     """
 
     phase: Phase
@@ -76,11 +82,11 @@ class EngineState:
 
 
 class HostEngine:
-    """Follows the engine, which may be installed, stopped or replaced at any time.
+    """Monitors the container engine, which may be installed, stopped or replaced at any time.
 
     Attributes:
         chosen: the daemon's option ``--engine``; None to look for a socket.
-        last: the engine that has answered last, if any.
+        last: the adapter of the most recently connected engine, if any.
     """
 
     def __init__(self, chosen: Path | None) -> None:
@@ -89,9 +95,9 @@ class HostEngine:
         self.last: Adapter | None = None
         self._dockers: dict[Path, Docker] = {}
         self._listeners: dict[asyncio.Queue[Event], str] = {}
-        self._path: Path | None = None  # where an engine has been
+        self._path: Path | None = None  # The last known socket path.
         self._alive_at = 0.0
-        self._latency = 0.0  # of the slowest recent answer
+        self._latency = 0.0  # The slowest recent response time, in seconds.
 
     @property
     def is_up(self) -> bool:
@@ -99,32 +105,41 @@ class HostEngine:
 
     @property
     def can_run(self) -> bool:
-        """Whether managers may assign tasks with images. A reconnect that succeeds does not concern them."""
+        """Whether managers may assign tasks with images to this node.
+
+        This stays true during a reconnect, unless the reconnect fails.
+        """
         return self.state.value.phase in {Phase.UP, Phase.CONNECTING}
 
     def expect_docker(self) -> None:
-        """Take a missing socket for an outage, because Docker ran before this daemon started and is still installed."""
+        """Treat a missing Docker socket as an engine outage, if Docker is still installed.
+
+        Call this if Docker was in use before the daemon started.
+        """
         if self._path is None and shutil.which("dockerd"):
             self._path = self.chosen or DOCKER
 
     async def up(self) -> Adapter:
-        """Return the engine as soon as it answers."""
+        """Wait until the engine is up, and return its adapter."""
         await self.state.until(lambda: self.is_up)
         return await self.require()
 
     async def require(self) -> Adapter:
-        """Return the engine; raise UnavailableError if there is none, or it is down."""
+        """Return the engine's adapter. Raise UnavailableError if the engine is missing or down."""
         await self.state.until(lambda: self.state.value.phase is not Phase.CONNECTING)
         if self.last is None or not self.is_up:
             raise UnavailableError(self.state.value.problem or NO_ENGINE)
         return self.last
 
     async def call(self, method: str, path: str, body: object = None, **options: Any) -> Any:
-        """Make a call of the Engine API; raise as :meth:`require`, or EngineError."""
+        """Send an Engine API request. Raise UnavailableError or EngineError if it fails."""
         return await (await self.require()).api.call(method, path, body, **options)
 
     async def docker(self, path: Path) -> Docker:
-        """Return the client of a socket without waiting for an answer: dockerd calls our driver before it gives one."""
+        """Return the Docker client for a socket path, without contacting the engine.
+
+        At startup, dockerd calls our driver before it responds to API requests.
+        """
         if path not in self._dockers:
             module = await asyncio.to_thread(importlib.import_module, "agent.engines.docker")
             self._dockers[path] = self._dockers.get(path) or module.Docker(path)
@@ -132,7 +147,10 @@ class HostEngine:
 
     @contextlib.contextmanager
     def events(self, container_id: str = "") -> Iterator[asyncio.Queue[Event]]:
-        """Collect the events of one container, or all, until the block ends. Both include :data:`CONNECTED`."""
+        """Subscribe to the events of one container, or to all events, within a ``with`` block.
+
+        The queue also receives :data:`CONNECTED`.
+        """
         queue: asyncio.Queue[Event] = asyncio.Queue()
         self._listeners[queue] = container_id
         try:
@@ -160,7 +178,11 @@ class HostEngine:
                 await docker.close()
 
     def _find(self) -> Path | None:
-        """Podman does not stand in for a Docker that restarts: it would not know the tasks' containers."""
+        """Return the engine's socket path, or None if it is missing.
+
+        Once Docker has been seen, there is no fallback to Podman, which does not have the tasks'
+        containers.
+        """
         return find_engine(DOCKER if self._path == DOCKER else self.chosen)
 
     async def _connect(self, path: Path) -> Adapter:
@@ -171,7 +193,7 @@ class HostEngine:
         return adapter
 
     async def _follow(self, adapter: Adapter) -> None:
-        """Return when the engine's events end; raise if it fails a check."""
+        """Deliver engine events until the stream ends. Raise an error if a health check fails."""
         events = adapter.events(since=time.time())
         self._came_up(adapter)
         await first_of(self._receive(events), self._check(adapter))
@@ -206,7 +228,10 @@ class HostEngine:
 
     @contextlib.contextmanager
     def _down_if_slow(self, path: Path) -> Iterator[None]:
-        """Report an outage if a question takes too long, but keep waiting: a new one would take as long again."""
+        """Report an engine outage if the enclosed request takes too long.
+
+        The request is not cancelled, because a retry would be just as slow.
+        """
         loop = asyncio.get_running_loop()
         asked_at = loop.time()
         timer = loop.call_later(self._answer_timeout, self._went_down, path, TimeoutError())
@@ -229,7 +254,7 @@ class HostEngine:
         if self.state.value.phase is Phase.DOWN:
             return
         now = asyncio.get_running_loop().time()
-        # Time in which this process did not run says nothing about the engine.
+        # Do not count time during which this process was stalled as part of the outage.
         since = max(self._alive_at, now - CHECK_INTERVAL - self._answer_timeout)
         clock = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time.time() - (now - since)))
         is_podman = path == PODMAN or (self.last is not None and self.last.version.podman)

@@ -16,22 +16,28 @@ from typing import Final
 import structlog
 
 MAX_BYTES: Final = 1 << 20
-"""A larger file is left alone; containers can write to theirs."""
+"""Maximum size of a hosts file that is edited. Containers can make theirs arbitrarily large."""
 
 log = structlog.get_logger(component="engines")
 
 
 def unmap_address(containers: Path, container_id: str, ip: str) -> None:
-    """Write an address in its plain form; ``containers`` is Docker's directory of them. Blocks."""
+    """Replace an IPv4-mapped address in a container's hosts file with plain IPv4.
+
+    ``containers`` is Docker's directory of containers. This call blocks.
+    """
     mapped, plain = f"\n::ffff:{ip}\t".encode(), f"\n{ip}\t".encode()
     own = containers / container_id
-    # While dockerd starts the containers of its last run, it does not reveal their ids.
+    # The container ID is unknown while dockerd restores containers at startup.
     for path in (own / "hosts",) if own.is_dir() else containers.glob("*/hosts"):
         _edit(path, lambda content: content.replace(mapped, plain))
 
 
 def remove_address(containers: Path, container_id: str, ip: str) -> None:
-    """Remove the line of an address, which Docker would look for in the mapped form. Blocks."""
+    """Remove an address from a container's hosts file. This call blocks.
+
+    Docker would miss the line, because it looks for the IPv4-mapped form.
+    """
 
     def without_line(content: bytes) -> bytes:
         before, match, after = content.rpartition(f"\n{ip}\t".encode())  # --add-host comes first
@@ -47,7 +53,7 @@ def _edit(path: Path, change: Callable[[bytes], bytes]) -> None:
             old = file.read(MAX_BYTES + 1)
             if len(old) <= MAX_BYTES and (new := change(old)) != old:
                 file.seek(0)
-                file.write(new.ljust(len(old), b"\n"))  # valid also before it is truncated
+                file.write(new.ljust(len(old), b"\n"))  # Padding keeps it valid until truncated.
                 file.truncate(len(new))
     except FileNotFoundError:
         pass  # the user mounts a file of their own

@@ -1,4 +1,4 @@
-"""The interface that dockerd moves into a container, and its name there."""
+"""Waits for and renames the network interfaces that dockerd moves into containers."""
 
 from __future__ import annotations
 
@@ -16,16 +16,19 @@ from swarm.errors import ConflictError, InvalidArgumentError
 from swarm.linux.netns import in_netns
 
 NAME_OPTION: Final = "com.docker.network.endpoint.ifname"
-"""Compose's ``interface_name``. Docker 28 applies it only to its own drivers."""
+"""Driver option that sets the interface name (``interface_name`` in Compose).
+
+Docker 28 applies it only to its built-in drivers.
+"""
 
 _FREE_NAME: Final = re.compile(r"(?!(eth\d+|gw0|ingress0|lo|\.\.?)$)[^\s/:%]{1,15}", re.ASCII)
-"""Valid names, except those that Docker or the agent may give to an interface that comes later."""
+"""Pattern of valid interface names, excluding those that Docker or the agent may assign later."""
 
 _LINK_GROUP: Final = 1  # RTNLGRP_LINK
 
 
 async def await_link(netns: str, mac: str) -> str:
-    """Wait until a namespace has an interface with this MAC address that is up, and return its name."""
+    """Wait for the interface with this MAC address to come up in ``netns``. Return its name."""
 
     def watch() -> socket.socket:
         with in_netns(netns):
@@ -43,7 +46,7 @@ async def await_link(netns: str, mac: str) -> str:
 
 
 def name_prefix(chosen: str, endpoint_id: str) -> str:
-    """Return what dockerd appends a number to, to name an interface in the container.
+    """Return the prefix of a container's interface name, to which dockerd appends a number.
 
     A renamed interface keeps that name as an alternative one, so it must be free on the host too.
     """
@@ -55,7 +58,10 @@ def _is_free(name: str) -> bool:
 
 
 def rename_link(netns: str, old: str, new: str) -> None:
-    """Rename an interface; its IPv6 addresses and routes are lost. Blocks, and raises SwarmError or OSError."""
+    """Rename an interface, which loses its IPv6 addresses and routes.
+
+    This call blocks. It raises SwarmError or OSError on failure.
+    """
     if not _is_free(new):
         raise InvalidArgumentError("this name is invalid, or reserved for other interfaces")
     with in_netns(netns), RouteSocket() as netlink:

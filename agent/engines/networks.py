@@ -1,4 +1,4 @@
-"""Docker's copies of the swarm's networks: all attachable ones, and those that tasks on this node use."""
+"""Maintains Docker's copies of the swarm networks that are attachable or used by local tasks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from swarm.model import Network, NetworkAttachment
 from swarm.util.ip import parse_interface
 
 SYNC_RETRY: Final = 10.0
-"""Seconds until the engine is asked again to create or remove a network that it refused."""
+"""Retry interval after the engine has refused to create or remove a network, in seconds."""
 
 log = structlog.get_logger(component="engines")
 
@@ -32,12 +32,12 @@ class EngineNetworks:
 
     Args:
         docker: the engine.
-        records: a directory with one file for each node-local network that we created. The engine allows no label on a
-            network that takes its configuration from another.
+        records: a directory with one file for each node-local network that we created. The engine
+            allows no label on a network that takes its configuration from another.
 
     Attributes:
-        changed: set it to have the engine's networks compared with the wanted ones.
-        attachable: None until a manager has listed them.
+        changed: set this event to trigger a reconciliation.
+        attachable: the attachable networks, or None until a manager has listed them.
     """
 
     def __init__(self, docker: Docker, records: Path) -> None:
@@ -47,13 +47,19 @@ class EngineNetworks:
         self.attachable: Sequence[Network] | None = None
         self._withdrawn = False
         self._refusals: dict[str, str] = {}
-        """By network; logged once, because a node may lack the ``--config-from`` network for good."""
+        """The last creation error of each network, kept so that it is logged only once.
+
+        An error can be permanent, for example if the node lacks the ``--config-from`` network.
+        """
         self._lock = asyncio.Lock()
-        self._listings = 0  # that :meth:`provide` has begun
+        self._listings = 0  # The number of list requests that provide() has started.
         self._listed: Sequence[EngineNetwork] | None = None  # None after a change of ours
 
     async def run(self, in_use: Callable[[], Collection[str]]) -> None:
-        """Keep the engine's networks up to date until cancelled; ``in_use`` returns the ids of those that tasks need."""
+        """Keep the engine's networks up to date until cancelled.
+
+        ``in_use`` returns the IDs of the networks that tasks need.
+        """
         self._withdrawn = False
         while True:
             self.changed.clear()
@@ -65,10 +71,10 @@ class EngineNetworks:
             await wait_for(self.changed, None if is_complete else SYNC_RETRY)
 
     async def provide(self, assigned: NetworkAttachment) -> str:
-        """Return the name of the engine's network for a task's attachment, after creating it if necessary.
+        """Return the name of the Docker network for a task's attachment, creating it if needed.
 
-        An overlay network gets a suffix if its name is taken: by a network of the user, or by a copy that lacks the subnet
-        of the task's address. Docker cannot add subnets to a network.
+        An overlay network gets a suffix if its name is taken: by a network of the user, or by a
+        copy that lacks the subnet of the task's address. Docker cannot add subnets to a network.
 
         Raises:
             ConflictError: the name of a node-local network is taken.
@@ -100,7 +106,9 @@ class EngineNetworks:
         return name
 
     async def withdraw(self) -> None:
-        """Disconnect all containers from our networks, and remove them."""
+        """Disconnect all containers from Docker's copies of swarm networks, and remove
+        the copies.
+        """
         self._withdrawn = True
         async with self._lock:
             for copy in await self._docker.networks():
@@ -109,7 +117,10 @@ class EngineNetworks:
                     await self._remove(copy)
 
     async def _synchronize(self, in_use: Callable[[], Collection[str]]) -> bool:
-        """Create and remove networks of the engine; return whether it accepted all changes."""
+        """Reconcile the engine's networks with the swarm's.
+
+        Return whether all changes succeeded.
+        """
         if self.attachable is None or not await self._docker.can_have_networks():
             return True
         async with self._lock:
@@ -138,7 +149,7 @@ class EngineNetworks:
         return all(accepted)
 
     def _swarm_id(self, copy: EngineNetwork) -> str:
-        """Return the id in the swarm of one of the engine's networks; empty for a network of the user."""
+        """Return the swarm network ID for a Docker network, or "" if the user created it."""
         if copy.driver == NAME:
             return copy.swarm_id
         try:

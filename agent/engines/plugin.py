@@ -1,9 +1,10 @@
 """The HTTP server that dockerd calls for its network driver ``overswarm``.
 
-Each call is a POST request to ``/NetworkDriver.Join`` and the like, with JSON in both directions. dockerd repeats a call
-for 15 s if nobody answers, and waits indefinitely once it is accepted.
+Each call is a POST request to ``/NetworkDriver.Join`` and the like, with JSON in both directions.
+dockerd repeats a call for 15 s if nobody answers, and waits indefinitely once it is accepted.
 
-Source: moby ``libnetwork/docs/remote.md``, ``libnetwork/drivers/remote/api``, ``libnetwork/ipams/remote/api``.
+Source: moby ``libnetwork/docs/remote.md``, ``libnetwork/drivers/remote/api``,
+``libnetwork/ipams/remote/api``.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from swarm.errors import SwarmError
 from swarm.util.untrusted import json_untrusted
 
 NAME: Final = "overswarm"
-"""Of the driver; dockerd looks for a socket with this name."""
+"""Name of the Docker network driver, and of the socket by which dockerd discovers it."""
 
 DIRECTORY: Final = "run/docker/plugins"
 MAX_REQUEST: Final = 1 << 20
@@ -34,12 +35,14 @@ log = structlog.get_logger(component="engines")
 
 
 def socket_path(root: Path) -> Path:
-    """Return where dockerd finds the driver, if ``root`` is its root directory."""
+    """Return the path of the driver's socket below ``root``, dockerd's root directory."""
     return root / DIRECTORY / f"{NAME}.sock"
 
 
 def inherited(path: Path) -> socket.socket | None:
-    """Return the socket at a path if systemd holds it; then dockerd waits while the agent is restarted.
+    """Return the socket for ``path`` that systemd passed to this process, if any.
+
+    With socket activation, dockerd's calls are queued while the agent restarts.
 
     Source: sd_listen_fds(3).
     """
@@ -54,7 +57,7 @@ def inherited(path: Path) -> socket.socket | None:
 
 
 def bind(path: Path) -> socket.socket:
-    """Return a socket for the driver; raises OSError if it cannot be created."""
+    """Create the driver's listening socket. Raise OSError on failure."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.unlink(missing_ok=True)
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
@@ -69,11 +72,12 @@ def bind(path: Path) -> socket.socket:
 
 
 async def serve(sock: socket.socket, calls: Mapping[str, Call]) -> None:
-    """Answer calls until cancelled.
+    """Serve dockerd's driver calls over HTTP until cancelled.
 
     Args:
-        sock: is closed at the end.
-        calls: by name, such as ``NetworkDriver.Join``. If one raises a SwarmError, the user reads its text.
+        sock: the listening socket, which is closed on exit.
+        calls: the handlers by name, such as ``NetworkDriver.Join``. If one raises a SwarmError,
+            Docker shows the message to the user.
     """
     from aiohttp import web  # hosts without Docker never load it
 

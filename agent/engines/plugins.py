@@ -1,7 +1,7 @@
-"""The sockets through which container engines reach the agent. They are served in every state of the node.
+"""Serves the plugin sockets that container engines call, whatever state the node is in.
 
-An engine waits indefinitely for a call that was accepted, so a socket that nobody serves would keep Docker from
-starting.
+An engine waits indefinitely for a call that was accepted, so a socket that nobody serves would keep
+Docker from starting.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Plugins:
         state_dir: the daemon's state directory.
         engine: the host's container engine.
         problem: returns why the node's networks do not run, as the end of a sentence.
-        no_traffic: returns why they cannot carry traffic although they run; empty if they can.
+        no_traffic: returns why running networks cannot carry traffic, or an empty string.
     """
 
     def __init__(
@@ -84,7 +84,10 @@ class Plugins:
         return self._session.last_error or "not connected yet"
 
     async def _serve_docker(self) -> None:
-        """Serve Docker once there is one; other hosts never load the HTTP library."""
+        """Wait for Docker to appear, then serve its network driver.
+
+        Hosts without Docker never load the HTTP library.
+        """
         inherited = plugin.inherited(plugin.socket_path(Path("/")))
         waiting = select.poll()
         if inherited is not None:
@@ -137,17 +140,17 @@ class Plugins:
         return await (await self._wait_for_docker(20 * ENGINE_PAUSE)).networks.provide(assigned)
 
     async def provide_cni(self, networks: Sequence[Network]) -> None:
-        """Tell Podman about the networks of all tasks on this node, besides the attachable ones."""
+        """Make the networks of this node's tasks available to Podman, even if not attachable."""
         if self._cni is not None:
             await self._cni.provide(networks)
 
     def tasks_changed(self) -> None:
-        """Remove the networks from Docker that no task needs any more."""
+        """Trigger the removal of Docker networks that no task needs any more."""
         if self._docker.value is not None:
             self._docker.value.networks.changed.set()
 
     async def withdraw(self) -> None:
-        """Remove our networks from Docker, because this node leaves the swarm."""
+        """Remove the swarm's networks from Docker when this node leaves the swarm."""
         self._cni_server.refused.clear()
         try:
             if self._docker.value is not None:

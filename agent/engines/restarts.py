@@ -1,7 +1,8 @@
-"""Starts containers with a restart policy that their engine gave up on because our networks were not available.
+"""Restarts containers that failed to start while the swarm's networks were unavailable.
 
-Docker restarts a container whose command has ended, but not one whose start has failed. It keeps the reason, so nothing
-has to be remembered here, not even across a reboot. For Podman, see :mod:`agent.engines.cni.restarts`.
+Docker applies a restart policy when a container exits, but not when it fails to start. It does
+store the error, even across a reboot, so this module needs no state. For Podman, see
+:mod:`agent.engines.cni.restarts`.
 """
 
 from __future__ import annotations
@@ -22,10 +23,13 @@ if TYPE_CHECKING:
     from agent.engines.docker import Docker
 
 ATTEMPTS: Final = 6
-"""Attempts after each outage. The first may fail while managers still hold a container's fixed address."""
+"""Maximum number of attempts to restart containers after an outage.
+
+The first may fail while the managers still hold a container's static address.
+"""
 
 FIRST_PAUSE: Final = 1.0
-"""Seconds before the first attempt, in which the engine records the failure."""
+"""Delay before the first restart attempt, in seconds. It lets the engine record the failure."""
 
 _OUR_FAILURE: Final = re.compile(rf'{NAME}: |/{NAME}\.sock|"{NAME}"')
 """Matches the driver's refusals, and Docker's own errors for a driver that does not answer."""
@@ -36,7 +40,10 @@ log = structlog.get_logger(component="engines")
 async def after_outages(
     session: Session, due: asyncio.Event, attempt: Callable[[int], Awaitable[bool]]
 ) -> None:
-    """Whenever ``due`` is set and a manager answers, make numbered attempts until one succeeds."""
+    """Retry ``attempt`` with backoff whenever ``due`` is set and a manager is reachable.
+
+    ``attempt`` receives the attempt number and returns whether it succeeded.
+    """
     while True:
         await due.wait()
         backoff = Backoff(FIRST_PAUSE, 30.0)
@@ -49,7 +56,7 @@ async def after_outages(
 
 
 async def restart_failed(docker: Docker) -> bool:
-    """Start Docker's containers that we have turned away; return whether none is left."""
+    """Start the containers that failed because of our driver. Return whether all have started."""
     try:
         failed = await docker.failed_restarts()
     except SwarmError as error:

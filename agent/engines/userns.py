@@ -1,4 +1,4 @@
-"""The ids that the users of containers have on the host, if Docker runs with ``userns-remap``.
+"""Maps container UIDs and GIDs to host IDs when Docker runs with ``userns-remap``.
 
 Source: subuid(5); moby ``daemon/daemon_unix.go``, ``setupDaemonRoot``.
 """
@@ -16,7 +16,10 @@ from swarm.errors import HostError, InvalidArgumentError
 
 @dataclass(frozen=True, slots=True)
 class IdMap:
-    """The ranges of host ids, as (first, count), that stand for a container's ids from 0 on."""
+    """A mapping from container UIDs or GIDs to host IDs.
+
+    ``ranges`` lists (first host ID, count) pairs, which cover consecutive container IDs from 0.
+    """
 
     ranges: tuple[tuple[int, int], ...] = ((0, 2**32 - 1),)
 
@@ -32,10 +35,10 @@ class IdMap:
 
 
 def id_maps(info: Mapping[str, Any], root: Path) -> tuple[IdMap, IdMap]:
-    """Return the maps of users and groups, from Docker's ``/info`` and the files below its root directory."""
+    """Return Docker's UID and GID mappings, given its ``/info`` response and root directory."""
     if "name=userns" not in (info.get("SecurityOptions") or ()):
         return IdMap(), IdMap()
-    # Only the name of its data directory tells which ids root has.
+    # The remapped root's IDs appear only in the name of Docker's data directory.
     found = re.search(r"/(\d+)\.(\d+)$", info.get("DockerRootDir", ""))
     if found is None:
         raise HostError("Docker runs with userns-remap, but does not say which ids it uses")
@@ -43,7 +46,7 @@ def id_maps(info: Mapping[str, Any], root: Path) -> tuple[IdMap, IdMap]:
 
 
 def _read(path: Path, first: int) -> IdMap:
-    """Return all ranges of the user who has the one that begins with ``first``."""
+    """Read a subuid or subgid file, returning the ranges of the user who owns ID ``first``."""
     try:
         lines = re.findall(
             r"(?m)^[ \t]*([^#:\s]+):(\d+):(\d+)\s*$", path.read_text(errors="replace")

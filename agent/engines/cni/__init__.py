@@ -4,10 +4,14 @@
 
     podman, containerd ...  -- CNI or netavark -->  plugin  -- cni.sock -->  server  -->  agent.networks
 
-- ``plugin``: the file that the runtimes run. It imports nothing of ours, and only forwards.
-- ``requests``: reads what the plugin forwards, and writes the answers. Pure.
-- ``server``: handles the plugin's requests; ``restarts`` starts Podman's containers that it had to refuse.
-- ``files``: installs the plugin, and writes a configuration for each network; ``service`` keeps these up to date.
+Start reading at ``server``.
+
+- ``plugin``: the standalone program that runtimes execute. It only forwards requests.
+- ``requests``: parses requests and builds responses, without I/O.
+- ``server``: handles the requests.
+- ``restarts``: starts Podman containers whose requests failed temporarily.
+- ``files``: installs the plugin and writes a configuration file for each network.
+- ``service``: keeps those files up to date.
 
 Networks go into ``/etc/cni/net.d`` and ``/etc/containers/networks``, or into ``runtimes`` below a
 non-default run directory. The CNI commands:

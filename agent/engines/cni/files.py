@@ -1,7 +1,7 @@
 """Installs the plugin and one configuration file per network for container runtimes.
 
-Runtimes disagree about their directories, so those that exist tell which runtimes a host has. Blocks; call it in a
-worker thread.
+Each runtime uses different directories, so files are written to whichever ones exist. All functions
+block and should be called in a worker thread.
 """
 
 from __future__ import annotations
@@ -28,33 +28,39 @@ from swarm.util.files import public_directory, replace_file
 
 ROOT: Final = Path("/")
 SOCKET: Final = "cni.sock"
-"""In the run directory."""
+"""File name of the CNI server's socket in the run directory."""
 
 TYPE: Final = "overswarm"
-"""Name of the plugin, which is also its file's name."""
+"""Name of the CNI plugin and of its executable."""
 
 CNI_PLUGINS: Final = ("usr/lib/cni", "usr/libexec/cni", "opt/cni/bin")
 CNI_NETWORKS: Final = ("etc/cni/net.d", "opt/cni/config")
-"""The second one is Nomad's."""
+"""Directories for CNI network configurations: the standard one and Nomad's."""
 
 NETAVARK: Final = ("usr/lib/podman/netavark", "usr/libexec/podman/netavark")
-"""Podman 5 has this program, and no CNI."""
+"""Possible locations of netavark, which replaces CNI in Podman 5."""
 NETAVARK_PLUGINS: Final = "usr/lib/netavark"
 NETAVARK_NETWORKS: Final = "etc/containers/networks"
 
 PODMAN_TIMEOUT: Final = 30.0
 
 _PREFIX: Final = "zz-overswarm-"
-"""CRI-O, containerd and ctr use the first file of the directory for containers without a network."""
+"""File name prefix that makes our CNI configurations sort last.
+
+CRI-O, containerd and ctr use the first file in the directory as the default network.
+"""
 
 _NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,127}")
-"""What Podman accepts. It also keeps a malicious manager from choosing another directory."""
+"""Pattern of the network names that Podman accepts.
+
+Names become file names, so the pattern also prevents path traversal by a malicious manager.
+"""
 
 _PODMANS_OWN: Final = "podman"
 """Name of Podman's default network."""
 
 _LABEL: Final = "overswarm.network"
-"""Label of the networks in Podman 5 that are not the user's."""
+"""Label that marks a Podman 5 network as created by Overswarm."""
 
 _HEADER: Final = """\
 #!/bin/sh
@@ -65,16 +71,16 @@ _HEADER: Final = """\
 exec {python} -IS "$0" "$@"
 '''
 """
-"""For the shell, this is a script; for Python, it is a string."""
+"""Header of the installed plugin: a shell script that Python reads as a string literal."""
 
 log = structlog.get_logger(component="cni")
 
 
 class RuntimeFiles:
-    """The files that other runtimes on this host read.
+    """Writes the plugin and the network configuration files that container runtimes read.
 
-    A daemon with a run directory of its own, such as that of a lab, keeps these files there, in the directory
-    ``runtimes``: other daemons may use the host's.
+    A daemon with a non-default run directory, as in a lab, writes them to its ``runtimes``
+    subdirectory. The host's standard directories may belong to another daemon.
     """
 
     def __init__(self, run_dir: Path) -> None:
@@ -83,7 +89,9 @@ class RuntimeFiles:
         self._root = ROOT if self._shared else run_dir / "runtimes"
 
     def write(self, networks: Iterable[Network], *, prune: bool = True) -> None:
-        """Install the plugin and write the configurations of these networks; with ``prune``, remove those of others.
+        """Install the plugin and write a configuration file for each network.
+
+        With ``prune``, also remove the files that were written for other networks.
 
         Raises:
             HostError: a file cannot be written.
@@ -132,7 +140,7 @@ class RuntimeFiles:
         return (directory for path in paths if (directory := self._root / path).is_dir())
 
     def _plugin(self) -> bytes:
-        """Return the plugin with this daemon's socket."""
+        """Return the plugin's source code with this daemon's socket path filled in."""
         version = {"cniVersion": VERSIONS[0], "supportedVersions": VERSIONS}
         system = Path("/usr/bin/python3")
         python = system if system.exists() else Path(sys.executable).resolve()
@@ -159,15 +167,16 @@ def netavark_network(name: str, network: Network) -> dict[str, Any]:
         "labels": {_LABEL: network.id},
         "internal": network.spec.internal,
         "ipv6_enabled": network.spec.ipv6_enabled,
-        "dns_enabled": False,  # by Podman's own server
+        "dns_enabled": False,  # Turns off Podman's own DNS server.
         "ipam_options": {"driver": "none"},  # managers allocate the addresses
     }
 
 
 def _let_podman_choose() -> None:
-    """Have Podman 4 decide between CNI and netavark, which it does when it is first used.
+    """Run Podman 4 once, so that it selects its network backend (CNI or netavark).
 
-    If it found our CNI networks then, it would choose CNI, and might lack the plugins for its own network.
+    If our CNI files existed on its first run, Podman would select CNI, and might then lack the
+    plugins for its default network.
     """
     with contextlib.suppress(OSError, subprocess.TimeoutExpired):
         subprocess.run(
@@ -180,7 +189,10 @@ def _let_podman_choose() -> None:
 
 
 def _names_of_others(directory: Path) -> set[str]:
-    """Return the names of networks that are not ours; Podman warns about a second one of the same name."""
+    """Return the names of the CNI networks in ``directory`` that other programs created.
+
+    Podman warns about duplicate names, so these must be avoided.
+    """
     ours = set(_our_cni_files(directory))
     contents = (_read(path) for path in directory.glob("*.conf*") if path not in ours)
     return {str(content.get("name")) for content in contents}
@@ -223,7 +235,10 @@ def _remove(path: Path) -> None:
 
 
 def _replace(path: Path, content: bytes, *, mode: int) -> None:
-    """Write a file unless it has this content; runtimes read their directory again after every change."""
+    """Write a file unless it already has the given content and mode.
+
+    Needless writes would make runtimes reload the directory.
+    """
     with contextlib.suppress(OSError):
         if path.read_bytes() == content and path.stat().st_mode & 0o777 == mode:
             return

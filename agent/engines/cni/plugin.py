@@ -1,7 +1,7 @@
-"""The plugin that container runtimes run. It forwards each request to the daemon and prints the answer.
+"""The plugin that container runtimes execute. It forwards each request to the daemon.
 
-The daemon installs this file with a few lines of shell before it (:mod:`agent.engines.cni.files`). To start quickly, it
-imports only what is built into Python: no json.
+The daemon installs this file with a short shell header (see :mod:`agent.engines.cni.files`). To
+start quickly, it imports only built-in modules, which rules out ``json``.
 """
 
 import _socket
@@ -11,11 +11,14 @@ import time
 
 SOCKET = "/run/swarm/cni.sock"
 PATIENCE = 15
-"""Seconds to wait for a daemon that restarts."""
+"""Seconds to keep retrying while the daemon restarts."""
 TIMEOUT = 60
-"""Seconds to wait for an answer; a container gets its address within 25."""
+"""Timeout for the daemon's response, in seconds. Allocating an address takes at most 25."""
 REFUSED = ".refused"
-"""Appended to the socket's path: a directory with a file for each container that could not be attached."""
+"""Suffix of the directory that records containers that could not be attached.
+
+It is appended to the socket path. The directory has one file per container.
+"""
 
 
 def main() -> int:
@@ -34,7 +37,8 @@ def main() -> int:
         except OSError as error:
             if isinstance(error, PermissionError) or time.monotonic() >= deadline:
                 text = f"the swarm daemon is not responding at {SOCKET}: {error.strerror or error}"
-                # CNI's codes for "not available" and "try again later"; netavark reads only "error".
+                # CNI's codes for "not available" and "try again later"; netavark reads only
+                # "error".
                 version, code = (b"1.1.0", 50) if is_status else (b"1.0.0", 11)
                 form = b'1{"cniVersion": "%b", "code": %d, "msg": "%b", "error": "%b"}'
                 answer = form % (version, code, text.encode(), text.encode())
@@ -46,7 +50,7 @@ def main() -> int:
 
 
 def note_refusal(request: bytes) -> None:
-    """Leave a note for the next daemon, which starts the container if it has a restart policy."""
+    """Record a failed attach, so that the daemon can later apply the restart policy."""
     if os.environ.get("CNI_COMMAND") == "ADD":
         name = os.environ.get("CNI_CONTAINERID", "")
     elif sys.argv[1:2] == ["setup"]:
@@ -63,7 +67,7 @@ def note_refusal(request: bytes) -> None:
 
 
 def ask(request: bytes) -> bytes:
-    """Return the daemon's answer, which begins with the exit code."""
+    """Send a request to the daemon and return the response. Its first byte is the exit code."""
     connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
     connection.settimeout(TIMEOUT)
     try:

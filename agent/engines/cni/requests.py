@@ -1,4 +1,4 @@
-"""Requests of container runtimes, as the plugin forwards them, and their answers. Pure.
+"""Parses CNI and netavark requests and builds their responses. This module does no I/O.
 
 There are two protocols. CNI uses environment variables and a configuration; Podman 5
 uses netavark's protocol: arguments and one JSON object.
@@ -23,18 +23,21 @@ from swarm.util.untrusted import json_untrusted
 MAX_REQUEST: Final = 1 << 20
 NAME_SERVER: Final = "127.0.0.11"
 VERSIONS: Final = ("1.0.0", "1.1.0")
-"""Versions of CNI, as the plugin lists them, too."""
+"""Supported versions of the CNI specification."""
 
 ALIASES_ANNOTATION: Final = "overswarm/aliases"
-"""Annotation of a Kubernetes pod with further names, separated by commas."""
+"""Kubernetes pod annotation that lists additional DNS names, separated by commas."""
 
 ANNOTATIONS: Final = "io.kubernetes.cri.pod-annotations"
 CAPABILITIES: Final = ("aliases", "ips", "mac", "portMappings", ANNOTATIONS)
-"""What runtimes shall tell us beyond the minimum, in ``runtimeConfig``."""
+"""CNI capabilities: the optional settings that runtimes should pass in ``runtimeConfig``."""
 
 _ID: Final = re.compile(r"[0-9a-f]{64}")
 _NAMES: Final = ("K8S_POD_NAME", "NOMAD_JOB_ID", "NERDCTL_CNI_DHCP_HOSTNAME")
-"""Arguments that can hold a container's name: of Podman, CRI-O and containerd; of Nomad; of nerdctl."""
+"""Keys in ``CNI_ARGS`` that can hold a container's name.
+
+Podman, CRI-O and containerd all use ``K8S_POD_NAME``.
+"""
 
 _REQUIRED: Final = {
     "ADD": ("CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"),
@@ -57,20 +60,22 @@ class VariablesError(InvalidArgumentError):
 
 
 class ConnectivityError(UnavailableError):
-    """Running containers are affected, too."""
+    """The node's networks cannot carry traffic, even for containers that are already running."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    """What a runtime asks for.
+    """A parsed CNI or netavark request from a container runtime.
 
     Attributes:
-        command: ``ADD``, ``DEL``, ``CHECK``, ``GC`` or ``STATUS``, as in CNI; or netavark's ``create``.
+        command: ``ADD``, ``DEL``, ``CHECK``, ``GC`` or ``STATUS``, as in CNI; or netavark's
+            ``create``.
         version: the CNI version; empty for netavark.
         container_id: 64 hex digits.
-        interface: its name in the container.
+        interface: the name of the interface in the container.
         attach: only for ``ADD``.
-        previous: CNI's ``prevResult``: for ``ADD``, the result of the preceding plugins; for ``CHECK``, that of the whole chain.
+        previous: CNI's ``prevResult``: for ``ADD``, the result of the preceding plugins; for
+            ``CHECK``, that of the whole chain.
         network: only for ``create``: the network that Podman is about to create.
     """
 
@@ -87,10 +92,12 @@ class Request:
 
 
 def parse_untrusted(data: bytes) -> tuple[dict[str, str], dict[str, Any]]:
-    """Return the fields of a request (environment variables, and arguments by number), and its JSON object.
+    """Split a raw plugin request into its fields and its JSON body.
+
+    The fields are environment variables by name, and command-line arguments by position.
 
     Raises:
-        WireError: it is malformed or too large.
+        WireError: the request is malformed or too large.
     """
     if len(data) > MAX_REQUEST:
         raise WireError(f"the request is larger than {MAX_REQUEST} bytes")
@@ -107,16 +114,19 @@ def parse_untrusted(data: bytes) -> tuple[dict[str, str], dict[str, Any]]:
 
 
 def fields_untrusted(data: bytes) -> dict[str, str]:
-    """Return only the fields of a request, which tell how to report that the rest is malformed."""
+    """Parse only the environment variables and arguments of a raw plugin request.
+
+    They identify the protocol in which to report a malformed body.
+    """
     lines = data.partition(b"\0\0")[0].decode("utf-8", "replace").split("\0")
     return {name: value for name, _, value in (line.partition("=") for line in lines)}
 
 
 def read_untrusted(fields: Mapping[str, str], content: Mapping[str, Any]) -> Request:
-    """Return the request of a runtime.
+    """Validate the fields and body of a CNI or netavark request, and build a :class:`Request`.
 
     Raises:
-        VersionError: of an unknown version.
+        VersionError: the CNI version is not supported.
         InvalidArgumentError: something is missing or not valid.
     """
     try:
@@ -234,7 +244,7 @@ def _attach_request(
     mac: str,
     ports: Iterable[tuple[str | None, int, int, str | None]],
 ) -> AttachRequest:
-    """Return the request that both protocols have in common."""
+    """Validate settings from either CNI or netavark, and build an attach request."""
     aliases = tuple(aliases)
     for text in (network, container, name, netns, interface, mac, *aliases):
         if not isinstance(text, str):
@@ -277,7 +287,7 @@ def _port(host: str | None, published: int, target: int, protocol: str | None) -
 
 
 def container_id(text: str) -> str:
-    """Return our id for a runtime's container: the same, or its hash if it has another form."""
+    """Normalize a runtime's container ID to 64 hex digits, hashing it if necessary."""
     return text if _ID.fullmatch(text) else hashlib.sha256(text.encode()).hexdigest()
 
 
@@ -290,10 +300,15 @@ def result(
     previous: Mapping[str, Any] | None = None,
     gateways: Mapping[IPNetwork, IPAddress] | None = None,
 ) -> dict[str, Any]:
-    """Return the answer to ``ADD``: the previous result extended by our interface, or netavark's answer if there is no version."""
+    """Build the response to a successful ``ADD`` request.
+
+    For CNI, this is the previous plugin's result plus our interface. An empty ``version`` selects
+    netavark's format.
+    """
     if not version:
         subnets = [{"ipnet": address} for address in attachment.addresses]
-        for subnet in subnets:  # without one, Podman's API says "<nil>", which clients cannot parse
+        # Without a gateway, Podman's API returns "<nil>", which clients cannot parse.
+        for subnet in subnets:
             if gateway := (gateways or {}).get(ipaddress.ip_interface(subnet["ipnet"]).network):
                 subnet["gateway"] = str(gateway)
         return {
@@ -307,7 +322,7 @@ def result(
     ours = {"name": attachment.interface, "mac": attachment.mac, "sandbox": attachment.netns}
     ips = [{"address": address, "interface": len(interfaces)} for address in attachment.addresses]
     routes = [*previous.get("routes", ()), *({"dst": each} for each in _default_routes(attachment))]
-    # Ours comes first: resolvers do not ask a second server about a name that the first does not know.
+    # Our server must come first, because resolvers do not try another server after NXDOMAIN.
     servers = [server for server in dns.get("nameservers") or () if server != NAME_SERVER]
     return {
         **previous,
@@ -320,7 +335,10 @@ def result(
 
 
 def expected_addresses(request: Request, attachment: Attachment) -> set[IPInterface]:
-    """Return the addresses that ``CHECK`` requires on our interface. Later plugins may have added some."""
+    """Return the addresses that ``CHECK`` requires on our interface.
+
+    Later plugins may have added some.
+    """
     indexes = [
         index
         for index, interface in enumerate(request.previous.get("interfaces", ()))
@@ -333,7 +351,10 @@ def expected_addresses(request: Request, attachment: Attachment) -> set[IPInterf
 
 
 def expected_routes(request: Request, attachment: Attachment) -> set[IPNetwork]:
-    """Return the targets that ``CHECK`` requires routes to: the subnets, and what later plugins have left of ours."""
+    """Return the route destinations that a CNI ``CHECK`` request must verify.
+
+    These are the subnets, and our default routes unless a later plugin has removed them.
+    """
     listed = [route.get("dst") for route in request.previous.get("routes", ())]
     defaults = (each for each in _default_routes(attachment) if each in listed)
     return {ipaddress.ip_network(each, strict=False) for each in (*attachment.addresses, *defaults)}
@@ -344,7 +365,7 @@ def _default_routes(attachment: Attachment) -> list[str]:
 
 
 def failure(fields: Mapping[str, str], error: SwarmError, version: object = None) -> dict[str, Any]:
-    """Return the answer to a request that failed; ``version`` is the request's ``cniVersion``."""
+    """Build the error response to a request. ``version`` is the request's ``cniVersion``."""
     if "CNI_COMMAND" not in fields:
         return {"error": str(error)}
     if isinstance(error, VersionError):

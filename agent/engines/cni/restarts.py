@@ -1,7 +1,8 @@
-"""Starts Podman's containers with a restart policy that could not start because our networks were not available.
+"""Restarts Podman containers that failed to start while the swarm's networks were unavailable.
 
-Podman gives up after one failed start, and before version 4.4 does not keep the reason. So each refused container
-is noted as an empty file in the run directory: by the daemon, or by the plugin if the daemon does not answer.
+Only containers with a restart policy are started. Podman gives up after one failed start, and
+before version 4.4 it does not store the reason. Each refused container is therefore recorded as an
+empty file in the run directory. The plugin writes that file itself if the daemon is down.
 """
 
 from __future__ import annotations
@@ -25,20 +26,26 @@ from swarm.errors import HostError, SwarmError
 from swarm.util.untrusted import json_untrusted
 
 MAX_REFUSED: Final = 4096
-"""Containers that are noted; Kubernetes tries again by itself, each time with another id."""
+"""Maximum number of refused containers that are recorded for a later restart.
+
+A limit is needed because Kubernetes uses a new ID for every retry.
+"""
 
 MAX_PARALLEL: Final = 4
 PODMAN_TIMEOUT: Final = 120.0
 
 _ID: Final = re.compile(r"[0-9a-f]{64}")
 _OF_OUR_UNIT: Final = ("INVOCATION_ID", "NOTIFY_SOCKET", "LISTEN_")
-"""With these variables, Podman would make the container a part of the daemon's systemd unit."""
+"""Prefixes of the environment variables that are not passed on to Podman.
+
+They would make the container part of the daemon's systemd unit.
+"""
 
 log = structlog.get_logger(component="cni")
 
 
 class RefusedContainers:
-    """The containers whose last attach failed for a reason that passes.
+    """Records containers whose last attach failed temporarily, and restarts them later.
 
     Args:
         socket: where the daemon serves the plugin.
@@ -70,7 +77,7 @@ class RefusedContainers:
         shutil.rmtree(self._directory, ignore_errors=True)
 
     async def restart(self, session: Session) -> None:
-        """Start these containers whenever a manager answers, until cancelled."""
+        """Retry the refused containers whenever a manager is reachable, until cancelled."""
         if self.ids():
             self._due.set()
         await after_outages(session, self._due, self._try_all)
@@ -81,7 +88,7 @@ class RefusedContainers:
 
     async def _try(self, container_id: str, attempt: int) -> None:
         async with self._parallel:
-            # A start that is refused notes the container again.
+            # If this start is refused too, the container is recorded again.
             self.discard(container_id)
             try:
                 for each in await _to_start(container_id):
@@ -99,7 +106,10 @@ class RefusedContainers:
 
 
 async def _to_start(container_id: str) -> list[str]:
-    """Return the containers that are waiting for one's network: itself, or those of its pod."""
+    """Return the IDs of the containers to restart after ``container_id`` was refused.
+
+    For a pod's infra container, all containers in the pod are considered.
+    """
     if not await _ids(f"id={container_id}"):  # it has been removed, or is another runtime's
         return []
     found = await _inspect([container_id])
@@ -109,7 +119,10 @@ async def _to_start(container_id: str) -> list[str]:
 
 
 def should_restart(container: Mapping[str, Any]) -> bool:
-    """Tell whether a container, as ``podman inspect`` shows it, has a restart policy, has run before, and is down."""
+    """Return whether a container has a restart policy, has run before and is now stopped.
+
+    ``container`` is an object from the output of ``podman inspect``.
+    """
     state = container["State"]
     return (
         container["HostConfig"]["RestartPolicy"]["Name"] not in {"", "no"}
@@ -130,7 +143,7 @@ async def _inspect(ids: list[str]) -> Any:
 
 
 async def _podman(*words: str) -> str:
-    """Run the command, because few hosts enable Podman's API."""
+    """Run ``podman`` and return its output. The API is not used, because few hosts enable it."""
     environment = {
         key: text for key, text in os.environ.items() if not key.startswith(_OF_OUR_UNIT)
     }

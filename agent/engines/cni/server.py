@@ -1,4 +1,4 @@
-"""Answers the plugin's requests on a Unix socket that only root can use."""
+"""Serves the CNI plugin's requests on a Unix socket that only root can use."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from swarm.net.sockets import check_unix_path
 from swarm.util.ip import IPInterface, IPNetwork
 
 MAX_CALLS: Final = 256
-"""Requests that are answered at the same time; others wait."""
+"""Maximum number of CNI requests handled concurrently. Further requests wait."""
 
 READ_TIMEOUT: Final = 10.0
 
@@ -38,7 +38,7 @@ log = structlog.get_logger(component="cni")
 
 
 class CniServer:
-    """Connects the containers of other runtimes.
+    """Handles CNI and netavark requests to attach and detach containers.
 
     Args:
         path: socket path.
@@ -47,7 +47,7 @@ class CniServer:
         no_traffic: returns why the node's networks cannot carry traffic; empty if they can.
 
     Attributes:
-        refused: the containers that could not be attached for now.
+        refused: the containers whose last attach failed temporarily.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class CniServer:
             writer.close()
 
     async def answer(self, data: bytes) -> bytes:
-        """Return the answer to a request, which begins with the plugin's exit code."""
+        """Handle a raw request. The first byte of the response is the plugin's exit code."""
         fields = requests.fields_untrusted(data)
         content: Mapping[str, Any] = {}
         try:
@@ -125,13 +125,15 @@ class CniServer:
                 gateways = {subnet.cidr: subnet.gateway for subnet in overlay.subnets}
                 return requests.result(request.version, attachment, request.previous, gateways)
             case "DEL":
-                # Without networks, the endpoint is released later, when its namespace is found to be gone.
+                # If the networks are not running, the endpoint is released later, once its
+                # namespace is found to be gone.
                 if networks := await self._gate.wait():
                     await networks.detach_interface(request.container_id, request.interface)
             case "CHECK":
                 await self._check(request)
             case "GC":
-                # Other runtimes on this host may use the same network, so only what vanished is removed.
+                # Other runtimes may share the network, so detach only containers whose namespace is
+                # gone.
                 if networks := await self._gate.wait():
                     await networks.detach_vanished()
             case "STATUS":
@@ -159,7 +161,7 @@ class CniServer:
         await asyncio.to_thread(check_interface, attachment, addresses, routes)
 
     def _require_ready(self) -> None:
-        """Raise the reason why ``ADD`` would fail now, if there is one."""
+        """Raise UnavailableError if a CNI ``ADD`` request would currently fail."""
         if self._gate.current is None:
             raise UnavailableError(
                 f"the swarm's networks are not available: {self._gate.problem()}"
@@ -171,7 +173,7 @@ class CniServer:
 
 
 async def _read(reader: asyncio.StreamReader) -> bytes:
-    """Read to the end; keep a little more than allowed."""
+    """Read a request until EOF, discarding further data once it exceeds the size limit."""
     data = bytearray()
     while chunk := await reader.read(65536):
         if len(data) <= requests.MAX_REQUEST:
@@ -180,7 +182,7 @@ async def _read(reader: asyncio.StreamReader) -> bytes:
 
 
 async def _attach(networks: Networks, request: AttachRequest) -> Attachment:
-    """Attach a container; the same request again returns the same endpoint.
+    """Attach a container, or return its existing endpoint if the request is a repeat.
 
     The plugin repeats a request if the agent ended before it answered.
     """
@@ -204,9 +206,9 @@ def _find(networks: Networks, container_id: str, interface: str) -> Attachment:
 def check_interface(
     attachment: Attachment, addresses: set[IPInterface], routes: set[IPNetwork]
 ) -> None:
-    """Check that a container's interface is up and has these addresses, and that there are routes to these targets.
+    """Verify that a container's interface is up and has the expected addresses and routes.
 
-    Later plugins may move a route to another table or gateway.
+    Only route destinations are compared, because later plugins may change the table or gateway.
     """
     name = attachment.interface
     with in_netns(attachment.netns), RouteSocket() as netlink:

@@ -1,4 +1,4 @@
-"""Connects other container runtimes of this host while it is in a cluster."""
+"""Keeps the container runtimes' network configuration up to date while the host is in a swarm."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from swarm.errors import HostError
 from swarm.model import Network
 
 CHECK_INTERVAL: Final = 60.0
-"""Seconds until a runtime that has just been installed knows our networks."""
+"""Polling interval for newly installed container runtimes, in seconds."""
 
 
 log = structlog.get_logger(component="cni")
 
 
 class CniService:
-    """Keeps the runtimes' configuration files up to date, for all attachable networks and those that tasks use."""
+    """Maintains runtime configuration files for attachable networks and those used by tasks."""
 
     def __init__(self, run_dir: Path, attachable: Watched[tuple[Network, ...] | None]) -> None:
         self._files = RuntimeFiles(run_dir)
@@ -31,7 +31,7 @@ class CniService:
         self._writing = asyncio.Lock()
 
     async def run(self) -> None:
-        """Run until cancelled; the files stay."""
+        """Update the configuration files until cancelled. They are left in place afterwards."""
         while True:
             if (written := self._attachable.value) is not None:
                 try:
@@ -42,7 +42,7 @@ class CniService:
                 await self._attachable.changed(CHECK_INTERVAL)
 
     async def provide(self, networks: Sequence[Network]) -> None:
-        """Make these networks known to runtimes, attachable or not, in place of those of the previous call.
+        """Set the networks that runtimes can use in addition to the attachable ones.
 
         Raises:
             HostError: a file cannot be written.
