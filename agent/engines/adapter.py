@@ -94,7 +94,8 @@ class Adapter(ABC):
 
     async def has_interrupted(self, finished_at: float) -> bool:
         """Return whether a container was stopped by a shutdown of the host or the engine."""
-        return finished_at < time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+        booted_at = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+        return finished_at < booted_at
 
     async def data_paths(self) -> tuple[str, ...]:
         """Return the directories of images, containers and volumes, as the engine sees them."""
@@ -114,8 +115,10 @@ class Adapter(ABC):
     async def containers(self, label: str) -> list[dict[str, Any]]:
         """Return the containers with a label, running or not."""
         query = {"all": "1", "filters": json.dumps({"label": [label]})}
-        found: list[dict[str, Any]] = await self.api.call("GET", "/containers/json", query=query)
-        return found
+        containers: list[dict[str, Any]] = await self.api.call(
+            "GET", "/containers/json", query=query
+        )
+        return containers
 
     async def pull(self, image: str, login: str) -> None:
         """Pull the latest version of an image, falling back to the local copy on failure.
@@ -152,7 +155,8 @@ class Adapter(ABC):
                 headers={"X-Registry-Auth": login} if login else None,
             ) as progress:
                 async for line in progress:
-                    reason = (line.strip() and json.loads(line).get("error")) or reason
+                    if line.strip():
+                        reason = json.loads(line).get("error") or reason
         except EngineError as error:
             return str(error)
         return reason

@@ -179,20 +179,18 @@ class Docker(Adapter):
         The result has no aliases. They require inspecting the container, which blocks until the
         driver call that connects it has returned.
         """
+
+        def read_names(network: Any) -> list[str]:
+            entries = network["Containers"].values()
+            return [str(entry["Name"]) for entry in entries if entry["EndpointID"] == endpoint_id]
+
         with contextlib.suppress(TimeoutError, UnavailableError, EngineError):
             async with asyncio.timeout(JOIN_SECONDS):
-                names = await self._get(
-                    f"/networks/{network_id}",
-                    lambda found: [
-                        str(each["Name"])
-                        for each in found["Containers"].values()
-                        if each["EndpointID"] == endpoint_id
-                    ],
-                )
+                names = await self._get(f"/networks/{network_id}", read_names)
                 if names:
                     return await self._get(
                         "/containers/json",
-                        lambda found: _read_listed(found[0], names[0]),
+                        lambda listing: _read_listed(listing[0], names[0]),
                         filters={"name": [f"^/{re.escape(names[0])}$"]},
                     )
         return None
@@ -222,13 +220,15 @@ class Docker(Adapter):
 
         A container ID is empty while dockerd is still connecting the container.
         """
-        return await self._get(
-            f"/networks/{network_id}",
-            lambda found: {
-                str(each["EndpointID"]): "" if key.startswith("ep-") else str(key)
-                for key, each in (found["Containers"] or {}).items()
-            },
-        )
+
+        def read(network: Any) -> dict[str, str]:
+            containers = {}
+            for key, endpoint in (network["Containers"] or {}).items():
+                is_connecting = key.startswith("ep-")
+                containers[str(endpoint["EndpointID"])] = "" if is_connecting else str(key)
+            return containers
+
+        return await self._get(f"/networks/{network_id}", read)
 
     async def container(self, container_id: str) -> Container:
         """Inspect a container. This waits if the container is still starting."""
@@ -237,15 +237,18 @@ class Docker(Adapter):
 
     async def _stopped(self, network: str = "") -> list[Any]:
         """Inspect all stopped standalone containers, optionally only those on ``network``."""
+
+        def read_ids(listing: Any) -> list[str]:
+            ids = []
+            for container in listing:
+                if TASK_LABEL in (container["Labels"] or ()):
+                    continue
+                if not network or network in container["NetworkSettings"]["Networks"]:
+                    ids.append(str(container["Id"]))
+            return ids
+
         ids = await self._get(
-            "/containers/json",
-            lambda found: [
-                str(each["Id"])
-                for each in found
-                if TASK_LABEL not in (each["Labels"] or ())
-                and (not network or network in each["NetworkSettings"]["Networks"])
-            ],
-            filters={"status": ["exited", "created"]},
+            "/containers/json", read_ids, filters={"status": ["exited", "created"]}
         )
         containers = []
         for container_id in ids:
@@ -255,12 +258,13 @@ class Docker(Adapter):
 
     async def failed_restarts(self) -> dict[str, str]:
         """Map the ID of each exited container with a restart policy to its last start error."""
-        return {
-            each["Id"]: each["State"]["Error"]
-            for each in await self._stopped()
-            if each["State"]["Status"] == "exited"
-            and each["HostConfig"]["RestartPolicy"]["Name"] not in {"", "no"}
-        }
+        errors = {}
+        for container in await self._stopped():
+            if container["State"]["Status"] != "exited":
+                continue
+            if container["HostConfig"]["RestartPolicy"]["Name"] not in {"", "no"}:
+                errors[container["Id"]] = container["State"]["Error"]
+        return errors
 
     async def start(self, container_id: str) -> None:
         path = f"/containers/{container_id}/start"
@@ -280,11 +284,13 @@ class Docker(Adapter):
 
     async def is_in_swarm_mode(self) -> bool:
         return await self._get(
-            "/info", lambda found: bool(found["Swarm"]["LocalNodeState"] != "inactive")
+            "/info", lambda info: bool(info["Swarm"]["LocalNodeState"] != "inactive")
         )
 
     async def networks(self) -> list[EngineNetwork]:
-        return await self._get("/networks", lambda found: [_read_network(each) for each in found])
+        return await self._get(
+            "/networks", lambda listing: [_read_network(entry) for entry in listing]
+        )
 
     async def create_network(self, network: Network, name: str) -> str:
         """Create Docker's copy of a swarm network and return the copy's ID."""
@@ -302,7 +308,8 @@ class Docker(Adapter):
             if not settings or settings["NetworkID"] in {"", network_id}:
                 continue
             kept = {key: settings.get(key) for key in _ENDPOINT_SETTINGS}
-            path, request = f"/networks/{name}", {"Container": container["Id"]}
+            path = f"/networks/{name}"
+            request = {"Container": container["Id"]}
             await self.api.call("POST", f"{path}/disconnect", {**request, "Force": True})
             await self.api.call("POST", f"{path}/connect", {**request, "EndpointConfig": kept})
 
@@ -367,48 +374,50 @@ def _local_request(network: Network) -> dict[str, Any]:
     }
 
 
-def _read_version(found: Any) -> EngineVersion:
+def _read_version(version: Any) -> EngineVersion:
     return EngineVersion(
-        api=tuple(map(int, found["ApiVersion"].split("."))),
-        release=str(found.get("Version") or ""),
-        podman="Podman Engine" in [each["Name"] for each in found.get("Components") or ()],
+        api=tuple(map(int, version["ApiVersion"].split("."))),
+        release=str(version.get("Version") or ""),
+        podman="Podman Engine" in [part["Name"] for part in version.get("Components") or ()],
     )
 
 
-def _created(found: Any) -> float:
-    return datetime.fromisoformat(found["Created"]).timestamp()
+def _created(network: Any) -> float:
+    return datetime.fromisoformat(network["Created"]).timestamp()
 
 
-def _read_network(found: Any) -> EngineNetwork:
-    ipam = found["IPAM"]
+def _read_network(network: Any) -> EngineNetwork:
+    ipam = network["IPAM"]
     subnets = filter(None, (config.get("Subnet") for config in ipam.get("Config") or ()))
     return EngineNetwork(
-        id=str(found["Id"]),
-        name=str(found["Name"]),
-        driver=str(found["Driver"]),
+        id=str(network["Id"]),
+        name=str(network["Name"]),
+        driver=str(network["Driver"]),
         swarm_id=str((ipam.get("Options") or {}).get(NETWORK_OPTION, "")),
         subnets=frozenset(ipaddress.ip_network(subnet, strict=False) for subnet in subnets),
     )
 
 
-def _read_listed(found: Any, name: str) -> Container:
-    return Container(id=str(found["Id"]), name=name, labels=dict(found["Labels"] or {}))
+def _read_listed(container: Any, name: str) -> Container:
+    return Container(id=str(container["Id"]), name=name, labels=dict(container["Labels"] or {}))
 
 
-def _read_container(found: Any) -> Container:
-    name, container_id = str(found["Name"]).removeprefix("/"), str(found["Id"])
-    aliases, priorities = {}, {}
-    for each in found["NetworkSettings"]["Networks"].values():
-        priorities[str(each["EndpointID"])] = int(each.get("GwPriority") or 0)
+def _read_container(container: Any) -> Container:
+    name = str(container["Name"]).removeprefix("/")
+    container_id = str(container["Id"])
+    aliases = {}
+    priorities = {}
+    for endpoint in container["NetworkSettings"]["Networks"].values():
+        priorities[str(endpoint["EndpointID"])] = int(endpoint.get("GwPriority") or 0)
         # Older engines list the short id as an alias, newer ones keep all names in DNSNames.
-        names = dict.fromkeys([*(each.get("Aliases") or ()), *(each.get("DNSNames") or ())])
+        names = dict.fromkeys([*(endpoint.get("Aliases") or ()), *(endpoint.get("DNSNames") or ())])
         # Docker limits neither their number nor their length.
-        valid = [str(one) for one in names if len(one) <= MAX_NAME]
+        valid = [str(alias) for alias in names if len(alias) <= MAX_NAME]
         known = {name, container_id[:SHORT_ID]}
-        aliases[str(each["EndpointID"])] = tuple(
-            one for one in valid[:MAX_ALIASES] if one not in known
+        aliases[str(endpoint["EndpointID"])] = tuple(
+            alias for alias in valid[:MAX_ALIASES] if alias not in known
         )
-    labels = dict(found["Config"]["Labels"] or {})
+    labels = dict(container["Config"]["Labels"] or {})
     return Container(
         id=container_id, name=name[:MAX_NAME], aliases=aliases, priorities=priorities, labels=labels
     )

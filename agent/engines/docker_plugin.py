@@ -89,8 +89,13 @@ class DockerPlugin:
         """Keep Docker's networks and endpoints in sync with this node's, until cancelled."""
 
         def in_use() -> set[str]:
-            assigned = {each.network.id for task in session.tasks() for each in task.networks}
-            return assigned | {each.network_id for each in networks.attachments() if each.service}
+            network_ids: set[str] = set()
+            for task in session.tasks():
+                network_ids.update(assigned.network.id for assigned in task.networks)
+            for attachment in networks.attachments():
+                if attachment.service:
+                    network_ids.add(attachment.network_id)
+            return network_ids
 
         async with asyncio.TaskGroup() as group:
             group.create_task(self.networks.run(in_use))
@@ -147,7 +152,7 @@ class DockerPlugin:
                 if event.kind != "container":
                     self.networks.changed.set()
                 elif event.action == "rename":
-                    await self._learn(event.id)
+                    await self._refresh_container(event.id)
                 event = await events.get()
 
     async def _reconcile(self, networks: Networks) -> None:
@@ -166,14 +171,15 @@ class DockerPlugin:
                 if attachment.waiting:
                     self._driver.await_interface(networks, network.id, attachment)
                 elif (netns := self._driver.relocate(attachment.netns)) != attachment.netns:
-                    for each in networks.attachments(attachment.container_id):
-                        await networks.change(each.endpoint_id, netns=netns)
+                    for sibling in networks.attachments(attachment.container_id):
+                        await networks.change(sibling.endpoint_id, netns=netns)
         for endpoint_id in before.keys() - containers.keys():
             log.info("endpoint.vanished", endpoint=endpoint_id)
             await networks.detach(endpoint_id)
-        named = {each for each in before.keys() & containers.keys() if not before[each].service}
-        for container_id in {containers[each] for each in named} - {""}:
-            await self._learn(container_id)
+        remaining = before.keys() & containers.keys()
+        standalone = {containers[key] for key in remaining if not before[key].service}
+        for container_id in standalone - {""}:
+            await self._refresh_container(container_id)
 
     async def _settled(self, docker_network: str, endpoint_id: str) -> None:
         container_id = ""
@@ -183,23 +189,27 @@ class DockerPlugin:
                 return
             container_id = containers[endpoint_id]
             await asyncio.sleep(0 if container_id else CONNECT_PAUSE)
-        await self._learn(container_id)
+        await self._refresh_container(container_id)
 
-    async def _learn(self, container_id: str) -> None:
+    async def _refresh_container(self, container_id: str) -> None:
         """Update the names and labels of a container's endpoints."""
         try:
             container = await self._docker.container(container_id)
         except EngineError:
             return  # it has been removed
         networks = await self._gate.require()
-        own = {each.endpoint_id for each in networks.attachments() if not each.service}
+        own = {
+            attachment.endpoint_id
+            for attachment in networks.attachments()
+            if not attachment.service
+        }
         for endpoint_id, aliases in container.aliases.items():
             if endpoint_id in own:
                 try:
                     check_docker_labels(container.labels)
                 except InvalidArgumentError as error:  # too late to refuse the container
                     log.warning("policy.invalid", container=container.name, reason=str(error))
-                labels = {k: v for k, v in container.labels.items() if k != OUTBOUND}
+                labels = {key: value for key, value in container.labels.items() if key != OUTBOUND}
                 await networks.change(
                     endpoint_id,
                     container_name=container.name,

@@ -77,7 +77,7 @@ MAX_LEFT: Final = 4096
 Any others are found later by comparing with the engine's list of endpoints.
 """
 
-_CONSTANT: Final[Mapping[str, Mapping[str, Any]]] = {
+_FIXED_RESPONSES: Final[Mapping[str, Mapping[str, Any]]] = {
     "Plugin.Activate": {"Implements": ["NetworkDriver", "IpamDriver"]},
     "NetworkDriver.GetCapabilities": {"Scope": "local", "ConnectivityScope": "global"},
     "NetworkDriver.CreateNetwork": {},
@@ -123,8 +123,10 @@ class _Lease:
 
     def address(self, version: int) -> str:
         """Return the leased IPv4 or IPv6 address in CIDR form, or an empty string."""
-        found = (each for each in self.addresses if parse_interface(each).version == version)
-        return next(found, "")
+        for address in self.addresses:
+            if parse_interface(address).version == version:
+                return address
+        return ""
 
 
 @dataclass(slots=True)
@@ -189,7 +191,7 @@ class Driver:
     def calls(self) -> Mapping[str, Call]:
         """The handler for each driver call, by call name."""
         return {
-            **{name: partial(_answer, answer) for name, answer in _CONSTANT.items()},
+            **{name: partial(_answer, answer) for name, answer in _FIXED_RESPONSES.items()},
             "IpamDriver.RequestPool": self._request_pool,
             "IpamDriver.RequestAddress": self._request_address,
             "IpamDriver.ReleaseAddress": self._release_address,
@@ -237,7 +239,7 @@ class Driver:
         """
         networks = await self._gate.require()
         lease = self._find_lease(
-            lambda each: mac != "" and (each.network_id, each.mac) == (network_id, mac)
+            lambda held: mac != "" and (held.network_id, held.mac) == (network_id, mac)
         )
         task = None
         if lease is not None:
@@ -245,7 +247,8 @@ class Driver:
             if lease.task or (address and wanted in {"", address.partition("/")[0]}):
                 return lease
             # dockerd has the other address already, so that one has to stay.
-            other = lease.address(10 - version).partition("/")[0]
+            other_version = 6 if version == 4 else 4
+            other = lease.address(other_version).partition("/")[0]
             self._leases.remove(lease)
             both = tuple(filter(None, (other, wanted)))
             lease_id, addresses = await networks.leases.replace(lease.id, network_id, both)
@@ -269,12 +272,13 @@ class Driver:
     async def _release_address(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         network_id, subnet = _pool(request)
         ip = _text(request, "Address").partition("/")[0]
-        lease = self._find_lease(
-            lambda each: (
-                each.network_id == network_id
-                and each.address(subnet.version).partition("/")[0] == ip
-            )
-        )
+
+        def has_address(lease: _Lease) -> bool:
+            if lease.network_id != network_id:
+                return False
+            return lease.address(subnet.version).partition("/")[0] == ip
+
+        lease = self._find_lease(has_address)
         if lease is not None:
             self._drop(lease)
         return {}
@@ -285,7 +289,7 @@ class Driver:
         return next((lease for lease in self._leases if condition(lease)), None)
 
     def _expire(self, lease: _Lease) -> None:
-        if self._find_lease(lambda each: each is lease) and not lease.is_joining:
+        if self._find_lease(lambda held: held is lease) and not lease.is_joining:
             log.warning("lease.expired", addresses=lease.addresses)
             self._drop(lease)
             self.turned_away.set()  # its container may have been refused that address since
@@ -301,7 +305,7 @@ class Driver:
         mac = _text(interface, "MacAddress").lower()
         addresses = {_text(interface, key) for key in ("Address", "AddressIPv6")} - {""}
         lease = self._find_lease(
-            lambda each: addresses <= set(each.addresses) and mac in {"", each.mac}
+            lambda held: addresses <= set(held.addresses) and mac in {"", held.mac}
         )
         if lease is None or not addresses:
             raise self._lease_lost()
@@ -315,14 +319,15 @@ class Driver:
     async def _join(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         endpoint_id = _text(request, "EndpointID")
         docker_network = _text(request, "NetworkID")
-        lease = self._find_lease(lambda each: each.endpoint_id == endpoint_id)
+        lease = self._find_lease(lambda held: held.endpoint_id == endpoint_id)
         if lease is None:
             raise self._lease_lost()
         lease.is_joining = True
         # /var/run is an absolute symbolic link, which would resolve outside dockerd's root.
         sandbox = _text(request, "SandboxKey").replace("/var/run/", "/run/", 1)
         netns = str(self.root / sandbox.lstrip("/"))
-        networks, task = lease.networks, lease.task
+        networks = lease.networks
+        task = lease.task
         interface = INTERFACE_PREFIX + endpoint_id[:SHORT_ID]
         if task is None:
             container_id, name, labels = await self._container(
@@ -356,7 +361,7 @@ class Driver:
             attachment = await networks.attach_leased(wanted, lease.id)
         else:
             attachment = await networks.attach_task(wanted, task.task_id, task.assigned)
-        self._leases = [each for each in self._leases if each is not lease]
+        self._leases = [held for held in self._leases if held is not lease]
         if lease.derives_mac and attachment.mac != lease.mac and self._checks_mac():
             self._mac_changes[endpoint_id] = asyncio.Event()
         self.await_interface(networks, docker_network, attachment, lease.mac)
@@ -366,7 +371,7 @@ class Driver:
             self._renames[endpoint_id] = _Rename(lease.interface, netns)
         answer = {"InterfaceName": names, "StaticRoutes": []}
         expected = networks.expected.of_container(wanted.container_id)
-        own_gateway = any(each.request.outbound for each in expected)
+        own_gateway = any(endpoint.request.outbound for endpoint in expected)
         return {**answer, "DisableGatewayService": own_gateway}
 
     async def _describe_endpoint(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -389,8 +394,13 @@ class Driver:
         self, endpoint_id: str, edit: Callable[[Path, str, str], None]
     ) -> None:
         networks = self._gate.current
-        for attachment in networks.attachments() if networks else ():
-            if attachment.endpoint_id == endpoint_id and (ip := attachment.ips[0]).version == 4:
+        if networks is None:
+            return
+        for attachment in networks.attachments():
+            if attachment.endpoint_id != endpoint_id:
+                continue
+            ip = attachment.ips[0]
+            if ip.version == 4:
                 containers = self.root / (await self._data_root()).lstrip("/") / "containers"
                 await asyncio.to_thread(edit, containers, attachment.container_id, str(ip))
 
@@ -412,7 +422,8 @@ class Driver:
         network = lease.networks.leases[lease.id].networks[0].network
         is_open = policy.mode_of(network.spec.annotations.labels) is policy.Mode.OPEN
         for _ in range(1 if is_open else POLICY_ATTEMPTS):
-            if (container := await self._joining(docker_network, endpoint_id)) is not None:
+            container = await self._joining(docker_network, endpoint_id)
+            if container is not None:
                 check_docker_labels(container.labels)
                 return container.id, container.name, container.labels
         return hashlib.sha256(netns.encode()).hexdigest(), "", None
@@ -424,16 +435,19 @@ class Driver:
         stats``.
         """
         endpoint_id = _text(request, "EndpointID")
-        if (waiting := self._waiting.get(endpoint_id)) is not None:
+        waiting = self._waiting.get(endpoint_id)
+        if waiting is not None:
             waiting.cancel()
-        if (networks := self._gate.current) is not None:
+        networks = self._gate.current
+        if networks is not None:
             await networks.hand_back(endpoint_id, INTERFACE_PREFIX + endpoint_id[:SHORT_ID])
             await self._edit_hosts_file(endpoint_id, remove_address)
         return {}
 
     async def _delete_endpoint(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         endpoint_id = _text(request, "EndpointID")
-        if (waiting := self._waiting.get(endpoint_id)) is not None:
+        waiting = self._waiting.get(endpoint_id)
+        if waiting is not None:
             waiting.cancel()
         if self._gate.current is None:
             self._left.append(endpoint_id)
@@ -471,7 +485,10 @@ class Driver:
     ) -> None:
         try:
             async with asyncio.timeout(START_SECONDS):
-                while not netns_exists(netns := self.relocate(attachment.netns)):  # noqa: ASYNC110  # there is no notification
+                while True:  # Poll: there is no notification for a new namespace.
+                    netns = self.relocate(attachment.netns)
+                    if netns_exists(netns):
+                        break
                     await asyncio.sleep(min(POLL * len(self._waiting), MAX_NAMESPACE_POLL))
                 if netns != attachment.netns:  # it joined before we noticed a restart of dockerd
                     await networks.change(attachment.endpoint_id, netns=netns)
@@ -481,7 +498,8 @@ class Driver:
                 name = await await_link(attachment.netns, mac or attachment.mac)
                 if may_change := self._mac_changes.get(attachment.endpoint_id):
                     await wait_for(may_change, RENAME_SECONDS)
-            if (rename := self._renames.get(attachment.endpoint_id)) and rename.name != name:
+            rename = self._renames.get(attachment.endpoint_id)
+            if rename is not None and rename.name != name:
                 name = await _renamed(attachment, name, rename)
             await networks.change(attachment.endpoint_id, waiting=False, interface=name)
             self._end_rename(attachment.endpoint_id)
@@ -496,15 +514,20 @@ class Driver:
             self._end_rename(attachment.endpoint_id)
 
     def _end_rename(self, endpoint_id: str) -> None:
-        if (rename := self._renames.pop(endpoint_id, None)) is not None:
+        rename = self._renames.pop(endpoint_id, None)
+        if rename is not None:
             rename.has_ended.set()
 
 
 def _unconnected_task(networks: Networks, network_id: str, ip: str) -> TaskEndpoint | None:
     """Return the endpoint of a task with this address, unless its container is using it."""
     task = networks.expected.with_address(network_id, ip) if ip else None
-    connected = networks.attachments(task.request.container_id) if task else ()
-    return None if any(own.network_id == network_id for own in connected) else task
+    if task is None:
+        return None
+    for attachment in networks.attachments(task.request.container_id):
+        if attachment.network_id == network_id:
+            return None
+    return task
 
 
 async def _renamed(attachment: Attachment, name: str, rename: _Rename) -> str:
@@ -529,8 +552,9 @@ def check_docker_labels(labels: Mapping[str, str]) -> None:
     policy.check_labels(labels, standalone=True)
     if policy.OUTBOUND in labels:
         raise InvalidArgumentError(
-            f"label {policy.OUTBOUND} cannot limit a container of 'docker run', which leaves through"
-            " Docker's own bridge: run it as a service, or use an internal network"
+            f"label {policy.OUTBOUND} cannot limit a container of 'docker run', "
+            "whose outbound traffic uses Docker's own bridge: "
+            "run it as a service, or use an internal network"
         )
 
 

@@ -31,8 +31,8 @@ def engine_facts(info: Mapping[str, Any], plugins: Sequence[Mapping[str, Any]]) 
     Raises WireError if they are malformed.
     """
     try:
-        labels = dict(each.split("=", 1) for each in info.get("Labels") or () if "=" in each)
-        found = sorted(set(_plugins(info, plugins)))
+        labels = dict(label.split("=", 1) for label in info.get("Labels") or () if "=" in label)
+        installed = sorted(set(_plugins(info, plugins)))
         generic = tuple(map(_generic, info.get("GenericResources") or ()))
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise WireError(f"the engine's description is malformed: {error!r}") from error
@@ -41,7 +41,7 @@ def engine_facts(info: Mapping[str, Any], plugins: Sequence[Mapping[str, Any]]) 
         engine=EngineDescription(
             engine_version=str(info.get("ServerVersion") or ""),
             labels=labels,
-            plugins=tuple(PluginDescription(type=kind, name=name) for kind, name in found),
+            plugins=tuple(PluginDescription(type=kind, name=name) for kind, name in installed),
         ),
     )
 

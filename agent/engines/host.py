@@ -201,7 +201,8 @@ class HostEngine:
             self.state.set(EngineState(phase=Phase.CONNECTING, since=self._alive_at))
 
     def _came_up(self, adapter: Adapter) -> None:
-        self.last, self._alive_at = adapter, asyncio.get_running_loop().time()
+        self.last = adapter
+        self._alive_at = asyncio.get_running_loop().time()
         self.state.set(EngineState(phase=Phase.UP, since=self._alive_at))
         log.info("engine.up", socket=str(adapter.path))
         self._deliver(CONNECTED)
@@ -212,7 +213,8 @@ class HostEngine:
                 self._deliver(event)
 
     async def _check(self, adapter: Adapter) -> None:
-        loop, asked_at = asyncio.get_running_loop(), self._alive_at
+        loop = asyncio.get_running_loop()
+        asked_at = self._alive_at
         while True:
             await next_poll(CHECK_INTERVAL)
             if self._find() != adapter.path:
@@ -239,7 +241,8 @@ class HostEngine:
             yield
         finally:
             timer.cancel()
-        self._latency = max(min(loop.time() - asked_at, MAX_ANSWER_TIMEOUT), 0.8 * self._latency)
+        elapsed = min(loop.time() - asked_at, MAX_ANSWER_TIMEOUT)
+        self._latency = max(elapsed, 0.8 * self._latency)
 
     @property
     def _answer_timeout(self) -> float:

@@ -26,10 +26,12 @@ def unmap_address(containers: Path, container_id: str, ip: str) -> None:
 
     ``containers`` is Docker's directory of containers. This call blocks.
     """
-    mapped, plain = f"\n::ffff:{ip}\t".encode(), f"\n{ip}\t".encode()
+    mapped = f"\n::ffff:{ip}\t".encode()
+    plain = f"\n{ip}\t".encode()
     own = containers / container_id
     # The container ID is unknown while dockerd restores containers at startup.
-    for path in (own / "hosts",) if own.is_dir() else containers.glob("*/hosts"):
+    paths = [own / "hosts"] if own.is_dir() else containers.glob("*/hosts")
+    for path in paths:
         _edit(path, lambda content: content.replace(mapped, plain))
 
 
@@ -41,7 +43,10 @@ def remove_address(containers: Path, container_id: str, ip: str) -> None:
 
     def without_line(content: bytes) -> bytes:
         before, match, after = content.rpartition(f"\n{ip}\t".encode())  # --add-host comes first
-        return before + b"\n" + after.partition(b"\n")[2] if match else content
+        if not match:
+            return content
+        _, _, later_lines = after.partition(b"\n")
+        return before + b"\n" + later_lines
 
     _edit(containers / container_id / "hosts", without_line)
 
@@ -51,7 +56,10 @@ def _edit(path: Path, change: Callable[[bytes], bytes]) -> None:
     try:
         with path.open("r+b") as file:
             old = file.read(MAX_BYTES + 1)
-            if len(old) <= MAX_BYTES and (new := change(old)) != old:
+            if len(old) > MAX_BYTES:
+                return
+            new = change(old)
+            if new != old:
                 file.seek(0)
                 file.write(new.ljust(len(old), b"\n"))  # Padding keeps it valid until truncated.
                 file.truncate(len(new))

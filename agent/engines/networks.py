@@ -79,7 +79,8 @@ class EngineNetworks:
         Raises:
             ConflictError: the name of a node-local network is taken.
         """
-        network, name = assigned.network, assigned.network.spec.annotations.name
+        network = assigned.network
+        name = network.spec.annotations.name
         if PREDEFINED_LABEL in network.spec.annotations.labels:
             return name
         wanted = {parse_interface(address).network for address in assigned.addresses}
@@ -87,19 +88,21 @@ class EngineNetworks:
         async with self._lock:
             # Tasks that start together share a list, if it was requested after they arrived.
             if self._listed is None or self._listings == earlier:
-                self._listings, self._listed = self._listings + 1, None
+                self._listings += 1
+                self._listed = None
                 self._listed = await self._docker.networks()
             known = self._listed
-            copies = [each for each in known if self._swarm_id(each) == network.id]
+            copies = [existing for existing in known if self._swarm_id(existing) == network.id]
             for copy in sorted(copies, key=lambda copy: copy.name != name):
                 if wanted <= copy.subnets:
                     return copy.name
-            taken = next((each for each in known if each.name == name), None)
+            taken = next((existing for existing in known if existing.name == name), None)
             outdated = taken is not None and self._swarm_id(taken) not in {"", network.id}
             if taken is not None and not (outdated and await self._remove(taken)):
                 if not is_overlay(network):
                     raise ConflictError(
-                        f"Docker on this node already has a local network {name}: remove it, or rename the swarm's"
+                        f"Docker on this node already has a local network {name}: "
+                        "remove it, or rename the swarm's"
                     )
                 name = f"{name}.{secrets.token_hex(3)}"
             await self._create(network, name)
@@ -126,13 +129,13 @@ class EngineNetworks:
         async with self._lock:
             if self._withdrawn:
                 return True
-            attachable: Mapping[str, Network] = {each.id: each for each in self.attachable}
+            attachable: Mapping[str, Network] = {network.id: network for network in self.attachable}
             known = await self._docker.networks()
             kept = {"", *attachable, *in_use()}
             accepted = [
-                await self._remove(each) for each in known if self._swarm_id(each) not in kept
+                await self._remove(copy) for copy in known if self._swarm_id(copy) not in kept
             ]
-            present = {(self._swarm_id(each), each.name) for each in known}
+            present = {(self._swarm_id(copy), copy.name) for copy in known}
             refusals = {}
             for network in attachable.values():
                 name = network.spec.annotations.name

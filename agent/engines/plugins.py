@@ -105,7 +105,8 @@ class Plugins:
 
     async def connect(self, networks: Networks, session: Session) -> None:
         """Offer a node's networks to the engines until cancelled."""
-        self._cni, self._session = CniService(self._run_dir, self._attachable), session
+        self._cni = CniService(self._run_dir, self._attachable)
+        self._session = session
         try:
             with self._gate.open(networks):
                 async with asyncio.TaskGroup() as group:
@@ -115,7 +116,8 @@ class Plugins:
                     docker = await self._wait_for_docker()
                     docker.networks.attachable = self._attachable.value
                     group.create_task(docker.connect(networks, session))
-                    async for docker.networks.attachable in self._attachable:
+                    async for attachable in self._attachable:
+                        docker.networks.attachable = attachable
                         docker.networks.changed.set()
         finally:
             self._cni = self._session = None
@@ -137,7 +139,8 @@ class Plugins:
 
     async def provide_docker(self, assigned: NetworkAttachment) -> str:
         """Create a task's network in Docker if necessary, and return its name there."""
-        return await (await self._wait_for_docker(20 * ENGINE_PAUSE)).networks.provide(assigned)
+        docker = await self._wait_for_docker(20 * ENGINE_PAUSE)
+        return await docker.networks.provide(assigned)
 
     async def provide_cni(self, networks: Sequence[Network]) -> None:
         """Make the networks of this node's tasks available to Podman, even if not attachable."""

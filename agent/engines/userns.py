@@ -30,7 +30,8 @@ class IdMap:
                 return first + offset
             offset -= count
         raise InvalidArgumentError(
-            f"the id {inside} does not exist in this node's containers, which have {inside - offset} ids"
+            f"the id {inside} does not exist in this node's containers, "
+            f"which have {inside - offset} ids"
         )
 
 
@@ -39,10 +40,11 @@ def id_maps(info: Mapping[str, Any], root: Path) -> tuple[IdMap, IdMap]:
     if "name=userns" not in (info.get("SecurityOptions") or ()):
         return IdMap(), IdMap()
     # The remapped root's IDs appear only in the name of Docker's data directory.
-    found = re.search(r"/(\d+)\.(\d+)$", info.get("DockerRootDir", ""))
-    if found is None:
+    match = re.search(r"/(\d+)\.(\d+)$", info.get("DockerRootDir", ""))
+    if match is None:
         raise HostError("Docker runs with userns-remap, but does not say which ids it uses")
-    return _read(root / "etc/subuid", int(found[1])), _read(root / "etc/subgid", int(found[2]))
+    uid, gid = match.groups()
+    return _read(root / "etc/subuid", int(uid)), _read(root / "etc/subgid", int(gid))
 
 
 def _read(path: Path, first: int) -> IdMap:
@@ -57,5 +59,7 @@ def _read(path: Path, first: int) -> IdMap:
     if owner is None:
         raise HostError(f"{path} lacks the range from {first} that Docker uses: restart Docker")
     ranges = [(int(start), int(count)) for name, start, count in lines if name == owner]
-    # Older engines sort them.
-    return IdMap(tuple(ranges if ranges[0][0] == first else sorted(ranges)))
+    first_listed, _ = ranges[0]
+    if first_listed != first:
+        ranges.sort()  # Older engines sort the ranges.
+    return IdMap(tuple(ranges))

@@ -56,7 +56,7 @@ _NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,127}")
 Names become file names, so the pattern also prevents path traversal by a malicious manager.
 """
 
-_PODMANS_OWN: Final = "podman"
+_PODMAN_DEFAULT_NETWORK: Final = "podman"
 """Name of Podman's default network."""
 
 _LABEL: Final = "overswarm.network"
@@ -66,7 +66,7 @@ _HEADER: Final = """\
 #!/bin/sh
 ''':'
 # Overswarm's plugin for container runtimes, written by its daemon.
-# Podman asks each network's plugin for its version in every command, which a shell answers ten times faster.
+# Podman queries each network's plugin version in every command. A shell answers ten times faster.
 [ "$CNI_COMMAND" != VERSION ] || {{ echo '{version}'; exit; }}
 exec {python} -IS "$0" "$@"
 '''
@@ -104,14 +104,15 @@ class RuntimeFiles:
         elif any((self._root / path).exists() for path in NETAVARK):
             for path in (NETAVARK_PLUGINS, NETAVARK_NETWORKS):
                 public_directory(self._root / path)
-            if usable and not any(map(any, map(_our_cni_files, self._existing(*CNI_NETWORKS)))):
+            directories = self._existing(*CNI_NETWORKS)
+            if usable and not any(list(_our_cni_files(directory)) for directory in directories):
                 _let_podman_choose()
         for directory in self._existing(*CNI_PLUGINS, NETAVARK_PLUGINS):
             _replace(directory / TYPE, self._plugin(), mode=0o755)
         for directory in self._existing(*CNI_NETWORKS):
             wanted = {
                 f"{_PREFIX}{name}.conflist": cni_network(name)
-                for name in usable.keys() - _names_of_others(directory)
+                for name in usable.keys() - _foreign_network_names(directory)
             }
             _replace_all(directory, wanted, _our_cni_files(directory) if prune else ())
         for directory in self._existing(NETAVARK_NETWORKS):
@@ -120,7 +121,7 @@ class RuntimeFiles:
             wanted = {
                 f"{name}.json": netavark_network(name, network)
                 for name, network in usable.items()
-                if name != _PODMANS_OWN and directory / f"{name}.json" not in others
+                if name != _PODMAN_DEFAULT_NETWORK and directory / f"{name}.json" not in others
             }
             _replace_all(directory, wanted, ours if prune else ())
 
@@ -137,7 +138,10 @@ class RuntimeFiles:
             _remove(directory / TYPE)
 
     def _existing(self, *paths: str) -> Iterator[Path]:
-        return (directory for path in paths if (directory := self._root / path).is_dir())
+        for path in paths:
+            directory = self._root / path
+            if directory.is_dir():
+                yield directory
 
     def _plugin(self) -> bytes:
         """Return the plugin's source code with this daemon's socket path filled in."""
@@ -188,7 +192,7 @@ def _let_podman_choose() -> None:
         )
 
 
-def _names_of_others(directory: Path) -> set[str]:
+def _foreign_network_names(directory: Path) -> set[str]:
     """Return the names of the CNI networks in ``directory`` that other programs created.
 
     Podman warns about duplicate names, so these must be avoided.

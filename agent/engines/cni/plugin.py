@@ -45,8 +45,9 @@ def main() -> int:
                 note_refusal(request)
                 break
             time.sleep(0.1)
-    sys.stdout.buffer.write(answer[1:])
-    return int(answer[:1])
+    exit_code, output = answer[:1], answer[1:]
+    sys.stdout.buffer.write(output)
+    return int(exit_code)
 
 
 def note_refusal(request: bytes) -> None:
@@ -54,7 +55,8 @@ def note_refusal(request: bytes) -> None:
     if os.environ.get("CNI_COMMAND") == "ADD":
         name = os.environ.get("CNI_CONTAINERID", "")
     elif sys.argv[1:2] == ["setup"]:
-        name = request.partition(b'"container_id":')[2].lstrip(b' "')[:64].decode(errors="replace")
+        _, _, rest = request.partition(b'"container_id":')
+        name = rest.lstrip(b' "')[:64].decode(errors="replace")
     else:
         return
     if len(name) != 64 or name.strip("0123456789abcdef"):

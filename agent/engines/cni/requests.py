@@ -46,9 +46,15 @@ _REQUIRED: Final = {
 }
 _DEFAULT_ROUTE: Final = {4: "0.0.0.0/0", 6: "::/0"}
 
-_INVALID_VERSION, _INVALID_VARIABLES, _UNDECODABLE, _INVALID_CONFIG, _TRY_AGAIN = 1, 4, 6, 7, 11
-_NOT_AVAILABLE, _LIMITED_CONNECTIVITY, _FAILED = 50, 51, 100
-"""Error codes of CNI; from 100 on they are the plugin's own."""
+# CNI error codes. Codes from 100 upwards are plugin-specific.
+_INVALID_VERSION = 1
+_INVALID_VARIABLES = 4
+_UNDECODABLE = 6
+_INVALID_CONFIG = 7
+_TRY_AGAIN = 11
+_NOT_AVAILABLE = 50
+_LIMITED_CONNECTIVITY = 51
+_FAILED = 100
 
 
 class VersionError(InvalidArgumentError):
@@ -118,8 +124,12 @@ def fields_untrusted(data: bytes) -> dict[str, str]:
 
     They identify the protocol in which to report a malformed body.
     """
-    lines = data.partition(b"\0\0")[0].decode("utf-8", "replace").split("\0")
-    return {name: value for name, _, value in (line.partition("=") for line in lines)}
+    header, _, _ = data.partition(b"\0\0")
+    fields = {}
+    for line in header.decode("utf-8", "replace").split("\0"):
+        name, _, value = line.partition("=")
+        fields[name] = value
+    return fields
 
 
 def read_untrusted(fields: Mapping[str, str], content: Mapping[str, Any]) -> Request:
@@ -137,12 +147,15 @@ def read_untrusted(fields: Mapping[str, str], content: Mapping[str, Any]) -> Req
 
 
 def _cni(fields: Mapping[str, str], config: Mapping[str, Any]) -> Request:
-    command, version = fields["CNI_COMMAND"], config.get("cniVersion")
+    command = fields["CNI_COMMAND"]
+    version = config.get("cniVersion")
     if version not in VERSIONS:
         raise VersionError(
-            f"the configuration has cniVersion {version!r:.20}, but must have {' or '.join(VERSIONS)}"
+            f"the configuration has cniVersion {version!r:.20}, "
+            f"but must have {' or '.join(VERSIONS)}"
         )
-    if missing := [name for name in _REQUIRED.get(command, ()) if not fields.get(name)]:
+    missing = [name for name in _REQUIRED.get(command, ()) if not fields.get(name)]
+    if missing:
         raise VariablesError(f"{command} needs the environment variables {', '.join(missing)}")
     container = fields.get("CNI_CONTAINERID", "")
     interface = fields.get("CNI_IFNAME", "")
@@ -154,20 +167,22 @@ def _cni(fields: Mapping[str, str], config: Mapping[str, Any]) -> Request:
         network = config["name"]
         aliases = list((options.get("aliases") or {}).get(network, ()))
         annotation = (options.get(ANNOTATIONS) or {}).get(ALIASES_ANNOTATION, "")
-        aliases += filter(None, map(str.strip, annotation.split(",")))
-        aliases += filter(None, [arguments.get("NOMAD_GROUP_NAME")])
+        aliases += [alias.strip() for alias in annotation.split(",") if alias.strip()]
+        if nomad_group := arguments.get("NOMAD_GROUP_NAME"):
+            aliases.append(nomad_group)
+        names = [arguments[key] for key in _NAMES if arguments.get(key)]
         attach = _attach_request(
             network=network,
             container=container,
-            name=next(filter(None, map(arguments.get, _NAMES)), ""),
+            name=names[0] if names else "",
             netns=fields.get("CNI_NETNS", ""),
             interface=interface,
             aliases=aliases,
             addresses=[*arguments.get("IP", "").split(","), *(options.get("ips") or ())],
             mac=options.get("mac") or arguments.get("MAC", ""),
             ports=(
-                (each.get("hostIP"), each["hostPort"], each["containerPort"], each.get("protocol"))
-                for each in options.get("portMappings") or ()
+                (port.get("hostIP"), port["hostPort"], port["containerPort"], port.get("protocol"))
+                for port in options.get("portMappings") or ()
             ),
         )
     return Request(
@@ -194,6 +209,16 @@ def _previous(config: Mapping[str, Any]) -> dict[str, Any]:
     return previous
 
 
+def _netavark_ports(content: Mapping[str, Any]) -> Iterable[tuple[str | None, int, int, str]]:
+    """Expand netavark's port ranges to (host address, host port, container port, protocol)."""
+    for mapping in content.get("port_mappings") or ():
+        for offset in range(mapping.get("range") or 1):
+            host_port = mapping["host_port"] + offset
+            container_port = mapping["container_port"] + offset
+            for protocol in (mapping.get("protocol") or "tcp").split(","):
+                yield mapping.get("host_ip"), host_port, container_port, protocol
+
+
 def _netavark(arguments: Mapping[str, str], content: Mapping[str, Any]) -> Request:
     command = arguments.get("1", "")
     if command == "create":
@@ -212,17 +237,7 @@ def _netavark(arguments: Mapping[str, str], content: Mapping[str, Any]) -> Reque
             aliases=options.get("aliases") or (),
             addresses=options.get("static_ips") or (),
             mac=options.get("static_mac") or "",
-            ports=(
-                (
-                    each.get("host_ip"),
-                    each["host_port"] + offset,
-                    each["container_port"] + offset,
-                    protocol,
-                )
-                for each in content.get("port_mappings") or ()
-                for offset in range(each.get("range") or 1)
-                for protocol in (each.get("protocol") or "tcp").split(",")
-            ),
+            ports=_netavark_ports(content),
         )
     return Request(
         command="ADD" if command == "setup" else "DEL",
@@ -260,8 +275,16 @@ def _attach_request(
             raise InvalidArgumentError(f"a container has one IPv{ip.version} address on a network")
         wanted[ip.version] = str(ip)
     own_id = container_id(container)
-    # The id of ctr is its namespace and the name that the user typed.
-    name = name or (container[:12] if container == own_id else container.removeprefix("default-"))
+    if not name:
+        # With ctr, the ID consists of the namespace and the name that the user typed.
+        name = container[:12] if container == own_id else container.removeprefix("default-")
+    # Podman lists the short ID as an alias, but every container has that name anyway.
+    extra_aliases = [alias for alias in aliases if alias not in {name, own_id[:12]}]
+    publish = []
+    # One port over the limit is enough to trigger the error later.
+    for host, published, target, protocol in islice(ports, MAX_PORTS + 1):
+        if published:
+            publish.append(_port(host, published, target, protocol))
     return AttachRequest(
         target=network,
         container_id=own_id,
@@ -271,11 +294,9 @@ def _attach_request(
         ipv4=wanted[4],
         ipv6=wanted[6],
         mac=mac.lower(),
-        # Podman repeats the short id, which is a name of every container anyway.
-        aliases=tuple(dict.fromkeys(each for each in aliases if each not in {name, own_id[:12]})),
+        aliases=tuple(dict.fromkeys(extra_aliases)),
         owner=NetnsOwner.OTHER,
-        # One more than allowed is enough for the error.
-        publish=tuple(_port(*port) for port in islice(ports, MAX_PORTS + 1) if port[1]),
+        publish=tuple(publish),
     )
 
 
@@ -309,7 +330,8 @@ def result(
         subnets = [{"ipnet": address} for address in attachment.addresses]
         # Without a gateway, Podman's API returns "<nil>", which clients cannot parse.
         for subnet in subnets:
-            if gateway := (gateways or {}).get(ipaddress.ip_interface(subnet["ipnet"]).network):
+            cidr = ipaddress.ip_interface(subnet["ipnet"]).network
+            if gateway := (gateways or {}).get(cidr):
                 subnet["gateway"] = str(gateway)
         return {
             "dns_server_ips": [NAME_SERVER],
@@ -318,10 +340,12 @@ def result(
             },
         }
     previous = previous or {}
-    interfaces, dns = previous.get("interfaces", []), previous.get("dns", {})
+    interfaces = previous.get("interfaces", [])
+    dns = previous.get("dns", {})
     ours = {"name": attachment.interface, "mac": attachment.mac, "sandbox": attachment.netns}
     ips = [{"address": address, "interface": len(interfaces)} for address in attachment.addresses]
-    routes = [*previous.get("routes", ()), *({"dst": each} for each in _default_routes(attachment))]
+    routes = list(previous.get("routes", ()))
+    routes += [{"dst": target} for target in _default_routes(attachment)]
     # Our server must come first, because resolvers do not try another server after NXDOMAIN.
     servers = [server for server in dns.get("nameservers") or () if server != NAME_SERVER]
     return {
@@ -356,8 +380,10 @@ def expected_routes(request: Request, attachment: Attachment) -> set[IPNetwork]:
     These are the subnets, and our default routes unless a later plugin has removed them.
     """
     listed = [route.get("dst") for route in request.previous.get("routes", ())]
-    defaults = (each for each in _default_routes(attachment) if each in listed)
-    return {ipaddress.ip_network(each, strict=False) for each in (*attachment.addresses, *defaults)}
+    defaults = (target for target in _default_routes(attachment) if target in listed)
+    return {
+        ipaddress.ip_network(target, strict=False) for target in (*attachment.addresses, *defaults)
+    }
 
 
 def _default_routes(attachment: Attachment) -> list[str]:

@@ -35,7 +35,7 @@ MAX_PARALLEL: Final = 4
 PODMAN_TIMEOUT: Final = 120.0
 
 _ID: Final = re.compile(r"[0-9a-f]{64}")
-_OF_OUR_UNIT: Final = ("INVOCATION_ID", "NOTIFY_SOCKET", "LISTEN_")
+_SYSTEMD_VARIABLES: Final = ("INVOCATION_ID", "NOTIFY_SOCKET", "LISTEN_")
 """Prefixes of the environment variables that are not passed on to Podman.
 
 They would make the container part of the daemon's systemd unit.
@@ -58,7 +58,7 @@ class RefusedContainers:
 
     def ids(self) -> list[str]:
         try:
-            return [each.name for each in self._directory.iterdir() if _ID.fullmatch(each.name)]
+            return [path.name for path in self._directory.iterdir() if _ID.fullmatch(path.name)]
         except OSError:
             return []
 
@@ -83,7 +83,7 @@ class RefusedContainers:
         await after_outages(session, self._due, self._try_all)
 
     async def _try_all(self, attempt: int) -> bool:
-        await asyncio.gather(*(self._try(each, attempt) for each in self.ids()))
+        await asyncio.gather(*(self._try(container_id, attempt) for container_id in self.ids()))
         return not self.ids()
 
     async def _try(self, container_id: str, attempt: int) -> None:
@@ -91,9 +91,9 @@ class RefusedContainers:
             # If this start is refused too, the container is recorded again.
             self.discard(container_id)
             try:
-                for each in await _to_start(container_id):
-                    await _podman("start", each)
-                    log.info("container.restarted", container=each[:12])
+                for waiting_id in await _to_start(container_id):
+                    await _podman("start", waiting_id)
+                    log.info("container.restarted", container=waiting_id[:12])
             except SwarmError as error:
                 log.warning(
                     "container.restart.failed", container=container_id[:12], reason=str(error)
@@ -112,10 +112,11 @@ async def _to_start(container_id: str) -> list[str]:
     """
     if not await _ids(f"id={container_id}"):  # it has been removed, or is another runtime's
         return []
-    found = await _inspect([container_id])
-    if pods := [each["Pod"] for each in found if each.get("IsInfra")]:
-        found = await _inspect(await _ids(f"pod={pods[0]}"))
-    return [each["Id"] for each in found if should_restart(each)]
+    containers = await _inspect([container_id])
+    pods = [container["Pod"] for container in containers if container.get("IsInfra")]
+    if pods:
+        containers = await _inspect(await _ids(f"pod={pods[0]}"))
+    return [container["Id"] for container in containers if should_restart(container)]
 
 
 def should_restart(container: Mapping[str, Any]) -> bool:
@@ -145,7 +146,7 @@ async def _inspect(ids: list[str]) -> Any:
 async def _podman(*words: str) -> str:
     """Run ``podman`` and return its output. The API is not used, because few hosts enable it."""
     environment = {
-        key: text for key, text in os.environ.items() if not key.startswith(_OF_OUR_UNIT)
+        key: text for key, text in os.environ.items() if not key.startswith(_SYSTEMD_VARIABLES)
     }
     return await output(
         f"podman {words[0]}", *UNPROTECTED, "podman", *words, env=environment, within=PODMAN_TIMEOUT

@@ -217,14 +217,13 @@ def check_interface(
             raise NotFoundError(f"interface {name} is missing from the container")
         if not link.up:
             raise HostError(f"interface {name} is down")
-        found = {address for index, address in netlink.addresses() if index == link.index}
-        reached = {
-            route.target
-            for version in {each.version for each in routes}
-            for route in netlink.routes(version)
-            if route.kind == RTN_UNICAST
-        }
-    if missing := sorted(map(str, addresses - found)):
+        assigned = {address for index, address in netlink.addresses() if index == link.index}
+        reached = set()
+        for version in {target.version for target in routes}:
+            for route in netlink.routes(version):
+                if route.kind == RTN_UNICAST:
+                    reached.add(route.target)
+    if missing := sorted(map(str, addresses - assigned)):
         raise HostError(f"interface {name} lacks the address {', '.join(missing)}")
     if missing := sorted(map(str, routes - reached)):
         raise HostError(f"the container has no route to {', '.join(missing)}")
