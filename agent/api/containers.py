@@ -50,9 +50,7 @@ class Containers:
     async def create(
         self, spec: ContainerSpec, networks: Sequence[AttachRequest], publish: Sequence[str]
     ) -> Container:
-        """Create a container's namespaces; :meth:`start` attaches its networks and starts its
-        command.
-        """
+        """Create a container's namespaces. Its networks are attached later, by :meth:`start`."""
         if len(networks) > MAX_NETWORKS:
             raise InvalidArgumentError(f"a container can be on at most {MAX_NETWORKS} networks")
         if len({request.target for request in networks}) != len(networks):

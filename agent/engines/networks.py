@@ -120,10 +120,7 @@ class EngineNetworks:
                     await self._remove(copy)
 
     async def _synchronize(self, in_use: Callable[[], Collection[str]]) -> bool:
-        """Reconcile the engine's networks with the swarm's.
-
-        Return whether all changes succeeded.
-        """
+        """Create and remove Docker networks as needed. Return whether all changes succeeded."""
         if self.attachable is None or not await self._docker.can_have_networks():
             return True
         async with self._lock:

@@ -3,6 +3,9 @@
 In 0.3.0, the socket has its own keeper process. When the daemon exits, that keeper runs
 ``agent/api/standby.py LISTENER CONTROL PATH INODE COMMAND...`` from whichever release is installed.
 It sends the listener together with one byte, and exits when it receives a byte in reply.
+
+Compatibility with 0.3 and earlier: this is the module's only purpose. Do not rename it, because a
+running daemon treats the disappearance of this file as a downgrade to 0.3.0.
 """
 
 from __future__ import annotations
@@ -41,9 +44,7 @@ async def offer(held: Held, control: socket.socket | None = None) -> None:
 
 
 def leave_if_downgraded(held: Held) -> None:
-    """Start the keeper process of release 0.3.0 if that release has been installed over
-    this one.
-    """
+    """Start the keeper process of release 0.3.0 if that release has replaced this one."""
     if not Path(__file__).exists():
         with contextlib.suppress(OSError), _listen(held) as control:
             descriptors = (held.sockets[0].fileno(), control.fileno())

@@ -2,7 +2,7 @@
 
 ::
 
-    podman, containerd ...  -- CNI or netavark -->  plugin  -- cni.sock -->  server  -->  agent.networks
+    runtime  -- CNI or netavark -->  plugin  -- cni.sock -->  server  -->  agent.networks
 
 Start reading at ``server``.
 
