@@ -1,11 +1,16 @@
-"""Docker's formats, shared by the agent and the API process.
+"""Docker's API and data formats, shared by the agent and the API process.
 
-- ``client`` calls a container engine, and ``frames`` reads its output streams.
-- ``convert`` translates between SwarmKit's messages and Docker's JSON, whose keys ``json_fields`` lists.
+Start reading at ``client`` or ``convert``.
+
+- ``client`` calls a container engine. ``upgrade`` opens raw streams to it, and ``frames`` encodes
+  and decodes container output.
+- ``convert`` translates between SwarmKit's messages and Docker's JSON, using the tables in
+  ``json_fields``. ``times`` formats timestamps.
 - ``template`` implements Go templates, with ``template_functions``, ``template_costs``,
   ``go_format`` and ``go_literals``.
-  ``task_templates`` expands those of services, secrets and configs.
-- ``process`` reads the command line and the configuration file of dockerd.
-- ``jobs`` says what a zero means in the spec of a job.
-- ``predefined`` has the networks ``host`` and ``bridge``, and ``network_options`` the options of overlay networks.
+- ``task_templates`` expands the templates in services, secrets and configs.
+- ``process`` reads dockerd's command line and configuration file.
+- ``jobs`` interprets zero values in job specs.
+- ``predefined`` defines the networks ``host`` and ``bridge``.
+- ``network_options`` lists the driver options of overlay networks.
 """

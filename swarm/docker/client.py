@@ -30,9 +30,12 @@ class EngineError(SwarmError):
 
 
 class Engine:
-    """The engine behind one socket. Its methods raise UnavailableError while the engine does not answer.
+    """An HTTP client for the Docker or Podman engine on a Unix socket.
 
-    Without ``chunked``, it speaks HTTP/1.0. That is faster for logs, where each line would be a chunk.
+    Methods raise UnavailableError if the engine does not respond.
+
+    With ``chunked=False``, the client uses HTTP/1.0. That is faster for logs, where each line would
+    be a separate chunk.
     """
 
     def __init__(self, path: Path, *, timeout: float = 30.0, chunked: bool = True) -> None:
@@ -58,7 +61,7 @@ class Engine:
         headers: Mapping[str, str] | None = None,
         timeout: float | None = None,  # noqa: ASYNC109  # aiohttp enforces it
     ) -> Any:  # JSON
-        """Return the JSON that the engine answers, or None if it answers nothing.
+        """Send a request and return the decoded JSON response, or None if the body is empty.
 
         Raises:
             EngineError: the engine rejected the call; its message is for users.
@@ -66,7 +69,7 @@ class Engine:
         limit = aiohttp.ClientTimeout(total=timeout) if timeout is not None else None
         async with self._request(method, path, body, query, headers, limit) as response:
             data = await _read(response)
-            if data.strip() in {b"", b"OK"}:  # the latter is Podman's
+            if data.strip() in {b"", b"OK"}:  # Podman sends "OK".
                 return None
             try:
                 return json.loads(data)
@@ -76,20 +79,22 @@ class Engine:
                 ) from error
 
     async def ping(self) -> Mapping[str, str]:
-        """Return the headers by which clients choose an API version and how to build images."""
+        """Ping the engine and return the response headers, such as the API and builder versions."""
         async with self._request("GET", "/_ping", None, None, None, None) as response:
             return response.headers
 
     async def forward(
         self, method: str, path: str, body: object, *, patient: bool = False
     ) -> tuple[int, str, bytes]:
-        """Return status, content type and content of an answer, also of a refusal.
+        """Forward a request and return the response's status, content type and body.
+
+        An error status does not raise an exception.
 
         Args:
             method: GET, POST or DELETE.
-            path: with the query, as a client has sent it.
+            path: the URL-encoded path and query string.
             body: JSON, or None.
-            patient: wait as long as the engine takes.
+            patient: disables the response timeout.
         """
         url, limit = URL(path, encoded=True), _ENDLESS if patient else self._http.timeout
         try:
@@ -109,14 +114,14 @@ class Engine:
         query: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> AsyncIterator[aiohttp.StreamReader]:
-        """Return the content of an answer that has no end, such as events and logs."""
+        """Open a streaming response, such as events or logs, without a read timeout."""
         async with self._request(method, path, body, query, headers, _ENDLESS) as response:
             yield response.content
 
     async def events(
         self, filters: Mapping[str, list[str]], *, since: float | None = None
     ) -> AsyncGenerator[dict[str, Any]]:
-        """Follow the engine's events until the connection ends, from now on or from a Unix time."""
+        """Yield engine events until the connection closes, optionally from Unix time ``since``."""
         query = {"filters": json.dumps(filters)}
         if since is not None:
             query["since"] = f"{since:.6f}"
@@ -166,7 +171,7 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
 
 
 def error_message(data: bytes) -> str:
-    """Return the reason in the body of a refusal."""
+    """Extract the message from the body of an Engine API error response."""
     try:
         return str(json.loads(data)["message"])
     except (ValueError, KeyError, TypeError):

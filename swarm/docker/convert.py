@@ -1,7 +1,7 @@
-"""SwarmKit's messages as JSON objects of Docker's API, and back.
+"""Converts between SwarmKit's protobuf messages and the JSON objects of Docker's API.
 
-:mod:`swarm.docker.json_fields` lists the fields. What a client reads and sends back unchanged must become the same
-message again: any difference in a task's spec would restart the task.
+:mod:`swarm.docker.json_fields` lists the fields. A round trip through JSON must produce the same
+message, because any difference in a task's spec would restart the task.
 """
 
 from __future__ import annotations
@@ -34,30 +34,30 @@ Json = dict[str, Any]
 M = TypeVar("M", bound=Message)
 
 MAX_SHOWN: Final = 256
-"""Characters of an invalid value in an error."""
+"""Maximum number of characters of an invalid value that an error message quotes."""
 
 _SECOND: Final = 1_000_000_000
 _SECRET_KEYS: Final = frozenset({"data", "signingcakey"})
-"""Errors never quote their values."""
+"""JSON keys whose values must never appear in error messages."""
 _DASHED: Final = frozenset({"RestartCondition", "UpdateOrder"})
-"""Enumerations whose values have dashes in Docker's API; others have underscores, or one word."""
+"""Enums whose values use dashes instead of underscores in Docker's API."""
 
 _WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
-"""Between two words, as in ``StopGracePeriod`` and ``ExternalCAProtocol``."""
+"""Matches word boundaries in names such as ``StopGracePeriod`` and ``ExternalCAProtocol``."""
 
 _Writer = Callable[[Any, Json], None]
 _Reader = Callable[[Any, Any, str], None]
 
 
 def to_json(message: Message) -> Json:
-    """Return the JSON form of a message."""
+    """Convert a SwarmKit message to a JSON object of Docker's API."""
     return _form(message.DESCRIPTOR.name).write(message)
 
 
 def to_text(message: Message) -> str:
-    """Return the JSON form of a message as text, for a list.
+    """Serialize a SwarmKit message as JSON text, for use in a list response.
 
-    Clients ask for the same lists again and again, so the texts of objects are remembered.
+    Results are cached, because clients request the same lists repeatedly.
     """
     return _text(message.DESCRIPTOR.name, message.SerializeToString())
 
@@ -75,7 +75,10 @@ def _text(name: str, data: bytes) -> str:
 
 
 def _drop_invalid_name_servers(spec: specs_pb2.TaskSpec) -> None:
-    """Docker's client 29 refuses a whole list if one name server is not an IP address."""
+    """Remove name servers that are not IP addresses from a task spec.
+
+    Docker 29's client rejects an entire list response if it contains one.
+    """
     servers = spec.container.dns_config.nameservers
     if servers:
         valid = []
@@ -87,7 +90,7 @@ def _drop_invalid_name_servers(spec: specs_pb2.TaskSpec) -> None:
 
 
 def from_json(kind: type[M], data: object) -> M:
-    """Return the message that a client describes; names of fields match in any case.
+    """Build a SwarmKit message from Docker's JSON. Keys are case-insensitive.
 
     Raises:
         InvalidArgumentError: a value is invalid; the text names it.
@@ -98,15 +101,15 @@ def from_json(kind: type[M], data: object) -> M:
 
 
 def unknown_keys(kind: type[Message], data: object) -> list[str]:
-    """Return the paths of the keys that have a value in ``data``, but that :func:`from_json` does not know."""
+    """Return the paths of the non-empty keys in ``data`` that :func:`from_json` would ignore."""
     return list(_form(kind.DESCRIPTOR.name).unknown_keys(data, ""))
 
 
 def fields(data: object, name: str = "the body") -> Json:
-    """Return the values of a JSON object by their names in lower case; null has none.
+    """Return a copy of a JSON object with lowercase keys. Null counts as an empty object.
 
     Raises:
-        InvalidArgumentError: ``data`` is something else.
+        InvalidArgumentError: ``data`` is neither an object nor null.
     """
     if data is None:
         return {}
@@ -121,7 +124,7 @@ def rfc3339(time: Any) -> str:
 
 
 def _seconds(text: str) -> dict[str, int]:
-    """Parse what :func:`rfc3339` writes."""
+    """Parse an RFC 3339 time in UTC into the fields of a protobuf ``Timestamp``."""
     whole, _, fraction = text.removesuffix("Z").partition(".")
     time = datetime.fromisoformat(whole).replace(tzinfo=UTC)
     if time.year == 1:
@@ -130,14 +133,14 @@ def _seconds(text: str) -> dict[str, int]:
 
 
 class _Form:
-    """How to convert one type of message."""
+    """Converts one protobuf message type to and from JSON."""
 
     def __init__(self, name: str) -> None:
         self.writers: list[_Writer] = []
         self.readers: dict[str, _Reader] = {}
-        """By the key in lower case."""
+        """The functions that copy a JSON value into the message, by lowercase key."""
         self.inner: dict[str, _Form] = {}
-        """The forms of the values that are objects, by the key in lower case."""
+        """The converters for nested JSON objects, by lowercase key."""
         self._other_keys = OTHER_KEYS.get(name, "").lower().split()
         self._complete = _COMPLETE.get(name)
         self._parse = _PARSE.get(name)
@@ -178,12 +181,15 @@ class _Form:
                 elif value and name not in self.readers and name not in self._other_keys:
                     yield f"{path}{key}"
                 elif value and f"{path}{key}".lower().endswith("reservations.pids"):
-                    yield f"{path}{key}"  # limits have the same form, but only they have this key
+                    yield f"{path}{key}"  # Pids is valid in Limits, but not in Reservations.
 
 
 @functools.cache
 def _form(name: str, message_name: str = "") -> _Form:
-    """Return a form, which is that of the message with the same name unless another is given."""
+    """Build the JSON converter that ``FORMS[name]`` describes.
+
+    ``message_name`` is the protobuf message type, and defaults to ``name``.
+    """
     form, descriptor = _Form(name), _find(message_name or name)
     for text in FORMS[name].split():
         entry = text.rstrip("!~?")
@@ -216,7 +222,7 @@ def _find(name: str) -> Descriptor:
 
 
 def _add_group(form: _Form, key: str, inner: _Form) -> None:
-    """Add an object with fields of the same message."""
+    """Extend a converter so that it groups some of the message's fields under ``key``."""
 
     def write(message: Any, result: Json) -> None:
         result[key] = inner.write(message)
@@ -227,7 +233,7 @@ def _add_group(form: _Form, key: str, inner: _Form) -> None:
 
 
 def _add_flat(form: _Form, field_name: str, descriptor: Descriptor) -> None:
-    """Add the keys of a nested message."""
+    """Extend a converter so that it flattens a nested message into the parent JSON object."""
     message_type = descriptor.fields_by_name[field_name].message_type
     assert message_type is not None  # noqa: S101  # by the definition of forms
     inner = _form(message_type.name)
@@ -244,6 +250,7 @@ def _add_flat(form: _Form, field_name: str, descriptor: Descriptor) -> None:
 def _field(
     key: str, field: FieldDescriptor, *, always: bool, is_text: bool
 ) -> tuple[_Writer, _Reader]:
+    """Return the functions that write a protobuf field to JSON and read it from JSON."""
     name, kind = field.name, field.message_type
     is_map = kind is not None and kind.GetOptions().map_entry
     to_value, from_value = (dict, _strings) if is_map else _element(field, is_text=is_text)
@@ -265,7 +272,8 @@ def _field(
             result[key] = times.NO_TIME if to_value is rfc3339 else {}
 
     def read(message: Any, value: Any, path: str) -> None:
-        if value or field.containing_oneof is None:  # else it would replace the one that is set
+        # An empty value must not displace the member of a oneof that is set.
+        if value or field.containing_oneof is None:
             setattr(message, name, from_value(value, path))
 
     def read_map(message: Any, value: Any, path: str) -> None:
@@ -277,7 +285,7 @@ def _field(
         getattr(message, name).extend([from_value(value, path) for value in values])
 
     def read_message(message: Any, value: Any, path: str) -> None:
-        if value != {} or not always:  # else this stands for an absent one
+        if value != {} or not always:  # For a key that is always written, {} means unset.
             getattr(message, name).CopyFrom(from_value(value, path))
 
     if is_map:
@@ -290,7 +298,7 @@ def _field(
 
 
 def _without_zero(key: str, write: _Writer, read: _Reader) -> tuple[_Writer, _Reader]:
-    """Return a conversion that treats a zero as absent, in both directions."""
+    """Wrap a field's JSON writer and reader so that both treat zero as absent."""
 
     def write_nonzero(message: Any, result: Json) -> None:
         write(message, result)
@@ -307,7 +315,7 @@ def _without_zero(key: str, write: _Writer, read: _Reader) -> tuple[_Writer, _Re
 def _element(
     field: FieldDescriptor, *, is_text: bool
 ) -> tuple[Callable[[Any], Any], Callable[[Any, str], Any]]:
-    """Return how to write and read one value of a field."""
+    """Return the functions that convert a single value of a field to and from JSON."""
     kind = field.message_type
     if kind is not None:
         return _special(kind) or _nested(kind)
@@ -326,12 +334,12 @@ def _element(
 
 
 def _int64(value: int) -> int:
-    """Clamp a number: Docker's client refuses a whole list if one does not fit its type."""
+    """Clamp a number to the int64 range. Docker's client rejects a response that overflows it."""
     return max(-(1 << 63), min(value, (1 << 63) - 1))
 
 
 def _shortest(value: float) -> float:
-    """Return the shortest decimal that stands for a 32-bit float: 0.4, not 0.4000000059604645."""
+    """Return the shortest decimal form of a 32-bit float: 0.4, not 0.4000000059604645."""
     if value.is_integer():
         return int(value)
     stored = struct.pack("f", value)
@@ -353,7 +361,7 @@ def _nested(kind: Descriptor) -> tuple[Callable[[Any], Any], Callable[[Any, str]
 def _special(
     kind: Descriptor,
 ) -> tuple[Callable[[Any], Any], Callable[[Any, str], Any]] | None:
-    """Return the conversion of a well-known type, which is a plain value in JSON."""
+    """Return the JSON conversions for a protobuf well-known type, or None for other types."""
     create = _message_class(kind)
     match kind.full_name:
         case "google.protobuf.Timestamp":
@@ -397,7 +405,7 @@ def _strings(value: Any, _: str) -> Any:
     return dict(value)
 
 
-# What is arranged differently in the two forms
+# Fields whose structure differs between protobuf and JSON
 
 
 def _complete_service_spec(message: specs_pb2.ServiceSpec, result: Json) -> None:
@@ -511,7 +519,7 @@ def _complete_network_spec(message: specs_pb2.NetworkSpec, result: Json) -> None
 
 
 def _complete_tmpfs(message: specs_pb2.TmpfsOptions, result: Json) -> None:
-    """Add the options, unless they are not lists of strings: no client could read those."""
+    """Add tmpfs mount options to the JSON, omitting malformed ones that clients cannot parse."""
     with contextlib.suppress(ValueError, TypeError, RecursionError):
         options = json.loads(message.options)
         if options == [list(map(str, option)) for option in options]:

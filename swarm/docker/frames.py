@@ -1,4 +1,7 @@
-"""Output of containers as the Engine API sends it: frames with 1 byte for the stream, 3 zeros, 4 for the length, and text."""
+"""Encodes and decodes the Engine API's multiplexed stream of container output.
+
+A frame consists of a stream number (1 byte), three zero bytes, a length (4 bytes) and the data.
+"""
 
 from __future__ import annotations
 
@@ -10,21 +13,21 @@ _STREAMS: Final = {0: "stdin", 1: "stdout", 2: "stderr"}
 _NUMBERS: Final = {name: number for number, name in _STREAMS.items()}
 
 ERROR_STREAM: Final = 3
-"""The stream of the server's own error, with which the output ends."""
+"""Stream number of a frame that reports a server error and ends the output."""
 
 
 def frame(stream: str, data: bytes) -> bytes:
-    """Return output of a stream (``stdout`` or ``stderr``) as a frame."""
+    """Encode ``stdout`` or ``stderr`` data as a frame of Docker's multiplexed stream."""
     return _HEAD.pack(_NUMBERS[stream], len(data)) + data
 
 
 def error_frame(text: bytes) -> bytes:
-    """Return the frame that makes a client fail with a text."""
+    """Encode an error frame, which makes the Docker client fail with the message ``text``."""
     return _HEAD.pack(ERROR_STREAM, len(text)) + text
 
 
 def split_frames(data: bytes) -> tuple[list[tuple[str, bytes]], bytes]:
-    """Return stream and text of the complete frames in a buffer, and the rest of it."""
+    """Decode a buffer into (stream name, data) frames, and also return the leftover bytes."""
     frames, start = [], 0
     while start + _HEAD.size <= len(data):
         number, length = _HEAD.unpack_from(data, start)

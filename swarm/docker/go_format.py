@@ -1,7 +1,7 @@
 """Formats values as Go's ``fmt`` package does.
 
-Python's values stand for Go's: ``int``, ``float64``, ``string``, ``bool``, ``[]byte``, nil, slices and maps. The classes here stand
-for the types that Python lacks.
+Python's values stand for Go's: ``int``, ``float64``, ``string``, ``bool``, ``[]byte``, nil, slices
+and maps. The classes here stand for the types that Python lacks.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _NO_BACKQUOTES: Final = re.compile("[\x00-\x08\x0a-\x1f`\x7f\ufeff\udc80-\udcff]
 
 
 class Struct(dict[str, Any]):
-    """The fields of a struct, in order. A plain mapping is a map.
+    """A Go struct, represented as a dict of its fields in order. Other mappings are Go maps.
 
     Attributes:
         zeros: the values of fields that the dict may lack, because JSON omits them.
@@ -43,7 +43,7 @@ class Struct(dict[str, Any]):
 
 
 class Stringer:
-    """A value with its own text for ``%v``, ``%s`` and ``%q``."""
+    """A value that formats itself for ``%v``, ``%s`` and ``%q``, like Go's ``fmt.Stringer``."""
 
     __slots__ = ()
 
@@ -67,7 +67,7 @@ NIL: Final = _NilPointer()
 
 
 class Byte(int):
-    """An element of a string."""
+    """A Go ``byte``, which results from indexing a string."""
 
 
 class NumericString(str):
@@ -78,7 +78,10 @@ class NumericString(str):
 
 @dataclass(frozen=True, slots=True)
 class _Verb:
-    """A verb with its flags. With ``%v``, ``#`` becomes ``as_source`` and ``+`` becomes ``with_names``."""
+    """A parsed formatting directive: a verb such as ``%d`` with its flags, width and precision.
+
+    For ``%v``, the flag ``#`` sets ``as_source`` and the flag ``+`` sets ``with_names``.
+    """
 
     letter: str = "v"
     flags: str = ""
@@ -104,14 +107,15 @@ _PLAIN: Final = _Verb()
 
 
 def show(value: object) -> str:
-    """Return a value as ``%v`` does."""
-    if type(value) is list and set(map(type, value)) == {str}:  # split can make it very long
+    """Format a value like Go's ``%v``."""
+    # Fast path: split can produce very long lists.
+    if type(value) is list and set(map(type, value)) == {str}:
         return f"[{' '.join(value)}]"
     return value if type(value) is str else "".join(_argument(value, _PLAIN))
 
 
 def sprint(*values: object) -> str:
-    """Concatenate values, with a space between two that are not strings."""
+    """Concatenate values like Go's ``fmt.Sprint``, with spaces between adjacent non-strings."""
     return "".join(
         show(value) if isinstance(before, str) or isinstance(value, str) else f" {show(value)}"
         for before, value in pairwise(("", *values))
@@ -119,7 +123,10 @@ def sprint(*values: object) -> str:
 
 
 def sprintf(form: str, values: Sequence[object], spend: Callable[[int], None]) -> str:
-    """Format values. ``spend`` gets the length of each piece of the result, and may raise to end the work."""
+    """Format values like Go's ``fmt.Sprintf``.
+
+    ``spend`` is called with the length of each piece of output, and may raise to abort.
+    """
     pieces = []
     for piece in _Formatter(values).pieces(form):
         spend(len(piece))
@@ -128,7 +135,7 @@ def sprintf(form: str, values: Sequence[object], spend: Callable[[int], None]) -
 
 
 def type_name(value: object) -> str:
-    """Return the Go type of a value. That of a slice or map is inferred from its elements."""
+    """Return the name of a value's Go type, inferring the element type of slices and maps."""
     if isinstance(value, Struct):
         return "struct"
     if isinstance(value, Mapping):
@@ -144,7 +151,7 @@ def _element_type(items: Iterable[object]) -> str:
 
 
 class _Formatter:
-    """Assigns values to the directives of a format. Like Go, it reports mistakes in the result."""
+    """Applies a format string to its arguments. As in Go, errors are written into the output."""
 
     def __init__(self, values: Sequence[object]) -> None:
         self._values = values
@@ -193,7 +200,7 @@ class _Formatter:
             yield from _argument(self._values[self._next - 1], verb)
 
     def _seek(self, index: str | None) -> None:
-        """Continue at the value that ``[N]`` names."""
+        """Select the next argument from an explicit index such as ``[2]``, if there is one."""
         if index:
             self._is_reordered = True
             digits = index[1:-1]
@@ -203,7 +210,7 @@ class _Formatter:
                 self._has_bad_index = True
 
     def _number(self, index: str | None, text: str | None, *, is_width: bool = True) -> int | None:
-        """Return a width or precision; None if ``*`` finds no suitable value."""
+        """Return a directive's width or precision, or None if ``*`` has no valid argument."""
         self._seek(index)
         if text != "*":
             self._has_bad_index |= bool(is_width and index and text)
@@ -252,7 +259,7 @@ def _bad_verb(value: object, verb: _Verb) -> Iterator[str]:
 
 
 def _collection(value: Mapping[str, Any] | Sequence[Any], verb: _Verb) -> Iterator[str]:
-    """Apply a verb to each element."""
+    """Format a slice, map or struct by applying the verb to each element."""
     is_struct, has_keys = isinstance(value, Struct), isinstance(value, Mapping)
     if verb.as_source or is_struct:
         yield (type_name(value) if verb.as_source else "") + "{"
@@ -350,7 +357,10 @@ def _float(value: float, verb: _Verb) -> str | None:
 
 
 def shortest(value: float, low: int, high: int) -> str:
-    """Return the fewest digits that identify a number, with an exponent unless that is from ``low`` to below ``high``."""
+    """Format a float with the fewest digits that identify it uniquely.
+
+    Scientific notation is used unless ``low <= exponent < high``.
+    """
     from decimal import Decimal
 
     number = Decimal(repr(value)).normalize()
@@ -372,7 +382,7 @@ def _hexadecimal(value: float, precision: int | None) -> str:
 
 
 def _with_point(text: str, significant: int) -> str:
-    """Add a decimal point, and zeros up to a number of significant digits, as the flag ``#`` does."""
+    """Apply Go's ``#`` flag to a float: add a decimal point and pad to ``significant`` digits."""
     mantissa, mark, exponent = text.partition("p" if "p" in text else "e")
     count = 1 if mantissa == "0" else len(mantissa.replace(".", "").lstrip("0"))
     return mantissa + "." * ("." not in mantissa) + "0" * (significant - count) + mark + exponent

@@ -1,6 +1,7 @@
 """Reads and writes Go's literals: numbers, strings and characters.
 
-Go's strings are bytes. Here they are ``str``, with a lone surrogate for each byte that is not UTF-8.
+Go's strings are bytes. Here they are ``str``, with a lone surrogate for each byte that is not
+UTF-8.
 """
 
 from __future__ import annotations
@@ -42,12 +43,12 @@ def is_raw_byte(character: str) -> bool:
 
 
 def map_characters(convert: Callable[[str], str], text: str) -> str:
-    """Convert every character of a text, with one call for each distinct one."""
+    """Apply ``convert`` to every character of a string, calling it once per distinct character."""
     return text.translate({ord(character): convert(character) for character in set(text)})
 
 
 def parse_number(word: str) -> int | float:
-    """Return the value of an integer or floating-point literal; raise ValueError if it is invalid or too large."""
+    """Parse a Go integer or float literal. Raise ValueError if it is invalid or too large."""
     plain = word.replace("_", "")
     if found := _INTEGER.fullmatch(word):
         integer = int(plain, 8 if found["octal"] else 0)
@@ -64,14 +65,14 @@ def parse_number(word: str) -> int | float:
 
 
 def parse_string(word: str) -> str:
-    """Return the value of a literal in double quotes or backquotes; raise ValueError if it is invalid."""
+    """Parse a Go string literal, quoted or raw. Raise ValueError if it is invalid."""
     if word[0] == "`":
         return word[1:-1].replace("\r", "")
     return from_bytes(to_bytes(_ESCAPE.sub(lambda match: _unescape(match[1], '"/'), word[1:-1])))
 
 
 def parse_character(word: str) -> int:
-    """Return the code of a literal in single quotes; raise ValueError if it is invalid."""
+    """Parse a Go rune literal into its code point. Raise ValueError if it is invalid."""
     text = _ESCAPE.sub(lambda match: _unescape(match[1], "'"), word[1:-1])
     if len(text) != 1:
         raise ValueError(word)
@@ -97,7 +98,7 @@ def is_code_point(number: int) -> bool:
 
 
 def quote(text: str, mark: str = '"', *, ascii_only: bool = False) -> str:
-    """Return the literal for a string, or with the mark ``'`` for a character."""
+    """Quote ``text`` as a Go string literal, or as a rune literal if ``mark`` is ``'``."""
 
     def escape(character: str) -> str:
         code = ord(character)

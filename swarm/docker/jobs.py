@@ -1,9 +1,9 @@
-"""What a zero means in the spec of a replicated job.
+"""Distinguishes an explicit zero from an unset number in the spec of a replicated job.
 
-In Docker it means "none": a job with no completions is parked. Protobuf cannot tell a zero from an absent number, and
-our managers read both as the default, on which stored jobs and gRPC clients rely. So a spec that comes from Docker's
-API or files and has a zero is marked. The mark is an entry in ``Annotations.indices``, which Docker's API does not show
-and every release stores unchanged.
+Docker takes zero literally: a job with zero completions runs nothing. Protobuf cannot distinguish
+zero from unset, and our managers treat both as the default. Stored jobs and gRPC clients rely on
+that. A spec with a zero is therefore marked if it comes from Docker's API or files. The mark is an
+entry in ``Annotations.indices``, which Docker's API hides and every release stores unchanged.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ def job_size(spec: ServiceSpec | specs_pb2.ServiceSpec) -> JobSize:
 
 
 def take_literally(spec: specs_pb2.ServiceSpec) -> None:
-    """Give the numbers of a replicated job the meaning that they have in Docker; other specs stay unchanged."""
+    """Mark a replicated job's spec so that zero counts mean zero, as in Docker.
+
+    Other specs are left unchanged.
+    """
     job = spec.replicated_job
     if spec.HasField("replicated_job") and job_size(spec) != (
         job.max_concurrent,

@@ -1,18 +1,19 @@
-"""Which fields of SwarmKit's messages Docker's API shows, and under which names.
+"""Tables that map the fields of SwarmKit's messages to the JSON keys of Docker's API.
 
 Each form lists the keys of a JSON object in Docker's order:
 
 - ``StopGracePeriod``: the field ``stop_grace_period``.
 - ``DriverOpts=driver_attachment_opts``: a field whose name differs.
 - ``Labels!``: present even if it is empty.
-- ``Consistency?``: an enumeration that is left out while it has its first value, or a duration for which Docker makes no
-  difference between zero and absent.
+- ``Consistency?``: an enumeration that is left out while it has its first value, or a duration for
+  which Docker makes no difference between zero and absent.
 - ``CACert=ca_cert~``: bytes that are text; others are base64.
 - ``*annotations``: the keys of the nested message, on the same level.
 - ``Mode:ServiceMode``: an object with fields of the same message, in the form ``ServiceMode``.
 
-Every field of these messages is in its form or in ``UNLISTED``; a test checks that. ``ServiceAnnotations`` of a task is
-our addition: it saves the ``swarm`` command a call for each service.
+Every field of these messages is in its form or in ``UNLISTED``; a test checks that.
+``ServiceAnnotations`` of a task is our addition: it saves the ``swarm`` command a call for each
+service.
 
 Source: moby ``api/types/swarm``.
 """
@@ -157,7 +158,7 @@ UNLISTED: Final = {
     "NetworkAttachmentConfig": "addresses",
     "NodeSpec": "membership",
 }
-"""Fields of specs that are in no form."""
+"""Protobuf fields that are deliberately missing from ``FORMS``, by message type."""
 
 OTHER_KEYS: Final = {
     "Mount": "ImageOptions ClusterOptions",
@@ -166,4 +167,7 @@ OTHER_KEYS: Final = {
     "TaskSpec": "Runtime PluginSpec ProcessSpec GenericSpec",
     "TmpfsOptions": "Options",
 }
-"""Keys in requests that have no field of their own: :mod:`swarm.docker.convert` reads or refuses them."""
+"""JSON request keys without a matching protobuf field, by message type.
+
+:mod:`swarm.docker.convert` handles or rejects them.
+"""

@@ -1,4 +1,4 @@
-"""The driver options that overlay networks have. Like Docker, managers also store others."""
+"""The driver options of overlay networks. As in Docker, unknown options are stored too."""
 
 from __future__ import annotations
 
@@ -8,13 +8,16 @@ from swarm.contract import ENCRYPTED_OPTION, LAYER2_OPTION, MTU_OPTION, VNI_OPTI
 from swarm.settings.network_options import OPTIONS
 
 OVERLAY_OPTIONS: Final = (ENCRYPTED_OPTION, MTU_OPTION, VNI_OPTION, LAYER2_OPTION, "dsr", *OPTIONS)
-"""``dsr`` makes Docker engines keep the address of a service's client, which our nodes always do."""
+"""The recognized driver options of overlay networks.
+
+``dsr`` makes Docker engines preserve the client's source address, which our nodes always do.
+"""
 
 WINDOWS_OPTIONS: Final = "com.docker.network.windowsshim."
 """Prefix of the options that Docker engines on Windows read."""
 
 SERIAL_OPTION: Final = "com.docker.network.ipam.serial"
-"""The only IPAM option: addresses are allocated in order, which is always so in a swarm."""
+"""The only recognized IPAM option. It requests sequential allocation, which a swarm always uses."""
 
 
 def is_overlay_option(key: str) -> bool:

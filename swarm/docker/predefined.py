@@ -1,7 +1,8 @@
 """The networks ``host`` and ``bridge``, which exist on every engine and which services may use.
 
-Managers store them, with a label, when the first service needs them. Their ids are fixed, because clients look up a
-network's id before they create the service. A cluster that came from Docker Swarm keeps the ids that it had there.
+Managers store them, with a label, when the first service needs them. Their ids are fixed, because
+clients look up a network's id before they create the service. A cluster that came from Docker Swarm
+keeps the ids that it had there.
 """
 
 from __future__ import annotations

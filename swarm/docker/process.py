@@ -1,4 +1,4 @@
-"""What dockerd's API does not tell: its process, command line and configuration file."""
+"""Reads dockerd's PID, command line and configuration file, which its API does not expose."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ _CREDENTIALS: Final = struct.Struct("3i")
 
 
 def answering_process(path: Path, timeout: float) -> int:
-    """Return who answers on a socket. Its owner may be another process, such as systemd."""
+    """Return the PID of the process that responds on an Engine API socket.
+
+    The socket may have been created by another process, such as systemd.
+    """
     with socket.socket(socket.AF_UNIX) as client:
         client.settimeout(timeout)
         client.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
@@ -39,6 +42,7 @@ def read_strings(path: Path) -> list[str]:
 
 
 def flag_values(argv: Sequence[str], name: str) -> Iterator[str]:
+    """Yield each value given as ``--name VALUE`` or ``--name=VALUE`` on a command line."""
     for word, following in zip(argv, [*argv[1:], ""], strict=False):
         key, has_value, value = word.partition("=")
         if key == f"--{name}":
@@ -46,6 +50,7 @@ def flag_values(argv: Sequence[str], name: str) -> Iterator[str]:
 
 
 def parse_settings(text: str | None) -> dict[str, Any]:
+    """Parse the content of ``daemon.json``. Raise HostError unless it is empty or an object."""
     with contextlib.suppress(ValueError):
         settings = json.loads((text or "").lstrip("\ufeff").strip().encode() or b"{}")
         if isinstance(settings, dict):
@@ -54,7 +59,7 @@ def parse_settings(text: str | None) -> dict[str, Any]:
 
 
 def name_servers(proc: Path) -> tuple[str, ...]:
-    """Return the setting ``dns`` of the dockerd with this directory in ``/proc``.
+    """Return the DNS servers that dockerd is configured with, given its ``/proc`` directory.
 
     Raises:
         HostError, OSError: its configuration cannot be read.

@@ -1,6 +1,7 @@
 """Templates in services, secrets and configs, such as ``{{.Task.Slot}}``.
 
-Agents expand them for each task. Managers expand them for a sample task, so that a mistake is reported when the service is created.
+Agents expand them for each task. Managers expand them for a sample task, so that a mistake is
+reported when the service is created.
 
 Source: SwarmKit's ``template`` package, and ``validateContainerSpec`` in its control API.
 """
@@ -22,7 +23,7 @@ from swarm.model import Annotations, Driver, NodeDescription, Platform, Task
 DRIVER: Final = "golang"
 """The only template driver for secrets and configs."""
 MAX_PAYLOAD_COST: Final = 8 * MAX_COST
-"""The budget for one secret or config, which may include others."""
+"""Rendering budget for one templated secret or config, including any others that it embeds."""
 
 _SAMPLE_NODE: Final = NodeDescription(
     hostname="node", platform=Platform(architecture="x86_64", os="linux")
@@ -30,7 +31,10 @@ _SAMPLE_NODE: Final = NodeDescription(
 
 
 class _TargetError(TemplateError):
-    """The service lacks a secret or config that a template includes. The message is safe to show."""
+    """A template refers to a secret or config that the service does not have.
+
+    The message is safe to show.
+    """
 
 
 def task_name(task: Task) -> str:
@@ -61,8 +65,8 @@ def expand_container(
 ) -> specs_pb2.ContainerSpec:
     """Return a copy of a container spec with its templates expanded.
 
-    Templates are expanded in the hostname, in the values of environment variables, and in the sources, targets, volume labels and
-    volume driver options of mounts.
+    Templates are expanded in the hostname, in the values of environment variables, and in the
+    sources, targets, volume labels and volume driver options of mounts.
 
     Raises:
         TemplateError: a template is invalid; the message names its field.
@@ -97,7 +101,7 @@ def expand_container(
 
 
 def expand_sample(spec: specs_pb2.ContainerSpec, service: Annotations) -> specs_pb2.ContainerSpec:
-    """Expand a container spec for a sample task of a service, so that managers can validate the result.
+    """Expand a container spec's templates for a sample task, so that it can be validated.
 
     Raises:
         TemplateError: a template is invalid.
@@ -128,17 +132,20 @@ def expand_payload(
     read: Callable[[str, str], bytes | None],
     is_secret: bool = True,
 ) -> bytes:
-    """Return the content of a secret or config for a task. The result may contain secrets: keep it off the disk.
+    """Expand the template in a secret or config for a task.
+
+    The result may contain secrets, so do not write it to disk.
 
     Args:
         data: the stored content.
         templating: its template driver; without one, ``data`` is returned unchanged.
-        spec: the task's container before expansion. ``secret`` and ``config`` look up their argument among its
-            targets, and ``env`` in its expanded environment.
+        spec: the task's container before expansion. ``secret`` and ``config`` look up their
+            argument among its targets, and ``env`` in its expanded environment.
         task: the task.
         node: the node that runs the task.
-        read: takes ``"secret"`` or ``"config"`` and an ID; returns the stored content, or None if this node does not have it.
-        is_secret: False for a config, whose text errors may quote.
+        read: takes ``"secret"`` or ``"config"`` and an ID; returns the stored content, or None if
+            this node does not have it.
+        is_secret: False for a config, which allows error messages to quote its content.
 
     Raises:
         TemplateError: the template or its driver is invalid. The error never quotes a secret.
@@ -192,7 +199,10 @@ def expand_payload(
 
 
 def _join(separator: Any, *strings: Any) -> str:
-    """``join SEPARATOR STRING...``. The form of ``--format``, ``join LIST SEPARATOR``, works too."""
+    """Implement the template function ``join SEPARATOR STRING...``.
+
+    The argument order used by ``--format``, ``join LIST SEPARATOR``, is also accepted.
+    """
     if isinstance(separator, list) and len(strings) == 1:
         separator, strings = strings[0], tuple(separator)
     if not all(isinstance(value, str) for value in (separator, *strings)):

@@ -1,10 +1,11 @@
-"""Go's ``text/template`` language, for ``--format`` and for the templates in services, secrets and configs.
+"""Implements Go's ``text/template`` for ``--format``, services, secrets and configs.
 
-It supports fields, variables, ``range`` (with ``break`` and ``continue``), ``if``, ``with``, ``define``, ``template``, ``block``,
-comments, trimming with ``{{-`` and ``-}}``, pipelines and parentheses. :mod:`swarm.docker.template_functions` has the functions.
+It supports fields, variables, ``range`` (with ``break`` and ``continue``), ``if``, ``with``,
+``define``, ``template``, ``block``, comments, trimming with ``{{-`` and ``-}}``, pipelines and
+parentheses. :mod:`swarm.docker.template_functions` has the functions.
 
-What Go renders has the same result here. Some mistakes that Go refuses are accepted, because earlier releases did; ``docs/reference/templates.md``
-lists them.
+A template that is valid in Go produces the same output here. Some templates that Go rejects are
+accepted, because earlier releases accepted them. ``docs/reference/templates.md`` lists these.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ from swarm.docker.template_functions import FUNCTIONS, NO_VALUE
 from swarm.errors import InvalidArgumentError
 
 MAX_COST: Final = 1024 * 1024
-"""Limits the time and memory for untrusted templates. Copying one character costs 1."""
+"""Default budget that limits the time and memory used by untrusted templates.
+
+Copying one character costs 1.
+"""
 
 _STRING: Final = r'"(?:[^"\\]|\\.)*+"|`[^`]*+`'
 _QUOTED: Final = rf"{_STRING}|'(?:[^'\\]|\\.)*+'"
@@ -52,19 +56,19 @@ class TemplateError(InvalidArgumentError):
     The message may quote the template and its values.
 
     Attributes:
-        line: where the mistake is, from 1; 0 if that is unknown.
+        line: the 1-based line number of the error, or 0 if it is unknown.
     """
 
     line = 0
 
     def at(self, line: int) -> Self:
-        """Record the line, unless an inner action already has."""
+        """Set the error's line number unless it is already set, and return the error."""
         self.line = self.line or line
         return self
 
 
 class TemplateLimitError(TemplateError):
-    """The template exceeds a limit. The message quotes nothing."""
+    """A template exceeds a resource limit. The message never quotes the template or its data."""
 
 
 @dataclass(slots=True)
@@ -115,7 +119,7 @@ def render(
 
 
 def _joined_bytes(text: str) -> str:
-    """Turn bytes that were cut out of a character, and have come together again, back into that character."""
+    """Merge adjacent surrogate-escaped bytes that form a valid UTF-8 character."""
     return text if text.isascii() else go_literals.from_bytes(go_literals.to_bytes(text))
 
 
@@ -134,13 +138,16 @@ def fields(template: str) -> list[str]:
 
 @dataclass(slots=True)
 class _Block:
-    """An action. ``range``, ``if`` and ``with`` have a body and an optional ``else`` branch."""
+    """A parsed template action (``{{...}}``).
+
+    ``range``, ``if`` and ``with`` have a body and an optional ``else`` branch.
+    """
 
     keyword: str = ""
     expression: str = ""
     line: int = 0
     is_else_if: bool = False
-    """Whether it shares the ``end`` of the enclosing block."""
+    """Whether this block is an ``else if`` or ``else with``, which shares its parent's ``end``."""
     body: list[str | _Block] = field(default_factory=list)
     otherwise: list[str | _Block] | None = None
 
@@ -170,7 +177,10 @@ class _Scope:
     dot: Any
     run: _Run
     variables: dict[str, list[Any]]
-    """Each value is boxed in a list, so that an assignment reaches the scope that declared the variable."""
+    """The template variables in scope, by name.
+
+    Each value is boxed in a list, so that assignments reach the scope that declared it.
+    """
 
     def inner(self, dot: Any) -> _Scope:
         self.run.budget.spend(STEP_COST + len(self.variables))
@@ -189,7 +199,7 @@ class _Scope:
 
 
 class _Jump(Exception):  # noqa: N818
-    """``break`` or ``continue``, on its way to the enclosing ``range``."""
+    """Raised by ``break`` or ``continue`` in a template, and caught by the enclosing ``range``."""
 
 
 def _split(template: str) -> Iterator[tuple[str, str | None, int]]:

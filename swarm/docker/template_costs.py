@@ -1,4 +1,4 @@
-"""What the work of a template costs. It is charged to the budget before it is done."""
+"""Estimates the cost of template operations, which is charged to a budget before they run."""
 
 from __future__ import annotations
 
@@ -6,13 +6,16 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 STEP_COST: Final = 16
-"""The cost of evaluating one character of an action, or of visiting one item of a list."""
+"""The template budget cost of evaluating one character of an action or visiting one list item."""
 ITEM_COST: Final = 4
-"""The cost of creating or sorting one item."""
+"""The template budget cost of creating or sorting one list item."""
 
 
 def call_costs(name: str, arguments: list[Any]) -> Iterator[int]:
-    """Yield the cost of a call in parts, because even adding it up can take too long."""
+    """Yield the cost of a template function call in increments.
+
+    The caller can stop early, because even computing the total can take too long.
+    """
     match name, arguments:
         case ("join", [str() | list() | Mapping() as items, separator]) | (
             "join",

@@ -1,4 +1,4 @@
-"""The functions of templates: those of Go's ``text/template``, and those that the docker command adds.
+"""Template functions: the built-ins of Go's ``text/template`` and the Docker CLI's additions.
 
 They raise TypeError, ValueError or LookupError for arguments that they cannot use.
 """
@@ -55,7 +55,10 @@ def _slice(value: Any, start: int = 0, end: int | None = None, capacity: int | N
 
 
 def _compare(test: Callable[[Any, Any], bool], first: Any, second: Any) -> bool:
-    """Compare two values. A number and a string of digits, such as ``.Task.Slot``, compare as numbers."""
+    """Compare two values.
+
+    A number and a string of digits, such as ``.Task.Slot``, compare as numbers.
+    """
     if isinstance(first, str) and isinstance(second, str):
         return test(to_bytes(first), to_bytes(second))
     if first is NIL or second is NIL:
@@ -72,6 +75,7 @@ def _equal(first: Any, *others: Any) -> bool:
 
 
 def _first(*values: Any, wanted: bool) -> Any:
+    """Return the first value whose truth value is ``wanted``, or else the last value."""
     if not values:
         raise TypeError("missing arguments")
     return next((value for value in values if bool(value) is wanted), values[-1])
@@ -116,7 +120,7 @@ def _json(value: Any) -> str:
 
 
 def _recase(character: str, case: Callable[[str], str]) -> str:
-    """Change the case of a character. Unlike Python, Go never turns one into several."""
+    """Change a character's case as Go does, which never expands it to several characters."""
     changed = "\ufffd" if is_raw_byte(character) else case(character)
     return changed if len(changed) == 1 else {"İ": "i"}.get(character, character)
 
@@ -186,4 +190,4 @@ FUNCTIONS: Final[Mapping[str, Callable[..., Any]]] = {
     "pad": _pad,
     "truncate": lambda text, length: _slice(show(text), 0, _integer(length)),
 }
-"""All but ``printf``, which needs the budget of a rendering."""
+"""The built-in template functions by name. ``printf`` is added later, as it needs the budget."""

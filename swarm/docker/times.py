@@ -1,4 +1,4 @@
-"""Times as Docker's API writes them."""
+"""Formats timestamps as Docker's API does."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
 def format_second(seconds: int) -> str:
-    """Return a Unix time in UTC, without a zone. Clients can only parse the years 1 to 9999."""
+    """Format a Unix time as ISO 8601 in UTC, without a time zone suffix.
+
+    Times outside the years 1 to 9999, which clients cannot parse, become Go's zero time.
+    """
     try:
         return (_EPOCH + timedelta(seconds=seconds)).isoformat().removesuffix("+00:00")
     except OverflowError:
@@ -19,7 +22,7 @@ def format_second(seconds: int) -> str:
 
 
 def rfc3339(nanoseconds: int | None) -> str:
-    """Return a time in UTC, without trailing zeros."""
+    """Format nanoseconds since the epoch as RFC 3339 in UTC, without trailing zeros."""
     if nanoseconds is None:
         return NO_TIME
     seconds, fraction = divmod(nanoseconds, 10**9)

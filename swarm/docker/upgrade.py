@@ -1,4 +1,4 @@
-"""Calls of the Engine API that turn their connection into a raw stream in both directions."""
+"""Engine API requests that upgrade their HTTP connection to a raw bidirectional stream."""
 
 from __future__ import annotations
 
@@ -13,21 +13,24 @@ from swarm.docker.client import EngineError, error_message
 from swarm.errors import UnavailableError
 
 TIMEOUT: Final = 60.0
-"""Seconds for the engine to answer."""
+"""Timeout for the engine's response to an upgrade request, in seconds."""
 
 MAX_HEAD: Final = 64 * 1024
 READ_SIZE: Final = 64 * 1024
 
 
 class RawStream:
-    """Such a connection. Unlike with an asyncio transport, a failed write does not discard what is still to be read."""
+    """A raw bidirectional connection to the engine, after an HTTP upgrade.
+
+    Unlike an asyncio transport, it does not discard unread data when a write fails.
+    """
 
     def __init__(self, sock: socket.socket, received: bytes = b"") -> None:
         self._socket = sock
         self._received = received
 
     async def read(self) -> bytes:
-        """Return some data; nothing at the end."""
+        """Return the next chunk of data, or ``b""`` at EOF."""
         data, self._received = self._received, b""
         try:
             return data or await asyncio.get_running_loop().sock_recv(self._socket, READ_SIZE)
@@ -35,7 +38,7 @@ class RawStream:
             return b""
 
     async def write(self, data: bytes) -> None:
-        """Send data, unless the engine takes no more."""
+        """Send data. It is discarded if the engine has closed the connection."""
         with contextlib.suppress(ConnectionError):
             await asyncio.get_running_loop().sock_sendall(self._socket, data)
 
@@ -48,7 +51,7 @@ class RawStream:
 
 
 async def upgrade(engine: Path, path: str, body: object) -> RawStream:
-    """POST some JSON to the engine at a socket, and return the stream.
+    """POST a JSON body to the engine and upgrade the connection to a raw stream.
 
     Raises:
         EngineError: the engine rejected the call.
@@ -74,7 +77,7 @@ async def upgrade(engine: Path, path: str, body: object) -> RawStream:
 
 
 async def _read_response(stream: RawStream) -> bytes:
-    """Read the head, and return what has arrived after it."""
+    """Read the HTTP response headers and return any data that was received after them."""
     received = b""
     while b"\r\n\r\n" not in received:
         if len(received) > MAX_HEAD or not (data := await stream.read()):
@@ -84,7 +87,7 @@ async def _read_response(stream: RawStream) -> bytes:
     status = head.partition(b" ")[2][:3]
     if status in {b"101", b"200"}:
         return rest
-    stream.end_input()  # so that the engine closes the connection after its reason
+    stream.end_input()  # This makes the engine close the connection after its error message.
     while len(rest) < MAX_HEAD and (data := await stream.read()):
         rest += data
     raise EngineError(int(status) if status.isdigit() else 500, error_message(rest))
