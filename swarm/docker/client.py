@@ -96,7 +96,8 @@ class Engine:
             body: JSON, or None.
             patient: disables the response timeout.
         """
-        url, limit = URL(path, encoded=True), _ENDLESS if patient else self._http.timeout
+        url = URL(path, encoded=True)
+        limit = _ENDLESS if patient else self._http.timeout
         try:
             async with self._http.request(method, url, json=body, timeout=limit) as response:
                 data = await _read(response)

@@ -123,7 +123,7 @@ def rfc3339(time: Any) -> str:
     return times.rfc3339(time.seconds * _SECOND + time.nanos or None)
 
 
-def _seconds(text: str) -> dict[str, int]:
+def _parse_timestamp(text: str) -> dict[str, int]:
     """Parse an RFC 3339 time in UTC into the fields of a protobuf ``Timestamp``."""
     whole, _, fraction = text.removesuffix("Z").partition(".")
     time = datetime.fromisoformat(whole).replace(tzinfo=UTC)
@@ -173,8 +173,11 @@ class _Form:
                 raise InvalidArgumentError(f"invalid {path or 'body'}: {error}") from error
 
     def unknown_keys(self, data: object, path: str) -> Iterator[str]:
-        for item in data if isinstance(data, list) else [data]:
-            for key, value in item.items() if isinstance(item, Mapping) else ():
+        items = data if isinstance(data, list) else [data]
+        for item in items:
+            if not isinstance(item, Mapping):
+                continue
+            for key, value in item.items():
                 name = key.lower()
                 if name in self.inner:
                     yield from self.inner[name].unknown_keys(value, f"{path}{key}.")
@@ -190,7 +193,8 @@ def _form(name: str, message_name: str = "") -> _Form:
 
     ``message_name`` is the protobuf message type, and defaults to ``name``.
     """
-    form, descriptor = _Form(name), _find(message_name or name)
+    form = _Form(name)
+    descriptor = _find(message_name or name)
     for text in FORMS[name].split():
         entry = text.rstrip("!~?")
         key, _, field_name = entry.partition("=")
@@ -237,9 +241,11 @@ def _add_flat(form: _Form, field_name: str, descriptor: Descriptor) -> None:
     message_type = descriptor.fields_by_name[field_name].message_type
     assert message_type is not None  # noqa: S101  # by the definition of forms
     inner = _form(message_type.name)
-    form.writers.append(
-        lambda message, result: result.update(inner.write(getattr(message, field_name)))
-    )
+
+    def write(message: Any, result: Json) -> None:
+        result.update(inner.write(getattr(message, field_name)))
+
+    form.writers.append(write)
 
     def nested(read: _Reader) -> _Reader:
         return lambda message, value, path: read(getattr(message, field_name), value, path)
@@ -251,7 +257,8 @@ def _field(
     key: str, field: FieldDescriptor, *, always: bool, is_text: bool
 ) -> tuple[_Writer, _Reader]:
     """Return the functions that write a protobuf field to JSON and read it from JSON."""
-    name, kind = field.name, field.message_type
+    name = field.name
+    kind = field.message_type
     is_map = kind is not None and kind.GetOptions().map_entry
     to_value, from_value = (dict, _strings) if is_map else _element(field, is_text=is_text)
 
@@ -318,7 +325,7 @@ def _element(
     """Return the functions that convert a single value of a field to and from JSON."""
     kind = field.message_type
     if kind is not None:
-        return _special(kind) or _nested(kind)
+        return _well_known_type(kind) or _nested(kind)
     if field.enum_type is not None:
         return _enumeration(field.enum_type)
     if field.type == field.TYPE_BYTES:
@@ -330,7 +337,9 @@ def _element(
         )
     if field.full_name == "docker.swarmkit.v1.Task.slot":
         return _int64, lambda value, _: value
-    return _shortest if field.type == field.TYPE_FLOAT else _unchanged, lambda value, _: value
+    if field.type == field.TYPE_FLOAT:
+        return _shortest, lambda value, _: value
+    return _unchanged, lambda value, _: value
 
 
 def _int64(value: int) -> int:
@@ -343,8 +352,11 @@ def _shortest(value: float) -> float:
     if value.is_integer():
         return int(value)
     stored = struct.pack("f", value)
-    decimals = (float(f"{value:.{digits}g}") for digits in range(1, 10))
-    return next((each for each in decimals if struct.pack("f", each) == stored), value)
+    for digits in range(1, 10):
+        rounded = float(f"{value:.{digits}g}")
+        if struct.pack("f", rounded) == stored:
+            return rounded
+    return value
 
 
 def _nested(kind: Descriptor) -> tuple[Callable[[Any], Any], Callable[[Any, str], Any]]:
@@ -358,14 +370,14 @@ def _nested(kind: Descriptor) -> tuple[Callable[[Any], Any], Callable[[Any, str]
     return form.write, read
 
 
-def _special(
+def _well_known_type(
     kind: Descriptor,
 ) -> tuple[Callable[[Any], Any], Callable[[Any, str], Any]] | None:
     """Return the JSON conversions for a protobuf well-known type, or None for other types."""
     create = _message_class(kind)
     match kind.full_name:
         case "google.protobuf.Timestamp":
-            return rfc3339, lambda value, _: create(**_seconds(value))
+            return rfc3339, lambda value, _: create(**_parse_timestamp(value))
         case "google.protobuf.Duration":
             return (
                 lambda value: _int64(value.seconds * _SECOND + value.nanos),
@@ -415,7 +427,7 @@ def _complete_service_spec(message: specs_pb2.ServiceSpec, result: Json) -> None
         job["MaxConcurrent"], job["TotalCompletions"] = job_size(message)
     if message.networks and not message.task.networks:
         form = _form("NetworkAttachmentConfig")
-        template["Networks"] = [form.write(each) for each in message.networks]
+        template["Networks"] = [form.write(network) for network in message.networks]
 
 
 def _parse_service_spec(message: specs_pb2.ServiceSpec, values: Json) -> None:
@@ -427,12 +439,10 @@ def _parse_service_spec(message: specs_pb2.ServiceSpec, values: Json) -> None:
     if not modes:
         message.replicated.replicas = 1
     take_literally(message)
-    if (
-        not message.task.networks
-    ):  # where clients gave them before API 1.25, and docker-py still does
-        _form("TaskSpec").readers["networks"](
-            message.task, values.get("networks") or [], "Networks"
-        )
+    if not message.task.networks:
+        # Before API 1.25, networks were a field of the service spec. docker-py still uses it.
+        read_networks = _form("TaskSpec").readers["networks"]
+        read_networks(message.task, values.get("networks") or [], "Networks")
 
 
 def _parse_replicated(message: specs_pb2.ReplicatedService, values: Json) -> None:

@@ -28,7 +28,8 @@ def error_frame(text: bytes) -> bytes:
 
 def split_frames(data: bytes) -> tuple[list[tuple[str, bytes]], bytes]:
     """Decode a buffer into (stream name, data) frames, and also return the leftover bytes."""
-    frames, start = [], 0
+    frames = []
+    start = 0
     while start + _HEAD.size <= len(data):
         number, length = _HEAD.unpack_from(data, start)
         end = start + _HEAD.size + length

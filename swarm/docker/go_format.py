@@ -100,7 +100,11 @@ class _Verb:
         return text.rjust(self.width, "0" if zeros and self.pads_with_zeros else " ")
 
     def sign(self, *, is_negative: bool) -> str:
-        return "-" if is_negative else next((each for each in "+ " if each in self.flags), "")
+        if is_negative:
+            return "-"
+        if "+" in self.flags:
+            return "+"
+        return " " if " " in self.flags else ""
 
 
 _PLAIN: Final = _Verb()
@@ -116,10 +120,12 @@ def show(value: object) -> str:
 
 def sprint(*values: object) -> str:
     """Concatenate values like Go's ``fmt.Sprint``, with spaces between adjacent non-strings."""
-    return "".join(
-        show(value) if isinstance(before, str) or isinstance(value, str) else f" {show(value)}"
-        for before, value in pairwise(("", *values))
-    )
+    pieces = []
+    for previous, value in pairwise(("", *values)):
+        if not isinstance(previous, str) and not isinstance(value, str):
+            pieces.append(" ")
+        pieces.append(show(value))
+    return "".join(pieces)
 
 
 def sprintf(form: str, values: Sequence[object], spend: Callable[[int], None]) -> str:
@@ -166,12 +172,15 @@ class _Formatter:
             yield from self._directive(match)
             position = match.end()
         yield form[position:]
-        if not self._is_reordered and (extra := self._values[self._next :]):
+        extra = self._values[self._next :]
+        if extra and not self._is_reordered:
             named = ("<nil>" if v is None else f"{type_name(v)}={show(v)}" for v in extra)
             yield f"%!(EXTRA {', '.join(named)})"
 
     def _directive(self, match: re.Match[str]) -> Iterator[str]:
-        flags, letter, precision = match["flags"][:64], match["verb"], None
+        flags = match["flags"][:64]
+        letter = match["verb"]
+        precision = None
         self._has_bad_index = False
         width = self._number(match["width_index"], match["width"])
         if width is None:
@@ -219,13 +228,15 @@ class _Formatter:
             return None
         value = self._values[self._next]
         self._next += 1
-        is_integer = isinstance(value, int) and not isinstance(value, bool)
-        return value if isinstance(value, int) and is_integer and abs(value) <= MAX_WIDTH else None
+        if isinstance(value, int) and not isinstance(value, bool) and abs(value) <= MAX_WIDTH:
+            return value
+        return None
 
 
 def _argument(value: object, verb: _Verb) -> Iterator[str]:
     if verb.letter == "T":
-        yield verb.pad(type_name(value)[: None if value is None else verb.precision])
+        precision = None if value is None else verb.precision
+        yield verb.pad(type_name(value)[:precision])
     elif value is None:
         yield verb.pad("<nil>") if verb.letter == "v" else f"%!{verb.letter}(<nil>)"
     elif verb.letter in "pw":
@@ -260,14 +271,21 @@ def _bad_verb(value: object, verb: _Verb) -> Iterator[str]:
 
 def _collection(value: Mapping[str, Any] | Sequence[Any], verb: _Verb) -> Iterator[str]:
     """Format a slice, map or struct by applying the verb to each element."""
-    is_struct, has_keys = isinstance(value, Struct), isinstance(value, Mapping)
-    if verb.as_source or is_struct:
-        yield (type_name(value) if verb.as_source else "") + "{"
+    is_struct = isinstance(value, Struct)
+    has_keys = isinstance(value, Mapping)
+    if verb.as_source:
+        yield type_name(value) + "{"
+    elif is_struct:
+        yield "{"
     else:
         yield "map[" if has_keys else "["
-    items: Iterable[Any] = sorted(value) if has_keys and not is_struct else value
-    for place, item in enumerate({**value.zeros, **value} if isinstance(value, Struct) else items):
-        if place:
+    items: Iterable[Any] = value
+    if isinstance(value, Struct):
+        items = {**value.zeros, **value}
+    elif has_keys:
+        items = sorted(value)
+    for index, item in enumerate(items):
+        if index > 0:
             yield ", " if verb.as_source else " "
         if not is_struct:
             yield from _element(item, verb)
@@ -297,9 +315,13 @@ def _integer(value: int, verb: _Verb) -> str | None:
         verb = replace(verb, letter="x", flags=f"{verb.flags}#")
     if verb.precision == 0 and value == 0:
         return " " * verb.width
-    sign, base = verb.sign(is_negative=value < 0), _BASES[verb.letter]
-    length = verb.width - len(sign) if verb.pads_with_zeros else 0
-    digits = format(abs(value), base).zfill(length if verb.precision is None else verb.precision)
+    sign = verb.sign(is_negative=value < 0)
+    base = _BASES[verb.letter]
+    digits = format(abs(value), base)
+    if verb.precision is not None:
+        digits = digits.zfill(verb.precision)
+    elif verb.pads_with_zeros:
+        digits = digits.zfill(verb.width - len(sign))
     if "#" in verb.flags and base in "bxX":
         digits = f"0{base}{digits}"
     elif "#" in verb.flags and base == "o" and digits[0] != "0":
@@ -337,7 +359,9 @@ def _string(value: str, verb: _Verb) -> str | None:
 
 
 def _float(value: float, verb: _Verb) -> str | None:
-    letter, precision = verb.letter.replace("v", "g"), verb.precision
+    letter = verb.letter.replace("v", "g")
+    precision = verb.precision
+    digits = 6 if precision is None else precision
     if letter not in "beEfFgGxX":
         return None
     if letter == "b":
@@ -348,12 +372,15 @@ def _float(value: float, verb: _Verb) -> str | None:
     elif letter in "gG" and precision is None:
         text = shortest(abs(value), -4, 6)
     else:
-        text = format(abs(value), f".{6 if precision is None else precision}{letter.lower()}")
+        text = format(abs(value), f".{digits}{letter.lower()}")
     if "#" in verb.flags and letter != "b":
-        text = _with_point(text, (6 if precision is None else precision) * (letter in "gGx"))
-    text = text.upper() if letter.isupper() else text
+        text = _with_point(text, significant=digits if letter in "gGx" else 0)
+    if letter.isupper():
+        text = text.upper()
     sign = verb.sign(is_negative=math.copysign(1, value) < 0)
-    return verb.pad(sign + text.rjust(verb.width - len(sign) if verb.pads_with_zeros else 0, "0"))
+    if verb.pads_with_zeros:
+        text = text.rjust(verb.width - len(sign), "0")
+    return verb.pad(sign + text)
 
 
 def shortest(value: float, low: int, high: int) -> str:
@@ -373,9 +400,12 @@ def shortest(value: float, low: int, high: int) -> str:
 def _hexadecimal(value: float, precision: int | None) -> str:
     fraction, exponent = math.frexp(value)
     places = 13 if precision is None else min(precision, 13)
-    mantissa, exponent = round(math.ldexp(fraction, 4 * places + 1)), exponent - bool(value)
+    mantissa = round(math.ldexp(fraction, 4 * places + 1))
+    if value:
+        exponent -= 1
     if mantissa >> (4 * places + 1):  # rounded up to 2
-        mantissa, exponent = mantissa >> 1, exponent + 1
+        mantissa >>= 1
+        exponent += 1
     text = f"{mantissa:x}".zfill(places + 1)
     digits = text[1:].rstrip("0").ljust(precision or 0, "0")
     return f"0x{text[0]}{'.' if digits else ''}{digits}p{exponent:+03d}"
@@ -385,4 +415,7 @@ def _with_point(text: str, significant: int) -> str:
     """Apply Go's ``#`` flag to a float: add a decimal point and pad to ``significant`` digits."""
     mantissa, mark, exponent = text.partition("p" if "p" in text else "e")
     count = 1 if mantissa == "0" else len(mantissa.replace(".", "").lstrip("0"))
-    return mantissa + "." * ("." not in mantissa) + "0" * (significant - count) + mark + exponent
+    if "." not in mantissa:
+        mantissa += "."
+    padding = "0" * (significant - count)
+    return mantissa + padding + mark + exponent

@@ -50,13 +50,13 @@ def map_characters(convert: Callable[[str], str], text: str) -> str:
 def parse_number(word: str) -> int | float:
     """Parse a Go integer or float literal. Raise ValueError if it is invalid or too large."""
     plain = word.replace("_", "")
-    if found := _INTEGER.fullmatch(word):
-        integer = int(plain, 8 if found["octal"] else 0)
+    if match := _INTEGER.fullmatch(word):
+        integer = int(plain, 8 if match["octal"] else 0)
         if -(2**63) <= integer < 2**63:
             return integer
-    elif found := _FLOAT.fullmatch(word):
+    elif match := _FLOAT.fullmatch(word):
         try:
-            number = float.fromhex(plain) if found["hex"] else float(plain)
+            number = float.fromhex(plain) if match["hex"] else float(plain)
         except OverflowError:
             number = math.inf
         if math.isfinite(number):
@@ -68,7 +68,8 @@ def parse_string(word: str) -> str:
     """Parse a Go string literal, quoted or raw. Raise ValueError if it is invalid."""
     if word[0] == "`":
         return word[1:-1].replace("\r", "")
-    return from_bytes(to_bytes(_ESCAPE.sub(lambda match: _unescape(match[1], '"/'), word[1:-1])))
+    text = _ESCAPE.sub(lambda match: _unescape(match[1], '"/'), word[1:-1])
+    return from_bytes(to_bytes(text))  # Escaped bytes may combine into UTF-8 characters.
 
 
 def parse_character(word: str) -> int:
@@ -87,8 +88,10 @@ def _unescape(code: str, verbatim: str) -> str:
     if len(code) == 1:
         raise ValueError(code)
     if code[0] not in "uU":
-        return from_bytes(bytes([int(code[1:], 16) if code[0] == "x" else int(code, 8)]))
-    if not is_code_point(number := int(code[1:], 16)):
+        byte = int(code[1:], 16) if code[0] == "x" else int(code, 8)
+        return from_bytes(bytes([byte]))
+    number = int(code[1:], 16)
+    if not is_code_point(number):
         raise ValueError(code)
     return chr(number)
 

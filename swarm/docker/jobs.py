@@ -38,8 +38,6 @@ def take_literally(spec: specs_pb2.ServiceSpec) -> None:
     Other specs are left unchanged.
     """
     job = spec.replicated_job
-    if spec.HasField("replicated_job") and job_size(spec) != (
-        job.max_concurrent,
-        job.total_completions,
-    ):
+    literal_size = JobSize(job.max_concurrent, job.total_completions)
+    if spec.HasField("replicated_job") and job_size(spec) != literal_size:
         spec.annotations.indices.add(key=_MARK)

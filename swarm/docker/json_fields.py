@@ -62,8 +62,8 @@ FORMS: Final = {
     # Networks, as tasks show them
     "Network": "ID=id! *meta Spec! DriverState! IPAMOptions=ipam",
     "NetworkSpec": (
-        "*annotations DriverConfiguration=driver_config IPv6Enabled=ipv6_enabled Internal Attachable"
-        " Ingress IPAMOptions=ipam"
+        "*annotations DriverConfiguration=driver_config IPv6Enabled=ipv6_enabled Internal"
+        " Attachable Ingress IPAMOptions=ipam"
     ),
     "IPAMOptions": "Driver! Configs",
     "IPAMConfig": "Subnet Range Gateway",
@@ -74,8 +74,8 @@ FORMS: Final = {
         " LastError LastFinished LastSuccess Paused"
     ),
     "ServiceSpec": (
-        "*annotations TaskTemplate=task! Mode:ServiceMode UpdateConfig=update RollbackConfig=rollback"
-        " EndpointSpec=endpoint"
+        "*annotations TaskTemplate=task! Mode:ServiceMode UpdateConfig=update"
+        " RollbackConfig=rollback EndpointSpec=endpoint"
     ),
     "ServiceMode": "Replicated Global ReplicatedJob GlobalJob",
     "ReplicatedService": "Replicas!",
@@ -90,7 +90,8 @@ FORMS: Final = {
     "VirtualIP": "NetworkID=network_id Addr",
     # Tasks
     "Task": (
-        "ID=id! *meta *annotations ServiceAnnotations Spec! ServiceID=service_id Slot NodeID=node_id Status! DesiredState"
+        "ID=id! *meta *annotations ServiceAnnotations Spec! ServiceID=service_id Slot"
+        " NodeID=node_id Status! DesiredState"
         " NetworksAttachments=networks GenericResources=assigned_generic_resources JobIteration"
     ),
     "TaskSpec": (
@@ -116,8 +117,8 @@ FORMS: Final = {
     # Containers
     "ContainerSpec": (
         "Image Labels Command Args Hostname Env Dir User Groups Privileges Init StopSignal TTY=tty"
-        " OpenStdin ReadOnly Mounts StopGracePeriod Healthcheck Hosts DNSConfig=dns_config Secrets Configs"
-        " Isolation Sysctls CapabilityAdd CapabilityDrop Ulimits OomScoreAdj"
+        " OpenStdin ReadOnly Mounts StopGracePeriod Healthcheck Hosts DNSConfig=dns_config"
+        " Secrets Configs Isolation Sysctls CapabilityAdd CapabilityDrop Ulimits OomScoreAdj"
     ),
     "Privileges": (
         "CredentialSpec SELinuxContext=selinux_context Seccomp AppArmor=apparmor NoNewPrivileges!"

@@ -30,7 +30,10 @@ def answering_process(path: Path, timeout: float) -> int:
         client.connect(str(path))
         client.sendall(b"GET /_ping HTTP/1.0\r\n\r\n")
         _, messages, _, _ = client.recvmsg(1024, socket.CMSG_SPACE(_CREDENTIALS.size))
-    pid: int = _CREDENTIALS.unpack(messages[0][2])[0] if messages else 0
+    pid = 0
+    if messages:
+        _level, _type, credentials = messages[0]
+        pid, _uid, _gid = _CREDENTIALS.unpack(credentials)
     if pid <= 1:
         raise HostError(f"the process behind {path} is not visible from here")
     return pid
@@ -65,7 +68,9 @@ def name_servers(proc: Path) -> tuple[str, ...]:
         HostError, OSError: its configuration cannot be read.
     """
     argv = read_strings(proc / "cmdline")
-    servers = [server for value in flag_values(argv, "dns") for server in value.split(",")]
+    servers = []
+    for value in flag_values(argv, "dns"):
+        servers += value.split(",")
     if not servers:
         name = next(flag_values(argv, "config-file"), DEFAULT_CONFIG)
         path = proc / ("root" if name.startswith("/") else "cwd") / name.lstrip("/")

@@ -45,7 +45,8 @@ def task_name(task: Task) -> str:
 
 def context(task: Task, node: NodeDescription) -> dict[str, Any]:
     """Return the fields that the templates of a task can use."""
-    service, platform = task.service_annotations, node.platform or Platform()
+    service = task.service_annotations
+    platform = node.platform or Platform()
     slot = NumericString(task.slot) if task.slot else task.node_id
     return Struct(
         Service=Struct(
@@ -71,7 +72,9 @@ def expand_container(
     Raises:
         TemplateError: a template is invalid; the message names its field.
     """
-    spec, values, budget = copy.deepcopy(spec), context(task, node), Budget()
+    spec = copy.deepcopy(spec)
+    values = context(task, node)
+    budget = Budget()
 
     def expand(field: str, text: str) -> str:
         if "{{" not in text:
@@ -154,7 +157,8 @@ def expand_payload(
     check_driver(templating)
     if templating is None:
         return data
-    source, budget = data.decode(errors="surrogateescape"), Budget(MAX_PAYLOAD_COST)
+    source = data.decode(errors="surrogateescape")
+    budget = Budget(MAX_PAYLOAD_COST)
     has_secrets = is_secret
     ids = {
         "secret": {secret.file.name: secret.secret_id for secret in spec.secrets},
@@ -169,7 +173,8 @@ def expand_payload(
             is_literal = f'{kind} "{target}"' in source
             shown = f"{target:.200} " if is_literal or not has_secrets else ""
             raise _TargetError(f"{kind} target {shown}not found: add it to the service")
-        has_secrets |= kind == "secret"
+        if kind == "secret":
+            has_secrets = True
         content = read(kind, ids[kind][target])
         if content is None:
             raise PreconditionError(f"{kind} {target} is not available on this node")
@@ -191,7 +196,8 @@ def expand_payload(
         text = render(source, context(task, node), budget, functions)
         return text.encode(errors="surrogateescape")
     except TemplateError as error:
-        line, reason = error.line, str(error)
+        line = error.line
+        reason = str(error)
         if has_secrets and not isinstance(error, TemplateLimitError | _TargetError):
             reason = "invalid action; the details are hidden because they could reveal a secret"
     # Raised out here, so that no traceback includes the original error.

@@ -125,12 +125,13 @@ def _joined_bytes(text: str) -> str:
 
 def fields(template: str) -> list[str]:
     """Return the names of the top-level fields that a template uses, in order."""
-    return [
-        token[1:].split(".", maxsplit=1)[0]
-        for _, action, _ in _split(template)
-        for token in _TOKEN.findall(action or "")
-        if token.startswith(".") and len(token) > 1
-    ]
+    names = []
+    for _, action, _ in _split(template):
+        for token in _TOKEN.findall(action or ""):
+            if token.startswith(".") and len(token) > 1:
+                name, _, _ = token.removeprefix(".").partition(".")
+                names.append(name)
+    return names
 
 
 # Blocks
@@ -152,7 +153,10 @@ class _Block:
     otherwise: list[str | _Block] | None = None
 
     def append(self, part: str | _Block) -> None:
-        (self.body if self.otherwise is None else self.otherwise).append(part)
+        if self.otherwise is None:
+            self.body.append(part)
+        else:
+            self.otherwise.append(part)
 
     def __str__(self) -> str:
         return "{{" + f"{self.keyword} {self.expression:.200}".strip() + "}}"
@@ -204,25 +208,29 @@ class _Jump(Exception):  # noqa: N818
 
 def _split(template: str) -> Iterator[tuple[str, str | None, int]]:
     """Yield each piece of literal text with the next action (None at the end) and its line."""
-    position, trim, line = 0, False, 1
+    position = 0
+    trim = False
+    line = 1
     # Without this bound, each unterminated comment would search the rest of the template.
     comments_end = max((end.end() for end in _COMMENT_END.finditer(template)), default=0)
     while True:
         start = template.find("{{", position)
-        text = template[position : None if start < 0 else start]
-        text = text.lstrip(_SPACE) if trim else text
+        text = template[position:] if start < 0 else template[position:start]
+        if trim:
+            text = text.lstrip(_SPACE)
         if start < 0:
             yield text, None, line
             return
         line += template.count("\n", position, start)
         match = _COMMENT.match(template, start, comments_end) or _ACTION.match(template, start)
         if match is None:
-            raise TemplateError("the template has a {{ without }}, or an unterminated string").at(
-                line
-            )
-        action, position = match[1], match.end()
+            error = TemplateError("the template has a {{ without }}, or an unterminated string")
+            raise error.at(line)
+        action = match[1]
+        position = match.end()
         if action.startswith("-") and not _NUMBER_START.match(action):
-            text, action = text.rstrip(_SPACE), action[1:]
+            text = text.rstrip(_SPACE)
+            action = action.removeprefix("-")
         trim = action.endswith("-")
         yield text, action.removesuffix("-").strip(), line
         line += action.count("\n")
@@ -238,7 +246,8 @@ def _parse(template: str, definitions: dict[str, _Block]) -> list[str | _Block]:
             continue
         block = _block(action, line)
         if block.keyword in {"else", "end"}:
-            loops -= _close(stack, block)
+            if _close(stack, block):
+                loops -= 1
         elif block.keyword in {"break", "continue"} and not loops:
             raise TemplateError(f"{block} is outside of a {{{{range}}}}").at(line)
         else:
@@ -247,11 +256,12 @@ def _parse(template: str, definitions: dict[str, _Block]) -> list[str | _Block]:
                 stack.append(block)
             if block.keyword in {"define", "block"}:
                 named.append(block)
-            loops += block.keyword == "range"
+            if block.keyword == "range":
+                loops += 1
     if len(stack) > 1:
         raise TemplateError(f"{stack[-1]} has no {{{{end}}}}").at(stack[-1].line)
     for block in named:
-        name = _template_call(block)[0]
+        name, _ = _template_call(block)
         is_empty = all(isinstance(part, str) and not part.strip() for part in block.body)
         if name not in definitions or not is_empty:
             definitions[name] = block
@@ -314,9 +324,14 @@ def _render(parts: Sequence[str | _Block], scope: _Scope) -> None:
 
 def _render_action(block: _Block, scope: _Scope) -> None:
     match = _ASSIGNMENT.fullmatch(block.expression)
-    names = [name for name in match.group(1, 2) if name] if match else []
-    value = _Expression(match[4] if match else block.expression).evaluate(scope)
-    declare = not match or match[3] == ":="
+    names = []
+    expression = block.expression
+    declare = True
+    if match:
+        first, second, operator, expression = match.groups()
+        names = [name for name in (first, second) if name]
+        declare = operator == ":="
+    value = _Expression(expression).evaluate(scope)
     if block.keyword != "range" and len(names) > 1:
         raise TemplateError(f"{block} assigns one value to two variables")
     if block.keyword:
@@ -326,7 +341,8 @@ def _render_action(block: _Block, scope: _Scope) -> None:
     if block.keyword == "range":
         _render_range(block, names, value, scope)
     elif block.keyword:
-        _render(block.body if value else block.otherwise or (), scope)
+        branch = block.body if value else block.otherwise
+        _render(branch or (), scope)
     elif not match:
         scope.run.write(NO_VALUE if value is None else show(value))
 
@@ -357,8 +373,8 @@ def _render_range(block: _Block, names: list[str], value: Any, scope: _Scope) ->
         raise TemplateError(f"range can't iterate over {show(value):.40}")
     for key, item in items:
         inner = scope.inner(item)
-        for name, each in zip(reversed(names), (item, key), strict=False):
-            inner.set(name, each, declare=False)
+        for name, assigned in zip(reversed(names), (item, key), strict=False):
+            inner.set(name, assigned, declare=False)
         try:
             _render(block.body, inner)
         except _Jump as jump:
@@ -433,8 +449,13 @@ class _Expression:
 
     def _skip_operands(self) -> None:
         depth = 0
-        while (word := self._peek()) and (depth or word not in {"|", ")"}):
-            depth += (word == "(") - (word == ")")
+        while word := self._peek():
+            if depth == 0 and word in {"|", ")"}:
+                return
+            if word == "(":
+                depth += 1
+            elif word == ")":
+                depth -= 1
             self._position += 1
 
     def _call(self, name: str, arguments: list[Any], run: _Run) -> Any:
@@ -488,10 +509,10 @@ def _literal(word: str) -> str | int | float:
 
 def _member(value: Any, path: str) -> Any:
     for name in filter(None, path.split(".")):
-        found = value if isinstance(value, Mapping) else {}
+        members = value if isinstance(value, Mapping) else {}
         try:
-            value = found[name]
+            value = members[name]
         except KeyError:
-            known = ", ".join(sorted(map(str, found))) or "none"
+            known = ", ".join(sorted(map(str, members))) or "none"
             raise TemplateError(f"no field {name!r} (fields: {known})") from None
     return value

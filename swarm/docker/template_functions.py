@@ -61,8 +61,10 @@ def _compare(test: Callable[[Any, Any], bool], first: Any, second: Any) -> bool:
     """
     if isinstance(first, str) and isinstance(second, str):
         return test(to_bytes(first), to_bytes(second))
-    if first is NIL or second is NIL:
-        first, second = (None if each is NIL else each for each in (first, second))
+    if first is NIL:
+        first = None
+    if second is NIL:
+        second = None
     if str(first).isdecimal() and str(second).isdecimal():
         return test(int(first), int(second))
     return test(first, second)
@@ -83,7 +85,8 @@ def _first(*values: Any, wanted: bool) -> Any:
 
 def _unescaped(values: tuple[Any, ...]) -> str:
     """Return the text that ``html``, ``js`` and ``urlquery`` escape."""
-    return from_bytes(to_bytes(sprint(*(NO_VALUE if each is None else each for each in values))))
+    printable = [NO_VALUE if value is None else value for value in values]
+    return from_bytes(to_bytes(sprint(*printable)))
 
 
 def _js(*values: Any) -> str:
@@ -164,7 +167,10 @@ def _join(items: Any, separator: Any) -> str:
 def _pad(text: Any, before: int, after: int) -> str:
     if max(_integer(before), _integer(after)) > MAX_WIDTH:
         raise ValueError(f"at most {MAX_WIDTH} spaces can be added")
-    return show(text) and f"{' ' * before}{show(text)}{' ' * after}"
+    shown = show(text)
+    if not shown:
+        return ""
+    return " " * before + shown + " " * after
 
 
 FUNCTIONS: Final[Mapping[str, Callable[..., Any]]] = {

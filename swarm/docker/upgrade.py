@@ -80,11 +80,15 @@ async def _read_response(stream: RawStream) -> bytes:
     """Read the HTTP response headers and return any data that was received after them."""
     received = b""
     while b"\r\n\r\n" not in received:
-        if len(received) > MAX_HEAD or not (data := await stream.read()):
+        if len(received) > MAX_HEAD:
+            raise ConnectionError
+        data = await stream.read()
+        if not data:
             raise ConnectionError
         received += data
     head, _, rest = received.partition(b"\r\n\r\n")
-    status = head.partition(b" ")[2][:3]
+    _, _, after_version = head.partition(b" ")
+    status = after_version[:3]
     if status in {b"101", b"200"}:
         return rest
     stream.end_input()  # This makes the engine close the connection after its error message.
