@@ -1,6 +1,7 @@
-"""The root CA: creates roots and signs node certificates.
+"""The cluster's certificate authority, which creates root certificates and signs node ones.
 
-Only the public key of a certificate request is used; the CA decides everything else in the certificate.
+Only the public key of a certificate request is used; the CA decides everything else in the
+certificate.
 
 Source: SwarmKit ``ca/certificates.go``.
 """
@@ -51,7 +52,7 @@ MIN_ROOT_VALIDITY: Final = timedelta(days=365)
 
 ROOT_BACKDATE: Final = timedelta(minutes=5)
 NODE_BACKDATE: Final = timedelta(hours=1)
-"""How long before the current time a certificate becomes valid, for nodes whose clocks are behind."""
+"""How far node certificates are backdated, to tolerate clocks that are behind."""
 
 DEFAULT_VALIDITY: Final = timedelta(hours=2160)
 MIN_VALIDITY: Final = timedelta(hours=1)
@@ -61,7 +62,7 @@ _Extensions = Iterable[tuple[x509.ExtensionType, bool]]
 
 
 class CsrError(InvalidArgumentError):
-    """A certificate request is invalid, regardless of who sent it."""
+    """A certificate signing request (CSR) is malformed or uses an unacceptable key."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,7 +70,8 @@ class SigningCA:
     """A root certificate, with its private key if this process may sign.
 
     Attributes:
-        cert_pem: the root as joining nodes get it; the digest in join tokens covers exactly these bytes.
+        cert_pem: the root as joining nodes get it; the digest in join tokens covers exactly these
+            bytes.
         key_pem: private key, PKCS#8 or SEC1.
         intermediates_pem: appended to each issued certificate during a root rotation.
     """
@@ -80,7 +82,7 @@ class SigningCA:
 
     @property
     def digest(self) -> str:
-        """The root's digest in join tokens."""
+        """The digest of the root certificate, as it appears in join tokens."""
         return root_digest(self.cert_pem)
 
     def issue(
@@ -94,9 +96,9 @@ class SigningCA:
         now: datetime,
         hosts: Iterable[str] = (),
     ) -> bytes:
-        """Sign a certificate for the public key of a request; return it with intermediates, PEM.
+        """Issue a certificate for a CSR's public key. Return it as PEM, with any intermediates.
 
-        It is valid for servers with the names or addresses ``hosts``, by default with the names that nodes expect.
+        ``hosts`` lists the subject alternative names. The default is the names that nodes expect.
 
         Raises:
             CsrError: the request is malformed or its key is not accepted.
@@ -142,11 +144,13 @@ class SigningCA:
         return signed + self.intermediates_pem
 
     def cross_sign(self, other_pem: bytes) -> bytes:
-        """Return another root's certificate, signed by this root, PEM.
+        """Cross-sign another root certificate with this root, and return the result as PEM.
 
-        Subject, key, dates and constraints stay, so certificates that the other root issued lead to both roots.
-        The authority key id is this root's: without it, OpenSSL takes a certificate whose subject equals its
-        issuer for self-signed. Source: SwarmKit ``CrossSignCACertificate``.
+        The subject, key, dates and constraints are preserved, so certificates issued by the other
+        root chain to both roots. The authority key ID is set to this root's. Without it, OpenSSL
+        treats a certificate whose subject equals its issuer as self-signed.
+
+        Source: SwarmKit ``CrossSignCACertificate``.
 
         Raises:
             CertificateError: the other certificate is unusable, or not a CA.
@@ -191,7 +195,7 @@ class SigningCA:
 
 
 def effective_validity(validity: timedelta) -> timedelta:
-    """Validity of a node certificate: the default if less than an hour was requested."""
+    """Return the requested certificate lifetime, or the default if it is less than an hour."""
     return validity if validity >= MIN_VALIDITY else DEFAULT_VALIDITY
 
 
@@ -245,14 +249,14 @@ def import_root_untrusted(cert_pem: bytes, key_pem: bytes, now: datetime) -> Sig
 
 
 def _tidy(data: bytes) -> bytes:
-    """Return a user's PEM file in its plain form; what is not one is left for the parser to reject."""
+    """Normalize user-supplied PEM data. Invalid data is left for the parser to reject."""
     with contextlib.suppress(InvalidArgumentError):
         return text.pem(data, "") if len(data) <= MAX_PEM else data
     return data
 
 
 def new_key_and_csr() -> tuple[bytes, bytes]:
-    """Create a P-256 key and a certificate request for it with an empty subject, both PEM."""
+    """Generate a P-256 key and a CSR with an empty subject. Return both as PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
     request = (
         x509.CertificateSigningRequestBuilder()
@@ -263,7 +267,7 @@ def new_key_and_csr() -> tuple[bytes, bytes]:
 
 
 def csr_key_untrusted(csr_pem: bytes) -> PublicKey:
-    """Return the public key of a certificate request that is signed with the matching private key.
+    """Validate a certificate signing request and its signature, and return its public key.
 
     Raises:
         CsrError: the request is malformed, its signature is wrong, or its key is not accepted.
@@ -280,7 +284,8 @@ def csr_key_untrusted(csr_pem: bytes) -> PublicKey:
         algorithm = request.signature_algorithm_oid
     except PARSE_ERRORS as error:
         raise CsrError("the certificate request cannot be parsed") from error
-    # Check the key before its signature: verifying a signature with a huge RSA key would take too long.
+    # Check the key before its signature: verifying a signature with a huge RSA key would take too
+    # long.
     if weakness := weakness_of(key):
         raise CsrError(f"the certificate request's key is not acceptable: {weakness}")
     if algorithm not in SIGNATURE_ALGORITHMS:

@@ -1,10 +1,10 @@
-"""The cluster's certificates: who they name, and whether they can be trusted.
+"""Parses and verifies the cluster's X.509 certificates, and reads the identities in them.
 
-A node certificate identifies a node: O is the cluster, OU the role, CN the node id. :mod:`swarm.identity.authority`
-issues them.
+A node certificate identifies a node: O is the cluster, OU the role, CN the node id.
+:mod:`swarm.identity.authority` issues them.
 
-PEM data from outside is untrusted: its size, the number of certificates, key types and signature algorithms
-are checked before it is used. Functions that take such data end in ``_untrusted``.
+PEM data from outside is untrusted: its size, the number of certificates, key types and signature
+algorithms are checked before it is used. Functions that take such data end in ``_untrusted``.
 
 Source: SwarmKit ``ca/certificates.go``, ``ca/renewer.go``.
 """
@@ -30,18 +30,21 @@ if TYPE_CHECKING:
     from swarm.model import NodeTLSInfo
 
 ROOT_NAME: Final = "swarm-ca"
-"""Common name of a root, and the server name of managers for nodes that have no certificate yet."""
+"""Common name of the root CA, and the TLS server name that joining nodes expect of managers."""
 
 MANAGER_NAME: Final = "swarm-manager"
-"""Server name of managers for nodes that have a certificate."""
+"""TLS server name that nodes with a certificate expect of managers."""
 
 MAX_PEM: Final = 64 * 1024
-"""Largest PEM bundle accepted, in bytes; a real chain has two to four certificates of about 700 bytes."""
+"""Maximum size of a PEM bundle, in bytes.
+
+A typical chain has two to four certificates of about 700 bytes each.
+"""
 
 MAX_CHAIN: Final = 8
 MIN_RSA_BITS: Final = 2048
 MAX_RSA_BITS: Final = 8192
-"""Verifying a signature with a larger key takes too much CPU time."""
+"""Maximum RSA key size. Verifying signatures with larger keys takes too much CPU time."""
 
 SIGNATURE_ALGORITHMS: Final = frozenset(
     {
@@ -61,13 +64,15 @@ PARSE_ERRORS: Final = (
     x509.DuplicateExtension,
     x509.UnsupportedGeneralNameType,
 )
-"""What cryptography raises for malformed certificates and certificate requests."""
+"""Exceptions that ``cryptography`` raises for malformed certificates and CSRs."""
 
 PublicKey: TypeAlias = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 PrivateKey: TypeAlias = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 
 class CertFault(StrEnum):
+    """The reason why a certificate was rejected."""
+
     INVALID = "invalid_certificate"
     FOREIGN = "foreign_certificate"
     EXPIRED = "expired_certificate"
@@ -80,32 +85,33 @@ class CertificateError(WireError):
     """A certificate cannot be used."""
 
     def __init__(self, text: str, fault: CertFault = CertFault.INVALID) -> None:
-        if isinstance(text, StrEnum):  # the first release took the fault first
+        # Compatibility with the first release: it passed the fault as the first argument.
+        if isinstance(text, StrEnum):
             text, fault = fault, CertFault(text)
         super().__init__(text)
         self.fault = fault
 
 
 class Role(StrEnum):
-    """What the holder of a certificate may do: its organizational unit."""
+    """The role of a certificate's holder, stored in the subject's organizational unit (OU)."""
 
     WORKER = "swarm-worker"
     MANAGER = "swarm-manager"
     SCHEDULER = "swarm-scheduler"
-    """May place the tasks of services."""
+    """An external scheduler, which may assign the tasks of services to nodes."""
     DEPLOYER = "swarm-deployer"
-    """May do the same, and create services."""
+    """An external scheduler that may also create services."""
     READER = "swarm-reader"
-    """May read with Docker's API."""
+    """A client with read-only access to the Docker API."""
     ADMINISTRATOR = "swarm-administrator"
-    """May do everything with Docker's API."""
+    """A client with full access to the Docker API."""
     API = "swarm-api"
-    """Serves Docker's API."""
+    """A server of the Docker API."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """The holder of a verified certificate."""
+    """The node ID, cluster ID and role from a verified certificate."""
 
     node_id: str
     cluster_id: str
@@ -114,7 +120,7 @@ class Identity:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerIdentity:
-    """The other end of a connection.
+    """The address of a connected client, and its identity if it sent a certificate.
 
     Attributes:
         address: ``ip:port``, IPv6 in brackets.
@@ -147,7 +153,10 @@ class Credentials:
 
     @property
     def identity(self) -> Identity | None:
-        """The identity in the certificate, if there is one; raises CertificateError if it is unusable."""
+        """The identity in the certificate, or None if there is no certificate.
+
+        Raises CertificateError if the certificate is unusable.
+        """
         if self.cert_pem is None:
             return None
         return identity_of(certificates_untrusted(self.cert_pem)[0])
@@ -160,7 +169,7 @@ def certificates_untrusted(pem: bytes) -> list[x509.Certificate]:
     """Parse a PEM bundle of 1 to 8 certificates.
 
     Raises:
-        CertificateError: it is something else.
+        CertificateError: the bundle is malformed, empty or too large.
     """
     if len(pem) > MAX_PEM:
         raise CertificateError(f"the certificates are larger than {MAX_PEM} bytes")
@@ -234,7 +243,7 @@ def roots_untrusted(pem: bytes, now: datetime) -> list[x509.Certificate]:
     """Parse the roots that a manager sent, and check that each is a valid self-signed CA.
 
     Raises:
-        CertificateError: one of them is not.
+        CertificateError: a root is malformed or is not a valid self-signed CA.
     """
     roots = certificates_untrusted(pem)
     for root in roots:
@@ -249,8 +258,8 @@ def verify_chain(leaf_pem: bytes, root_pem: bytes, now: datetime) -> Identity:
     """Verify a node certificate, followed by its intermediates, and return the identity in it.
 
     Raises:
-        CertificateError: the chain does not lead to a root, a certificate has expired, or the leaf is
-            not valid for servers.
+        CertificateError: the chain does not lead to a root, a certificate has expired, or the leaf
+            is not valid for servers.
     """
     issuer_of(leaf_pem, root_pem, now)
     leaf = certificates_untrusted(leaf_pem)[0]
@@ -277,8 +286,9 @@ def issuer_of(leaf_pem: bytes, root_pem: bytes, now: datetime) -> x509.Certifica
         check_strength(cert)
         if depth and not (is_ca(cert) and is_signed_by(chain[depth - 1], cert)):
             raise CertificateError("the certificate chain is broken", CertFault.FOREIGN)
-        # After a root rotation the leaf is signed by the new root, but until its renewal it still comes
-        # with the intermediate that leads to the old one. So any certificate of the chain may match.
+        # After a root rotation the leaf is signed by the new root, but until its renewal it still
+        # comes with the intermediate that leads to the old one. So any certificate of the chain may
+        # match.
         anchors += [root for root in roots if is_ca(root) and is_signed_by(cert, root)]
     if not anchors:
         raise CertificateError(
@@ -293,7 +303,7 @@ def issuer_of(leaf_pem: bytes, root_pem: bytes, now: datetime) -> x509.Certifica
 
 
 def is_issued_by(leaf_pem: bytes, root_pem: bytes) -> bool:
-    """Return whether a root's key signed the first certificate of a bundle, whatever their dates.
+    """Return whether a root signed a bundle's first certificate, ignoring validity periods.
 
     Raises:
         CertificateError: a certificate cannot be parsed.
@@ -324,6 +334,7 @@ def is_ca(cert: x509.Certificate) -> bool:
 
 
 def check_dates(cert: x509.Certificate, now: datetime, what: str) -> None:
+    """Raise CertificateError unless ``cert`` is valid at ``now``. ``what`` names it in errors."""
     start, end = cert.not_valid_before_utc, cert.not_valid_after_utc
     if now > end:
         raise CertificateError(f"{what} expired at {_timestamp(end)}", CertFault.EXPIRED)
@@ -340,6 +351,7 @@ def _timestamp(when: datetime) -> str:
 
 
 def check_strength(cert: x509.Certificate) -> None:
+    """Raise CertificateError if a certificate's key or signature algorithm is not accepted."""
     try:
         algorithm = cert.signature_algorithm_oid
         weakness = weakness_of(cert.public_key())
@@ -352,7 +364,7 @@ def check_strength(cert: x509.Certificate) -> None:
 
 
 def weakness_of(key: object) -> str:
-    """Return why a public key is not accepted; empty if it is."""
+    """Return the reason to reject a public key, or an empty string if it is acceptable."""
     if isinstance(key, ec.EllipticCurvePublicKey):
         accepted = isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1)
         return "" if accepted else "its curve is not P-256, P-384 or P-521"
@@ -367,7 +379,7 @@ def weakness_of(key: object) -> str:
 
 
 def tls_info(credentials: Credentials, now: datetime) -> NodeTLSInfo:
-    """Describe a node's certificate to the managers, which follow root rotations with it.
+    """Return a node's trust root and issuer, which managers use to track root rotations.
 
     Raises:
         CertificateError: the certificate was not issued by the roots.
@@ -388,7 +400,9 @@ def tls_info(credentials: Credentials, now: datetime) -> NodeTLSInfo:
 
 
 def renewal_time(cert_pem: bytes, rng: random.Random) -> datetime:
-    """Choose a random time between 50 % and 80 % of the validity, so that nodes do not renew all at once.
+    """Choose when to renew a certificate: between 50% and 80% of its lifetime.
+
+    The time is random, so that nodes do not all renew at once.
 
     Raises:
         CertificateError: the certificate cannot be parsed.

@@ -1,4 +1,4 @@
-"""Ids of nodes, clusters, networks, services and tasks."""
+"""Generates random IDs for nodes, clusters, networks, services and tasks."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def base36(number: int, width: int = 0) -> str:
 def new_id(entropy: Callable[[int], bytes] = secrets.token_bytes) -> str:
     """Return a new random id: 25 characters of ``[0-9a-z]``, about 129 bits of entropy.
 
-    Setting the top bit gives every number 27 digits. The first digit is then hardly random and is dropped, and so is the
-    last.
+    Setting the top bit gives every number 27 digits. The first digit is then hardly random and is
+    dropped, and so is the last.
 
     Source: SwarmKit ``identity/randomid.go``.
     """

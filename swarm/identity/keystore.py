@@ -1,10 +1,10 @@
-"""A node's certificate files.
+"""Stores a node's certificate, private key and root certificate, and replaces them atomically.
 
-Certificate, key and root must change together, but a file system replaces only one file at a time. So the new files are
-first written next to the old ones (``*.new``), the key first, and then renamed, the key first again. Renaming the key
-is the commit: if a crash leaves a ``*.new`` key, the change is undone on the next load; if it leaves other ``*.new`` files,
-the remaining renames are done. A lock on the directory keeps the agent and the manager from recovering each other's
-changes.
+Certificate, key and root must change together, but a file system replaces only one file at a time.
+So the new files are first written next to the old ones (``*.new``), the key first, and then
+renamed, the key first again. Renaming the key is the commit: if a crash leaves a ``*.new`` key, the
+change is undone on the next load; if it leaves other ``*.new`` files, the remaining renames are
+done. A lock on the directory keeps the agent and the manager from recovering each other's changes.
 
 Source of the file names and formats: SwarmKit ``ca/keyreadwriter.go``, ``ca/config.go``.
 """
@@ -54,10 +54,11 @@ class KeyStore:
         self.directory = directory
 
     def load(self, unlock_key: bytes | None = None) -> Credentials | None:
-        """Read the files; None if this node has never had a root certificate.
+        """Load the node's credentials, or return None if none are stored.
 
         Raises:
-            HostError: a file is missing or unreadable, or the key does not belong to the certificate.
+            HostError: a file is missing or unreadable, or the key does not belong to the
+                certificate.
             LockedError: the key is encrypted, and not with ``unlock_key``.
         """
         with self._locked():
@@ -82,7 +83,10 @@ class KeyStore:
         return Credentials(root_pem=root, cert_pem=cert, key_pem=key)
 
     def identity(self) -> Identity:
-        """Return whom the certificate names, also if the key is locked; raise HostError if it is unreadable."""
+        """Return the identity in the stored certificate, even if the private key is locked.
+
+        Raises HostError if the certificate cannot be read.
+        """
         cert = self._read(CERT_FILE)
         if cert is None:
             raise self._broken(f"{CERT_FILE} is missing")
@@ -92,12 +96,12 @@ class KeyStore:
             raise self._broken(f"{CERT_FILE} cannot be parsed") from error
 
     def save(self, credentials: Credentials, unlock_key: bytes | None = None) -> None:
-        """Replace all files atomically; with an unlock key, the private key is encrypted.
+        """Store credentials atomically, encrypting the private key if ``unlock_key`` is given.
 
         Raises:
             HostError: a file cannot be written; the old files are intact.
-            PreconditionError: the key does not belong to the certificate, or a root without certificate would replace a
-                node's certificate (call :meth:`clear` first).
+            PreconditionError: the key does not belong to the certificate, or a root without
+                certificate would replace a node's certificate (call :meth:`clear` first).
         """
         root, cert, key = credentials.root_pem, credentials.cert_pem, credentials.key_pem
         if cert is None or key is None:
@@ -118,10 +122,10 @@ class KeyStore:
                     sync_directory(self.directory)  # the new key must reach the disk first
                 for name in _FILES:
                     (self.directory / (name + _NEW)).replace(self.directory / name)
-                    sync_directory(self.directory)  # and so must its renaming
+                    sync_directory(self.directory)  # The key's rename must reach the disk first.
 
     def clear(self) -> None:
-        """Remove all files.
+        """Remove the node's certificate, private key and root certificate.
 
         Raises:
             HostError: a file cannot be removed.
@@ -134,7 +138,7 @@ class KeyStore:
                 sync_directory(self.directory)
 
     def _recover(self) -> None:
-        """Finish or undo a change that a crash has interrupted."""
+        """Complete or roll back a certificate update that a crash interrupted."""
         new = [name for name in _FILES if (self.directory / (name + _NEW)).exists()]
         committed = KEY_FILE not in new
         for name in new if committed else reversed(new):

@@ -1,8 +1,9 @@
 """Join tokens, as users pass them to ``swarm join``.
 
-``SWMTKN-1-<digest>-<secret>``, or ``SWMTKN-2-<0|1>-<digest>-<secret>`` in clusters that require FIPS mode. The digest
-identifies the cluster's root certificate, so that a joining node can fetch the root over an unverified connection. The
-secret authorizes the node to join as a worker or as a manager.
+``SWMTKN-1-<digest>-<secret>``, or ``SWMTKN-2-<0|1>-<digest>-<secret>`` in clusters that require
+FIPS mode. The digest identifies the cluster's root certificate, so that a joining node can fetch
+the root over an unverified connection. The secret authorizes the node to join as a worker or as a
+manager.
 
 Source: SwarmKit ``ca/config.go``; digest and lengths were checked with Docker engines.
 """
@@ -32,7 +33,10 @@ class TokenError(InvalidArgumentError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinToken:
-    """Attributes ``digest`` and ``secret`` are in base 36; only version 2 has the FIPS flag."""
+    """A parsed join token.
+
+    ``digest`` and ``secret`` are in base 36. Only version 2 has the FIPS flag.
+    """
 
     version: int = 1
     fips: bool = False

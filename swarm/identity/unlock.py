@@ -1,4 +1,6 @@
-"""Unlock keys of locked managers: 32 bytes, as text ``SWMKEY-1-`` and unpadded base64.
+"""Generates, formats and parses the keys that unlock autolocked managers.
+
+A key has 32 bytes, and is written as ``SWMKEY-1-`` followed by unpadded base64.
 
 Source: SwarmKit ``manager/encryption``.
 """

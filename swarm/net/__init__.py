@@ -1,10 +1,12 @@
-"""The TLS connections of port 2377.
+"""TLS transport for gRPC connections to the managers' port 2377.
 
-- ``listener`` is the server side and ``dialer`` the client side. Both use ``relay`` to copy bytes between TLS and the
-  unix socket that gRPC uses. ``channel`` tells the dialer when a channel is closed.
-- ``tls`` has the TLS settings, and ``sockets`` opens TCP and unix sockets.
-- ``grpc_errors`` puts gRPC's own failures into plain words.
-- ``grpc_options`` has the options of all gRPC channels and servers.
+Start reading at ``listener``, the server side, or ``dialer``, the client side.
+
+- ``relay`` copies bytes between TLS and the unix sockets that gRPC uses.
+- ``channel`` notifies the dialer when a channel is closed.
+- ``tls`` creates TLS contexts, and ``sockets`` opens TCP and unix sockets.
+- ``grpc_errors`` translates gRPC's transport errors into readable messages.
+- ``grpc_options`` defines the options of all gRPC channels and servers.
 - ``limiter`` and ``pacer`` keep a flood of connections from starving other clients.
 
 A manager serves gRPC like this::
@@ -24,5 +26,5 @@ and an agent calls it like this::
     ...
     dialer.last_error("192.0.2.1:2377")           # why a call failed
 
-``reload`` gives both new certificates; existing connections stay.
+Call ``reload`` on either object to change certificates. Existing connections stay open.
 """

@@ -10,7 +10,7 @@ import grpc.aio
 
 
 class ClosingChannel(grpc.aio.Channel):
-    """Behaves like ``channel``, and calls ``on_closed`` after each :meth:`close`."""
+    """Wraps a gRPC channel and calls ``on_closed`` after each :meth:`close`."""
 
     def __init__(self, channel: grpc.aio.Channel, on_closed: Callable[[], None]) -> None:
         self._channel = channel

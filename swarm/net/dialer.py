@@ -1,12 +1,14 @@
 """The client side of port 2377: TLS connections to managers for gRPC channels.
 
-gRPC's own TLS rejects servers that do not select ALPN, which Docker engines stop doing after they renew their
-certificate. It also says little about why a handshake failed, and cannot skip the verification for the first contact with
-a cluster. So for each channel the dialer listens on a unix socket in a private directory, and relays each connection that
-gRPC makes to it over TLS. gRPC only sees a closed socket when TLS fails; :meth:`TlsDialer.last_error` has the reason.
+gRPC's own TLS rejects servers that do not select ALPN, which Docker engines stop doing after they
+renew their certificate. It also says little about why a handshake failed, and cannot skip the
+verification for the first contact with a cluster. So for each channel the dialer listens on a unix
+socket in a private directory, and relays each connection that gRPC makes to it over TLS. gRPC only
+sees a closed socket when TLS fails; :meth:`TlsDialer.last_error` has the reason.
 
-Closing a channel does not make gRPC disconnect while one of its calls still exists, and the traceback of an error keeps a
-call until the next full garbage collection. So the dialer ends the connections of a closed channel itself.
+Closing a channel does not make gRPC disconnect while one of its calls still exists, and the
+traceback of an error keeps a call until the next full garbage collection. So the dialer ends the
+connections of a closed channel itself.
 """
 
 from __future__ import annotations
@@ -45,21 +47,27 @@ from swarm.net.tls import (
 from swarm.util.files import private_directory
 
 MAX_ROUTES: Final = 256
-"""Open channels; the oldest one without connections makes room for a new one."""
+"""Maximum number of open channels. At the limit, the oldest unconnected one is evicted."""
 
 MAX_CONNECTIONS: Final = 64
-"""TLS connections to one manager; gRPC makes one per channel."""
+"""Maximum number of TLS connections to one manager. gRPC opens one per channel."""
 
 CONNECT_TIMEOUTS: Final = (1.0, 1.0, 2.0)
-"""Seconds for each attempt to connect to an address that is silent. A new attempt sends its SYN at once, whereas the
-kernel would double its pauses, and so be late to notice the end of a partition. Together they are shorter than
-the 5 seconds that callers wait, so that these learn the reason."""
+"""Timeouts of successive TCP connection attempts to one address, in seconds.
+
+A new attempt sends its SYN immediately, so it detects the end of a partition sooner than the
+kernel's exponential backoff would. The sum is below the callers' 5-second timeout, so that they get
+the real error.
+"""
 
 HANDSHAKE_TIMEOUT: Final = 10.0
 
 IDLE_SECONDS: Final = 30
-"""A channel without calls disconnects after this time. It also stops a closed channel, which keeps trying to connect to
-its removed socket while one of its calls still exists."""
+"""Idle timeout of a gRPC channel, in seconds.
+
+The timeout also stops a closed channel, which keeps reconnecting to its removed socket for as long
+as one of its calls exists.
+"""
 
 CHANNEL_OPTIONS: Final[dict[str, int | str]] = dict(
     (
@@ -87,27 +95,33 @@ class DialError(UnavailableError):
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class _Route:
-    """A manager and the unix socket that leads one channel to it; without a server name it is not verified."""
+    """A local unix socket whose connections are relayed to one manager over TLS.
+
+    The manager's certificate is not verified if ``server_name`` is None.
+    """
 
     target: str
     server_name: str | None
     path: Path
     listener: socket.socket
     connections: set[RelayConnection] = field(default_factory=set)
-    """Those from gRPC."""
+    """The open connections from gRPC to the route's unix socket."""
     shared: bool = False
-    """It is from :meth:`TlsDialer.route`, so no channel owns it."""
+    """Whether the route was created by :meth:`TlsDialer.route`, so that no channel owns it."""
     released: bool = False
-    """The channel is closed."""
+    """Whether the gRPC channel that owns this route has been closed."""
     server: asyncio.Task[None] | None = None
 
 
 class TlsDialer:
-    """Run :meth:`run` as a task. Channels opened before it runs wait for it.
+    """Opens gRPC channels to managers over TLS.
+
+    Start :meth:`run` as a task. Channels that are opened earlier wait for it.
 
     Args:
-        directory: for the sockets; no other dialer may use it.
-        credentials: roots, and the node's certificate if it has one; None before the first root is known.
+        directory: the directory for unix sockets. No other dialer may use it.
+        credentials: roots, and the node's certificate if it has one; None before the first root is
+            known.
         redirects: where to connect instead of some targets, both as ``host:port``.
 
     Raises:
@@ -132,7 +146,9 @@ class TlsDialer:
         self._counter = itertools.count(1)
 
     def reload(self, credentials: Credentials) -> None:
-        """Use new credentials for new connections. Open a new channel to present the new certificate.
+        """Use new credentials for new connections.
+
+        Open a new channel to present the new certificate.
 
         Raises:
             HostError: they cannot be loaded; the old ones stay in use.
@@ -141,13 +157,15 @@ class TlsDialer:
         self._credentials = credentials
 
     def last_error(self, target: str) -> DialError | None:
-        """Return why the last connection to ``host:port`` failed; None if the manager has answered since."""
+        """Return the last connection error for ``host:port``, or None after a later success."""
         return self._errors.get(target)
 
     def channel(
         self, target: str, *, server_name: str = MANAGER_NAME, options: Sequence[ChannelOption] = ()
     ) -> grpc.aio.Channel:
-        """Open a channel to the manager at ``host:port``, whose certificate must contain ``server_name``.
+        """Open a gRPC channel to the manager at ``host:port``.
+
+        The manager's certificate must contain ``server_name``.
 
         Raises:
             UnavailableError: :meth:`run` has ended.
@@ -161,15 +179,15 @@ class TlsDialer:
     def unverified_channel(self, target: str) -> grpc.aio.Channel:
         """Open a channel to any server, without verifying it or sending a certificate.
 
-        Only for fetching the root CA, whose digest the caller must compare with the join token. Raises as
-        :meth:`channel`.
+        Only for fetching the root CA, whose digest the caller must compare with the join token.
+        Raises as :meth:`channel`.
         """
         return self._channel(self._open(target, None), target, ())
 
     def route(self, target: str, *, server_name: str | None = MANAGER_NAME) -> str:
-        """Return the gRPC target of a unix socket that leads to a manager, for the caller's own channels.
+        """Return a ``unix:`` gRPC target that is relayed to a manager, for a custom channel.
 
-        Repeated calls return the same one. Raises as :meth:`channel`.
+        Repeated calls return the same target. The exceptions are those of :meth:`channel`.
         """
         same = (each for each in self._routes.values() if each.shared and each.target == target)
         route = next((each for each in same if each.server_name == server_name), None)
@@ -204,7 +222,10 @@ class TlsDialer:
         return route
 
     def _release(self, route: _Route) -> None:
-        """Disconnect a closed channel. An attempt to connect goes on, because its error explains the next failure."""
+        """Drop the connections of a closed channel.
+
+        A pending connection attempt continues, because its error explains the next failure.
+        """
         route.released = True
         for local in tuple(route.connections):
             local.abort()
@@ -212,7 +233,7 @@ class TlsDialer:
             self._close(route)
 
     async def connect(self, target: str, protocol: str) -> TlsConnection:
-        """Connect to a manager without gRPC, and offer it an ALPN protocol. Any thread may call this.
+        """Open a raw TLS connection to a manager, offering an ALPN protocol. This is thread-safe.
 
         Raises:
             DialError: the connection failed.
@@ -271,7 +292,7 @@ class TlsDialer:
         route.server.add_done_callback(lambda _: route.listener.close())
 
     def _remove_stale_sockets(self) -> None:
-        """Remove those of a process that was killed. Their numbers differ, so they would pile up."""
+        """Remove socket files left by a killed process, which would otherwise accumulate."""
         for path in self.directory.glob("*.sock"):
             if path.stem.isdecimal():
                 with contextlib.suppress(OSError):
@@ -318,10 +339,10 @@ class TlsDialer:
                 self._close(route)
 
     def _check_rejected(self, route: _Route, remote: TlsConnection, local: RelayConnection) -> None:
-        """Record that the server closed the connection before it sent anything.
+        """Record a dial error if the server closed the connection without sending anything.
 
-        In TLS 1.3 a server rejects a client certificate only after the client's handshake is done. This runs before
-        gRPC notices the closed connection, so that its caller finds the reason.
+        In TLS 1.3 a server rejects a client certificate only after the client's handshake is done.
+        This runs before gRPC notices the closed connection, so that its caller finds the reason.
         """
         if remote.received == 0 and not local.closed.done():
             self._failed(route, remote.error or ConnectionResetError(errno.ECONNRESET, "closed"))
@@ -350,8 +371,8 @@ class TlsDialer:
         except ssl.SSLCertVerificationError as error:
             if not is_self_signed(error):
                 raise
-        # During a root rotation OpenSSL mistakes the manager's intermediate certificate for a self-signed one, so
-        # verify the chain ourselves.
+        # During a root rotation OpenSSL mistakes the manager's intermediate certificate for a
+        # self-signed one, so verify the chain ourselves.
         remote = await _connect_tls(
             target, server_name, unverified_context(credentials, *protocols)
         )
@@ -395,7 +416,8 @@ async def _connect_tcp(host: str, port: int) -> socket.socket:
     """Connect to the first address of a host that answers.
 
     Raises:
-        OSError: the error of the last address, or ``socket.gaierror`` if the name cannot be resolved.
+        OSError: the error of the last address, or ``socket.gaierror`` if the name cannot be
+            resolved.
     """
     loop = asyncio.get_running_loop()
     last: OSError = ConnectionRefusedError(errno.ECONNREFUSED, "no address")

@@ -1,4 +1,4 @@
-"""Plain words for the failures that gRPC reports itself, whose texts describe its internals."""
+"""Translates gRPC's transport errors, which describe its internals, into messages for users."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ _CONNECTION_CODES: Final = frozenset(
 
 
 def _transport_failure(error: Any, peer: str) -> str:
-    """Return why a call failed on its way to ``peer``, such as "the daemon"; empty if the peer has refused it."""
+    """Describe a gRPC transport error, or return "" if the error came from the server itself.
+
+    ``peer`` names the server in the message, for example "the daemon".
+    """
     code, text = error.code(), error.details() or ""
     if any(key == FROM_MANAGER_KEY for key, _ in error.trailing_metadata() or ()):
         return ""
@@ -48,6 +51,6 @@ def _transport_failure(error: Any, peer: str) -> str:
 
 
 def explain(error: Any, peer: str) -> str:
-    """Return the text of a failed call for users: the words of ``peer``, or why there are none."""
+    """Return a user-facing message for a failed gRPC call. ``peer`` names the server."""
     details: str = error.details() or error.code().name.lower().replace("_", " ")
     return _transport_failure(error, peer) or details

@@ -12,28 +12,34 @@ UNLIMITED: Final = MAX_MESSAGE
 """The largest message size that gRPC accepts."""
 
 OWN_CONNECTIONS: Final[Options] = (("grpc.use_local_subchannel_pool", 1),)
-"""Keeps a channel from sharing connections, so that a new channel uses new credentials."""
+"""gRPC options that disable connection sharing, so that a new channel uses new credentials."""
 
 ACCEPT_PINGS: Final[Options] = (
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.min_recv_ping_interval_without_data_ms", 1_000),
     ("grpc.http2.max_ping_strikes", 0),
 )
-"""Docker engines ping idle sessions, which a server would otherwise end with "too many pings"."""
+"""gRPC server options that allow keepalive pings on idle connections.
+
+Docker engines send such pings, and would otherwise be disconnected with "too many pings".
+"""
 
 
 def message_limits(receive: int = MAX_MESSAGE, send: int = MAX_MESSAGE) -> Options:
-    """Limit the size of messages, in bytes."""
+    """Return gRPC options that limit the size of messages, in bytes."""
     return (("grpc.max_receive_message_length", receive), ("grpc.max_send_message_length", send))
 
 
 def call_limits(calls: int, metadata: int) -> Options:
-    """Limit the concurrent calls on one connection, and the bytes of metadata of each."""
+    """Return gRPC options that limit calls per connection and metadata bytes per call."""
     return (("grpc.max_concurrent_streams", calls), ("grpc.max_metadata_size", metadata))
 
 
 def reconnect(first: float = 0.1, longest: float = 0.5, connect_timeout: float = 20) -> Options:
-    """Set the pauses between connection attempts, in seconds. By default gRPC waits up to two minutes."""
+    """Return gRPC options for the reconnect backoff, in seconds.
+
+    By default, gRPC waits up to two minutes.
+    """
     return (
         ("grpc.initial_reconnect_backoff_ms", round(first * 1000)),
         ("grpc.max_reconnect_backoff_ms", round(longest * 1000)),
@@ -43,7 +49,7 @@ def reconnect(first: float = 0.1, longest: float = 0.5, connect_timeout: float =
 
 
 def keepalive(interval: float, timeout: float) -> Options:
-    """Ping the server every ``interval`` seconds, and close the connection if it does not answer in time."""
+    """Return gRPC options that set the interval and timeout of keepalive pings, in seconds."""
     return (
         ("grpc.keepalive_time_ms", round(interval * 1000)),
         ("grpc.keepalive_timeout_ms", round(timeout * 1000)),
@@ -51,10 +57,10 @@ def keepalive(interval: float, timeout: float) -> Options:
 
 
 def idle(seconds: int) -> Options:
-    """Disconnect, and stop connecting, after this time without calls. By default gRPC waits 30 minutes."""
+    """Return gRPC options that set a channel's idle timeout. The default is 30 minutes."""
     return (("grpc.client_idle_timeout_ms", 1000 * seconds),)
 
 
 def client(limit: int = MAX_MESSAGE) -> Options:
-    """Return the options of a channel to one of our servers, which reconnects quickly and ignores HTTP proxies."""
+    """Return the standard gRPC channel options: quick reconnects and no HTTP proxy."""
     return (*message_limits(limit, limit), *reconnect(), ("grpc.enable_http_proxy", 0))

@@ -11,7 +11,10 @@ from typing import Final, Generic, TypeVar
 from swarm.util.ip import IPAddress
 
 _SUBNET_BITS: Final = {4: 24, 6: 48}
-"""Prefix length of a subnet by IP version. One attacker can easily hold all addresses of one."""
+"""Prefix length by which clients are grouped into subnets, for each IP version.
+
+A single attacker can easily control a whole subnet of this size.
+"""
 
 
 T = TypeVar("T", bound=Hashable)
@@ -27,18 +30,19 @@ class ConnectionLimits:
 
 
 class ConnectionLimiter(Generic[T]):
-    """Limits connections per address and subnet. A new client always gets a slot, and may evict another.
+    """Limits connections per address and subnet, evicting idle clients to admit new ones.
 
-    It evicts the client that has been idle longest: from the same address if that is over its limit, else from the same
-    subnet, else from the subnet with the most connections. Local processes count only towards the total.
+    It evicts the client that has been idle longest: from the same address if that is over its
+    limit, else from the same subnet, else from the subnet with the most connections. Local
+    processes count only towards the total.
     """
 
     def __init__(self, limits: ConnectionLimits) -> None:
         self._limits = limits
         self._clients: dict[T, tuple[float, tuple[Hashable, Hashable]]] = {}
-        """When each client was active, with its address and subnet; the one that has been idle longest comes first."""
+        """Each client's last activity time, address and subnet, least recently active first."""
         self._counts: Counter[Hashable] = Counter()
-        """Clients of each address and each subnet."""
+        """The number of connected clients per address and per subnet."""
 
     def __len__(self) -> int:
         return len(self._clients)
@@ -48,14 +52,14 @@ class ConnectionLimiter(Generic[T]):
         return len(self._clients) >= self._limits.total
 
     def is_free(self, now: float, patience: float) -> bool:
-        """Return whether there is a free slot, or one whose client has been idle for longer than ``patience``."""
+        """Return whether a slot is free or has been idle for more than ``patience`` seconds."""
         if not self.full:
             return True
         active, _ = next(iter(self._clients.values()))
         return now - active > patience
 
     def enter(self, client: T, host: str, now: float = 0.0) -> T | None:
-        """Give a client a slot; return the client that it evicts."""
+        """Assign a connection slot to a client. Return the client evicted to make room, if any."""
         address, subnet = keys = _keys(host)
         evicted = None
         if address is not None and self._counts[address] >= self._limits.address:
@@ -90,7 +94,7 @@ class ConnectionLimiter(Generic[T]):
 
 
 def _keys(host: str) -> tuple[Hashable, Hashable]:
-    """Return what identifies the address and the subnet of a client."""
+    """Return the counter keys for a client's address and subnet. Both are None for loopback."""
     address: IPAddress = ipaddress.ip_address(host.partition("%")[0])
     if address.is_loopback:
         return None, None

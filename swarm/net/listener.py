@@ -1,14 +1,16 @@
-"""The server side of port 2377: terminates TLS and relays each connection to a gRPC server of the manager.
+"""The server side of port 2377, which terminates TLS and relays connections to gRPC servers.
 
-gRPC's own TLS cannot accept clients with and without a certificate on one port, and it insists on ALPN, which Docker
-engines stop offering after they renew their certificate.
+gRPC's own TLS cannot accept clients with and without a certificate on one port, and it insists on
+ALPN, which Docker engines stop offering after they renew their certificate.
 
-There are three gRPC servers (:class:`Server`), so that neither unauthenticated clients nor nodes can starve the others.
-Each listens on a unix socket in a private directory. The listener connects to it from an abstract address that names the
-client; RPC handlers find the name in ``context.peer()``, and :func:`peer_of` reads it.
+There are three gRPC servers (:class:`Server`), so that neither unauthenticated clients nor nodes
+can starve the others. Each listens on a unix socket in a private directory. The listener connects
+to it from an abstract address that names the client; RPC handlers find the name in
+``context.peer()``, and :func:`peer_of` reads it.
 
-Anyone can connect to this port, so :class:`ListenerLimits` bounds the resources used. The manager runs the listener in
-a process of its own (:mod:`manager.process.front`), because handshakes would delay Raft.
+Anyone can connect to this port, so :class:`ListenerLimits` bounds the resources used. The manager
+runs the listener in a process of its own (:mod:`manager.process.front`), because handshakes would
+delay Raft.
 """
 
 from __future__ import annotations
@@ -63,7 +65,7 @@ LOG_INTERVAL: Final = 10.0
 """Seconds between two warnings with the same reason; rejections in between are only counted."""
 
 LEAST_MEMBERS: Final = 512
-"""Connections of members that even the smallest machine accepts."""
+"""Lower bound of the limit on authenticated connections, however small the machine is."""
 
 _HANDSHAKES: Final = ConnectionLimits(total=512, address=32, subnet=256)
 _STRANGERS: Final = ConnectionLimits(total=512, address=16, subnet=128)
@@ -72,14 +74,14 @@ log = structlog.get_logger(__name__)
 
 
 class Server(StrEnum):
-    """The servers of a manager, by who is connected to them."""
+    """The internal servers of a manager, one for each class of client."""
 
     PUBLIC = "public"
-    """Unauthenticated clients ("strangers"): those without a certificate, and removed nodes."""
+    """The server for unauthenticated clients: those without a certificate, and removed nodes."""
     MEMBERS = "members"
     MANAGERS = "managers"
     RAFT = "raft"
-    """Not gRPC: managers that ask for Raft's own protocol."""
+    """The server for managers that negotiate the Raft protocol instead of gRPC."""
 
 
 class CloseReason(StrEnum):
@@ -93,9 +95,10 @@ class CloseReason(StrEnum):
 
 
 def most_members() -> int:
-    """Return how many connections of members this machine can serve.
+    """Return the maximum number of authenticated connections that this machine can serve.
 
-    Each can take half a MiB for buffers, and half of the memory is for them. It also takes four descriptors.
+    Each connection needs four file descriptors and up to 512 KiB of buffers. Buffers may use half
+    of the machine's memory.
     """
     memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -104,30 +107,38 @@ def most_members() -> int:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListenerLimits:
+    """Timeouts and connection limits that protect a manager's TLS port from overload."""
+
     handshake: float = 10.0
-    """Seconds for a TLS handshake."""
+    """Timeout for a TLS handshake, in seconds."""
     first_byte: float = 15.0
     """Seconds after the handshake within which the client must send something."""
     stranger: float = 60.0
-    """Seconds that a stranger may stay connected; joining takes less than one."""
+    """Maximum lifetime of an unauthenticated connection, in seconds. Joining takes under one."""
     handshakes: ConnectionLimits = _HANDSHAKES
-    """Handshakes in progress."""
+    """Limits on concurrent TLS handshakes."""
     strangers: ConnectionLimits = _STRANGERS
-    """Established connections of strangers."""
+    """Limits on established connections from unauthenticated clients."""
     delay: float = 0.3
-    """Seconds that a step of a handshake may wait for the CPU. If it is more, connections wait in the backlog, so that an
-    overloaded manager finishes what it has begun."""
+    """Maximum queueing delay of a handshake step before accepting is paused, in seconds.
+
+    New connections then wait in the backlog, so that an overloaded manager can finish the
+    handshakes in progress.
+    """
     patience: float = 1.0
-    """Seconds for which a handshake is not evicted because all slots are taken. Connections wait in the backlog
-    meanwhile. Otherwise thousands of nodes that return at once would keep evicting each other."""
+    """Seconds for which a new handshake is protected from eviction when all slots are taken.
+
+    Further connections wait in the backlog. Otherwise, thousands of nodes that reconnect at once
+    would keep evicting each other.
+    """
     members: int = field(default_factory=most_members)
-    """Established connections of members."""
+    """Maximum total number of authenticated connections."""
     member: int = 32
-    """Established connections of one member."""
+    """Maximum number of connections from one authenticated node or client."""
 
 
 class Listener(Protocol):
-    """What the manager needs of :class:`TlsListener`, wherever that runs."""
+    """The manager's interface to a :class:`TlsListener`, which may run in another process."""
 
     on_busy: Callable[[], None]
 
@@ -147,7 +158,9 @@ class ListenerFactory(Protocol):
 
 
 class TlsListener:
-    """Call :meth:`bind`, then run :meth:`run` as a task; cancel it to stop.
+    """Accepts TLS connections and relays them to a manager's gRPC servers.
+
+    Call :meth:`bind`, then start :meth:`run` as a task. Cancel the task to stop.
 
     Args:
         directory: for the sockets of the gRPC servers; see :func:`server_socket`.
@@ -157,7 +170,8 @@ class TlsListener:
         limits: the defaults if None.
 
     Attributes:
-        on_busy: called repeatedly while connections are queued because there are too many handshakes.
+        on_busy: called repeatedly while connections are queued because there are too many
+            handshakes.
 
     Raises:
         HostError: the credentials cannot be loaded.
@@ -216,7 +230,7 @@ class TlsListener:
             self._sockets = bind(self._listen)
 
     def close(self) -> None:
-        """Release the addresses; :meth:`run` also does this when it ends."""
+        """Close the listening sockets. :meth:`run` also does this when it exits."""
         for sock in self._sockets:
             sock.close()
         self._sockets = []
@@ -230,12 +244,15 @@ class TlsListener:
         self._context = server_context(credentials)
 
     def refuse(self, members: Iterable[str]) -> None:
-        """Treat removed nodes and revoked clients, by common name, as strangers; close their connections."""
+        """Disconnect removed nodes or revoked clients, and treat them as unauthenticated.
+
+        ``members`` lists the common names of their certificates.
+        """
         self._refused.update(members)
         self.disconnect(self._refused)
 
     def disconnect(self, members: Container[str]) -> None:
-        """Close the connections of members, whose rights may have changed."""
+        """Close the connections of the given nodes or clients, whose rights may have changed."""
         for connection in [each for each, name in self._members.items() if name in members]:
             connection.abort()
 
@@ -266,7 +283,7 @@ class TlsListener:
             log.info("listener.stopped")
 
     async def _serve(self, sock: socket.socket, peer: Any) -> None:
-        if has_hung_up(sock):  # it has waited in the backlog for too long
+        if has_hung_up(sock):  # The client gave up while waiting in the backlog.
             return
         address = join_address(peer[0], peer[1])
         client = TlsConnection(self._context, server_side=True, pacer=self._pacer)
@@ -385,7 +402,7 @@ class TlsListener:
 
 
 def bind(addresses: Iterable[tuple[str, int]]) -> list[socket.socket]:
-    """Listen on all of several (address, port) pairs, or raise a HostError."""
+    """Listen on every (address, port) pair. If one fails, close the rest and raise HostError."""
     bound: list[socket.socket] = []
     try:
         for host, port in addresses:
@@ -409,7 +426,7 @@ def server_socket(directory: Path, server: Server) -> Path:
 
 
 def _peer(client: TlsConnection, address: str) -> PeerIdentity:
-    """Return who a client is, according to its verified certificate if it sent one."""
+    """Return a client's address and, if it sent a certificate, its verified identity."""
     der = client.session.getpeercert(binary_form=True)
     if der is None:
         return PeerIdentity(address=address)
@@ -435,10 +452,12 @@ _ID: Final = re.compile(r"[0-9a-z]{1,25}")
 
 
 def socket_name(peer: PeerIdentity) -> str:
-    """Return the abstract socket address that names a client: at most 107 characters, different every time.
+    """Encode a client's address and identity as an abstract unix socket address.
+
+    The result is unique and has at most 107 characters.
 
     Raises:
-        ValueError: an id in the certificate is not one of a node or cluster.
+        ValueError: the certificate's node ID or cluster ID is malformed.
     """
     host, port = split_target(peer.address)
     packed = port.to_bytes(2) + ipaddress.ip_address(host.partition("%")[0]).packed
@@ -454,7 +473,7 @@ def socket_name(peer: PeerIdentity) -> str:
 
 @functools.lru_cache(maxsize=8192)  # all calls on a connection have the same name
 def peer_of(grpc_peer: str) -> PeerIdentity:
-    """Return the client that ``context.peer()`` of an RPC refers to.
+    """Decode a client's address and identity from the ``context.peer()`` of an RPC.
 
     Raises:
         UnavailableError: its connection did not come through the listener.

@@ -8,24 +8,24 @@ from collections.abc import Callable
 
 
 class Pacer:
-    """Runs expensive steps one by one, and everything else that is ready in between."""
+    """Runs one expensive step per event loop iteration, so that other work is not starved."""
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[float, Callable[[], None]]] = deque()
 
     @property
     def delay(self) -> float:
-        """For how many seconds the next step has been waiting."""
+        """The time that the oldest queued step has been waiting, in seconds."""
         return asyncio.get_running_loop().time() - self._waiting[0][0] if self._waiting else 0.0
 
     async def next(self) -> None:
-        """Wait until the next step is due; the step lasts until the caller awaits something else."""
+        """Wait for the caller's turn to run an expensive step, which ends at its next ``await``."""
         due = asyncio.Event()
         self.add(due.set)
         await due.wait()
 
     def add(self, callback: Callable[[], None]) -> None:
-        """Run ``callback`` as a step."""
+        """Queue ``callback`` to run in an event loop iteration with no other paced step."""
         self._waiting.append((asyncio.get_running_loop().time(), callback))
         if len(self._waiting) == 1:
             self._schedule()

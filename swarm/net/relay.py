@@ -1,10 +1,11 @@
 """Relays bytes between two connections, each of which may speak TLS.
 
-gRPC itself listens and connects on unix sockets only; :mod:`swarm.net.listener` and :mod:`swarm.net.dialer` relay
-those connections to TLS connections. The Docker API relays its clients to the host's engine.
+gRPC itself listens and connects on unix sockets only; :mod:`swarm.net.listener` and
+:mod:`swarm.net.dialer` relay those connections to TLS connections. The Docker API relays its
+clients to the host's engine.
 
-While one connection cannot take more data, the other stops reading, so memory use stays bounded. When one
-closes, the other is closed after it has sent its remaining data.
+While one connection cannot take more data, the other stops reading, so memory use stays bounded.
+When one closes, the other is closed after it has sent its remaining data.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from swarm.net.pacer import Pacer
 from swarm.net.sockets import tune
 
 WRITE_HIGH: Final = 128 * 1024
-"""Bytes in a connection's write buffer above which the other connection stops reading."""
+"""High-water mark of a write buffer, in bytes. Above it, the relay's other side stops reading."""
 
 CLOSE_TIMEOUT: Final = 5.0
-"""Seconds the second connection has to send its remaining data after the first was closed."""
+"""Seconds that one side of a relay has to flush its data after the other side has closed."""
 
 ALERT_TIMEOUT: Final = 1.0
 """Seconds the peer has to read the alert after a failed handshake."""
@@ -33,7 +34,7 @@ _READ_SIZE: Final = 256 * 1024
 
 
 class RelayConnection(asyncio.Protocol):
-    """A plain connection. It reads nothing until it is connected to another one.
+    """One side of a relay, without TLS. Reading is paused until it is paired with another.
 
     Attributes:
         closed: resolved when the connection is closed.
@@ -42,7 +43,7 @@ class RelayConnection(asyncio.Protocol):
         on_closed: called when the connection is closed, before the other one is.
         error: why the connection was closed, if not normally.
         received: bytes read so far, without the TLS overhead.
-        half_open: pass it on when the peer ends its side of the connection, and go on sending to it.
+        half_open: whether to forward the peer's EOF and keep sending, instead of closing.
     """
 
     def __init__(self) -> None:
@@ -59,13 +60,16 @@ class RelayConnection(asyncio.Protocol):
         self._unsent: list[bytes] = []
         self._aborted = False
         self._drained: asyncio.Event | None = None
-        """Exists while the write buffer is full."""
+        """An event that is set when the full write buffer drains.
+
+        None while the buffer has room.
+        """
 
     async def adopt(self, sock: socket.socket) -> None:
         """Take over a connected socket.
 
-        Accepted and outgoing sockets both use this call, because uvloop's alternatives can leave a descriptor
-        with two owners when they are cancelled.
+        Accepted and outgoing sockets both use this call, because uvloop's alternatives can leave a
+        descriptor with two owners when they are cancelled.
 
         Raises:
             OSError: the connection is closed already.
@@ -74,7 +78,8 @@ class RelayConnection(asyncio.Protocol):
 
     def take_over(self, transport: asyncio.BaseTransport) -> None:
         """Take over a connection from another protocol."""
-        if transport.is_closing():  # the other protocol may have been told already
+        # connection_lost may already have been called on the old protocol.
+        if transport.is_closing():
             self._set_transport(transport)
             self.connection_lost(None)
         else:
@@ -88,7 +93,7 @@ class RelayConnection(asyncio.Protocol):
         return self._transport
 
     def connect_to(self, other: RelayConnection) -> None:
-        """Send everything that arrives here to ``other``."""
+        """Forward all data received on this connection to ``other``."""
         self._other = other
         unsent, self._unsent = self._unsent, []
         for data in unsent:
@@ -96,7 +101,8 @@ class RelayConnection(asyncio.Protocol):
         if self.closed.done():
             other.close()
         elif (
-            not self.transport.is_closing()  # otherwise connection_lost follows, and closes the other
+            # otherwise connection_lost follows, and closes the other
+            not self.transport.is_closing()
             and other.transport.get_write_buffer_size() <= WRITE_HIGH
         ):
             self.transport.resume_reading()
@@ -107,7 +113,7 @@ class RelayConnection(asyncio.Protocol):
             self.transport.write(data)
 
     def expect_nothing(self) -> None:
-        """Use the connection only for :meth:`send`. It ends when the peer closes it or sends anything."""
+        """Make the connection send-only. It is closed if the peer disconnects or sends any data."""
         self.on_data = self.abort
         if not self.transport.is_closing():
             self.transport.resume_reading()
@@ -155,7 +161,7 @@ class RelayConnection(asyncio.Protocol):
             self._other.transport.resume_reading()
 
     def eof_received(self) -> bool:
-        """Return whether the connection stays open."""
+        """Forward EOF if half-open mode is enabled. Return whether the connection stays open."""
         if not self.half_open or self._other is None:
             return False
         if not self._other.transport.is_closing():
@@ -171,7 +177,7 @@ class RelayConnection(asyncio.Protocol):
             self.on_closed()
         if self._other is not None:
             self._other.close()
-        # Without these cycles, the memory is freed at once.
+        # Break reference cycles, so that the memory is freed immediately.
         self._other = self.on_data = self.on_closed = None
 
     def _wake_sender(self) -> None:
@@ -201,10 +207,10 @@ class RelayConnection(asyncio.Protocol):
 class TlsConnection(RelayConnection):
     """A TLS connection over TCP, as client or server.
 
-    OpenSSL runs on memory buffers here instead of asyncio's own TLS, because both event loops lose alerts: the one
-    that OpenSSL writes when a handshake fails, so that the peer reads "connection reset" instead of "unknown CA",
-    and one that arrives while reading is paused, which is how a TLS 1.3 client learns that its certificate was
-    rejected.
+    This class runs OpenSSL on memory buffers, because the TLS layers of asyncio and uvloop lose
+    alerts. They drop the outgoing alert after a failed handshake, so the peer sees "connection
+    reset" instead of "unknown CA". They also drop an alert that arrives while reading is paused,
+    which is how a TLS 1.3 client learns that its certificate was rejected.
     """
 
     def __init__(
@@ -217,7 +223,8 @@ class TlsConnection(RelayConnection):
     ) -> None:
         """Prepare the TLS session; clients pass the server name to verify, and to send as SNI.
 
-        ``pacer`` spreads the steps of the handshake over the event loop; each takes up to a millisecond.
+        ``pacer`` spreads the steps of the handshake over the event loop; each takes up to a
+        millisecond.
 
         Raises:
             ValueError: the server name is malformed.
@@ -243,8 +250,8 @@ class TlsConnection(RelayConnection):
         """Wait until the handshake is done.
 
         Raises:
-            OSError: it failed (``ssl.SSLError``), the peer closed the connection, or it took too long. After an
-                ``SSLError``, call :meth:`abort_after_alert`.
+            OSError: it failed (``ssl.SSLError``), the peer closed the connection, or it took too
+                long. After an ``SSLError``, call :meth:`abort_after_alert`.
         """
         async with asyncio.timeout(timeout):
             await self._handshake_done
@@ -252,8 +259,8 @@ class TlsConnection(RelayConnection):
     async def abort_after_alert(self) -> None:
         """Give the peer time to read the alert, then close the connection.
 
-        If we closed at once, the kernel would answer data that is still arriving with a reset, which overtakes the
-        alert.
+        If we closed at once, the kernel would answer data that is still arriving with a reset,
+        which overtakes the alert.
         """
         try:
             if not self.closed.done():
@@ -304,7 +311,7 @@ class TlsConnection(RelayConnection):
         super().connection_lost(exc)
 
     def eof_received(self) -> bool:
-        """Close the connection: in TLS, only ``close_notify`` ends one side."""
+        """Close the connection on TCP EOF. In TLS, a half-close requires ``close_notify``."""
         return False
 
     def _paced_step(self) -> None:
@@ -351,7 +358,7 @@ class TlsConnection(RelayConnection):
         self.error = error
         if not self._handshake_done.done():
             self._handshake_done.set_exception(error)
-            self._handshake_done.exception()  # nobody may be waiting for it
+            self._handshake_done.exception()  # Mark it as retrieved: there may be no waiter.
 
 
 async def relay(

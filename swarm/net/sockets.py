@@ -1,4 +1,4 @@
-"""TCP and unix sockets, and addresses as text."""
+"""Helpers for TCP and unix sockets and for ``host:port`` strings."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from swarm.util.files import private_directory as private_directory  # noqa: PLC
 
 BACKLOG: Final = 512
 MAX_UNIX_PATH: Final = 107
-"""Longest path of a unix socket: the size of ``sun_path`` without its final zero."""
+"""Maximum length of a unix socket path: the size of ``sun_path`` minus the terminating NUL."""
 
 ACCEPT_PAUSE: Final = 0.2
-"""Seconds without accepting after the process has run out of descriptors or memory."""
+"""Seconds to stop accepting connections after running out of file descriptors or memory."""
 
 READY_PAUSE: Final = 0.02
-"""Seconds after which a server that was not ready for more connections looks again."""
+"""Seconds before a busy server checks again whether it can accept connections."""
 
 CONNECT_TRIES: Final = 100
 CONNECT_PAUSE: Final = 0.02
@@ -42,7 +42,7 @@ def split_target(target: str) -> tuple[str, int]:
     """Split ``host:port`` or ``[ipv6]:port``.
 
     Raises:
-        InvalidArgumentError: it is neither.
+        InvalidArgumentError: the target is malformed, or the port is out of range.
     """
     host, colon, port = target.rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")
@@ -73,7 +73,7 @@ def join_address(host: str, port: int) -> str:
 
 
 def listen_tcp(host: str, port: int) -> list[socket.socket]:
-    """Listen on an address, or with an empty host on all addresses of both IP versions.
+    """Listen on a TCP address. An empty host means all IPv4 and IPv6 addresses.
 
     Port 0 lets the kernel choose a port, the same one for both versions.
 
@@ -141,9 +141,10 @@ async def serve(
 
     Args:
         listener: non-blocking.
-        handle: called with each connection, which it owns, and the peer's address. It must not raise exceptions.
-        on_error: called when the process has run out of descriptors or memory. Accepting then pauses, because the
-            waiting connection would keep the event loop busy.
+        handle: called with each connection, which it owns, and the peer's address. It must not
+            raise exceptions.
+        on_error: called when the process has run out of descriptors or memory. Accepting then
+            pauses, because the waiting connection would keep the event loop busy.
         is_ready: while it returns False, connections wait in the backlog.
     """
     loop = asyncio.get_running_loop()
@@ -193,10 +194,11 @@ async def serve(
 
 
 async def connect_unix(path: Path, *, name: str | None = None) -> socket.socket:
-    """Connect to a unix socket; with ``name``, from that abstract address.
+    """Connect to a unix socket, binding first to the abstract address ``name`` if it is given.
 
-    If the backlog is full, a non-blocking connect on a unix socket fails with EAGAIN. Event loops mistake that for a
-    connection in progress, as it would be with TCP, so this function retries by itself.
+    If the backlog is full, a non-blocking connect on a unix socket fails with EAGAIN. Event loops
+    mistake that for a connection in progress, as it would be with TCP, so this function retries by
+    itself.
 
     Raises:
         OSError: nobody listens there, or the backlog stays full for two seconds.
@@ -224,7 +226,7 @@ def has_hung_up(sock: socket.socket) -> bool:
 
 
 def tune(sock: socket.socket) -> None:
-    """Send small frames at once, and detect a peer that has vanished after about a minute."""
+    """Enable TCP_NODELAY, and keepalives that detect a dead peer after about a minute."""
     for level, option, value in (
         (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
         (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
@@ -237,9 +239,10 @@ def tune(sock: socket.socket) -> None:
 
 
 def set_ack_timeout(sock: socket.socket, seconds: float) -> None:
-    """Have the kernel fail a TCP connection whose data or SYN stays unacknowledged for so long.
+    """Make a TCP connection fail if its data or SYN is unacknowledged for ``seconds``.
 
-    Unlike a timer in this process, that does not mistake a busy process on either side for a lost packet.
+    Unlike a timer in this process, that does not mistake a busy process on either side for a lost
+    packet.
     """
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(seconds * 1000))
 

@@ -1,8 +1,8 @@
-"""TLS contexts for port 2377, and the reasons why a connection failed.
+"""Creates the TLS contexts for port 2377 and classifies connection failures.
 
-TLS 1.2 or later. ALPN ``h2`` is offered but not required, because Docker engines stop offering it after they renew their
-certificate. Sessions are never resumed: a resumed session would keep an identity that was verified with roots that may
-have been replaced since.
+TLS 1.2 or later. ALPN ``h2`` is offered but not required, because Docker engines stop offering it
+after they renew their certificate. Sessions are never resumed: a resumed session would keep an
+identity that was verified with roots that may have been replaced since.
 
 Source: SwarmKit ``ca/config.go``, ``ca/transport.go``.
 """
@@ -55,7 +55,7 @@ class TlsFault(StrEnum):
 
 
 def server_context(credentials: Credentials) -> ssl.SSLContext:
-    """Client certificates are optional; those that are sent are verified.
+    """Create a TLS server context that verifies client certificates but does not require them.
 
     Raises:
         HostError: the credentials cannot be loaded, or contain no certificate.
@@ -70,7 +70,7 @@ def server_context(credentials: Credentials) -> ssl.SSLContext:
 
 
 def client_context(credentials: Credentials, *protocols: str) -> ssl.SSLContext:
-    """The server's certificate and name are verified, and the node's own certificate is sent.
+    """Create a TLS client context that verifies the server and sends this node's certificate.
 
     ``protocols`` are offered in addition to ``h2``.
 
@@ -83,7 +83,7 @@ def client_context(credentials: Credentials, *protocols: str) -> ssl.SSLContext:
 
 
 def unverified_context(credentials: Credentials | None = None, *protocols: str) -> ssl.SSLContext:
-    """The server is not verified, so the caller must do that.
+    """Create a TLS client context that leaves verification of the server to the caller.
 
     Raises:
         HostError: the credentials cannot be loaded.
@@ -129,8 +129,9 @@ def load_cert_chain(context: ssl.SSLContext, cert_pem: bytes, key_pem: bytes) ->
 def is_self_signed(error: ssl.SSLCertVerificationError) -> bool:
     """Return whether OpenSSL found a self-signed certificate in the chain.
 
-    During a root rotation, a Docker manager sends the new root's certificate signed by the old root. Its subject equals
-    its issuer and it has no authority key id, so OpenSSL mistakes it for self-signed. :func:`check_server` does not.
+    During a root rotation, a Docker manager sends the new root's certificate signed by the old
+    root. Its subject equals its issuer and it has no authority key id, so OpenSSL mistakes it for
+    self-signed. :func:`check_server` does not.
     """
     return error.verify_code == 19  # X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN
 
@@ -215,7 +216,7 @@ def classify(error: BaseException) -> TlsFault:
 
 
 def explain(fault: TlsFault, target: str, server_name: str | None, error: BaseException) -> str:
-    """Describe a failed connection to a manager, with what to check."""
+    """Describe a failed connection to a manager, and suggest what to check."""
     return {
         TlsFault.REFUSED: f"connection refused by {target}: no manager listens there",
         TlsFault.UNREACHABLE: f"cannot reach {target}: {_text(error)}",
