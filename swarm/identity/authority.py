@@ -108,7 +108,9 @@ class SigningCA:
         public_key = csr_key_untrusted(csr_pem)
         signer, issuer = self._signer()
         start = now.replace(microsecond=0) - NODE_BACKDATE
-        names = [role.value, node_id, *([ROOT_NAME] if role is Role.MANAGER else [])]
+        names = [role.value, node_id]
+        if role is Role.MANAGER:
+            names.append(ROOT_NAME)
         try:
             subject = x509.Name(
                 [
@@ -227,10 +229,10 @@ def import_root_untrusted(cert_pem: bytes, key_pem: bytes, now: datetime) -> Sig
         CertificateError: the certificate is not a self-signed CA, or expires within a year.
         InvalidArgumentError: the key is unusable, or does not belong to the certificate.
     """
-    found = certificates_untrusted(_tidy(cert_pem))
-    if len(found) > 1:
+    certs = certificates_untrusted(_normalize_pem(cert_pem))
+    if len(certs) > 1:
         raise CertificateError("the desired CA certificate cannot contain multiple certificates")
-    (root,) = found
+    (root,) = certs
     check_strength(root)
     if not is_ca(root) or not is_signed_by(root, root):
         raise CertificateError("the desired root CA is not a self-signed CA", CertFault.PURPOSE)
@@ -240,15 +242,15 @@ def import_root_untrusted(cert_pem: bytes, key_pem: bytes, now: datetime) -> Sig
     if len(key_pem) > MAX_PEM:
         raise InvalidArgumentError(f"the CA key is larger than {MAX_PEM} bytes")
     try:
-        key = load_key(_tidy(key_pem))
+        key = load_key(_normalize_pem(key_pem))
     except ValueError as error:
         raise InvalidArgumentError(f"the CA key cannot be used: {error}") from error
     if public_key_der(key.public_key()) != public_key_der(root.public_key()):
         raise InvalidArgumentError("the CA key does not belong to the CA certificate")
-    return SigningCA(cert_pem=pem_of(found), key_pem=key_pem_of(key))
+    return SigningCA(cert_pem=pem_of(certs), key_pem=key_pem_of(key))
 
 
-def _tidy(data: bytes) -> bytes:
+def _normalize_pem(data: bytes) -> bytes:
     """Normalize user-supplied PEM data. Invalid data is left for the parser to reject."""
     with contextlib.suppress(InvalidArgumentError):
         return text.pem(data, "") if len(data) <= MAX_PEM else data

@@ -176,12 +176,12 @@ def certificates_untrusted(pem: bytes) -> list[x509.Certificate]:
     if not 1 <= pem.count(b"-----BEGIN CERTIFICATE-----") <= MAX_CHAIN:
         raise CertificateError(f"expected 1 to {MAX_CHAIN} certificates in PEM format")
     try:
-        found = x509.load_pem_x509_certificates(pem)
-        for each in found:
-            _ = each.extensions, each.subject, each.issuer  # parsed on first access
+        certs = x509.load_pem_x509_certificates(pem)
+        for cert in certs:
+            _ = cert.extensions, cert.subject, cert.issuer  # parsed on first access
     except PARSE_ERRORS as error:
         raise CertificateError("a certificate cannot be parsed") from error
-    return found
+    return certs
 
 
 def pem_of(certs: Iterable[x509.Certificate]) -> bytes:
@@ -223,7 +223,9 @@ def same_key(one_pem: bytes, other_pem: bytes) -> bool:
     Raises:
         CertificateError: a certificate cannot be parsed.
     """
-    return issuer_id(one_pem)[1] == issuer_id(other_pem)[1]
+    _, one_key = issuer_id(one_pem)
+    _, other_key = issuer_id(other_pem)
+    return one_key == other_key
 
 
 def key_matches(cert_pem: bytes, key_pem: bytes) -> bool:
@@ -233,7 +235,9 @@ def key_matches(cert_pem: bytes, key_pem: bytes) -> bool:
         CertificateError: the certificate cannot be parsed.
         ValueError: the key cannot be used.
     """
-    return public_key_der(load_key(key_pem).public_key()) == issuer_id(cert_pem)[1]
+    public_key = public_key_der(load_key(key_pem).public_key())
+    _, certified_key = issuer_id(cert_pem)
+    return public_key == certified_key
 
 
 # Verifying
@@ -282,10 +286,15 @@ def issuer_of(leaf_pem: bytes, root_pem: bytes, now: datetime) -> x509.Certifica
     roots = certificates_untrusted(root_pem)
     anchors: list[x509.Certificate] = []
     for depth, cert in enumerate(chain):
-        check_dates(cert, now, "an intermediate certificate" if depth else "the certificate")
+        is_intermediate = depth > 0
+        check_dates(
+            cert, now, "an intermediate certificate" if is_intermediate else "the certificate"
+        )
         check_strength(cert)
-        if depth and not (is_ca(cert) and is_signed_by(chain[depth - 1], cert)):
-            raise CertificateError("the certificate chain is broken", CertFault.FOREIGN)
+        if is_intermediate:
+            child = chain[depth - 1]
+            if not is_ca(cert) or not is_signed_by(child, cert):
+                raise CertificateError("the certificate chain is broken", CertFault.FOREIGN)
         # After a root rotation the leaf is signed by the new root, but until its renewal it still
         # comes with the intermediate that leads to the old one. So any certificate of the chain may
         # match.
@@ -308,7 +317,9 @@ def is_issued_by(leaf_pem: bytes, root_pem: bytes) -> bool:
     Raises:
         CertificateError: a certificate cannot be parsed.
     """
-    return is_signed_by(certificates_untrusted(leaf_pem)[0], certificates_untrusted(root_pem)[0])
+    leaf = certificates_untrusted(leaf_pem)[0]
+    root = certificates_untrusted(root_pem)[0]
+    return is_signed_by(leaf, root)
 
 
 def is_signed_by(cert: x509.Certificate, issuer: x509.Certificate) -> bool:
@@ -335,7 +346,8 @@ def is_ca(cert: x509.Certificate) -> bool:
 
 def check_dates(cert: x509.Certificate, now: datetime, what: str) -> None:
     """Raise CertificateError unless ``cert`` is valid at ``now``. ``what`` names it in errors."""
-    start, end = cert.not_valid_before_utc, cert.not_valid_after_utc
+    start = cert.not_valid_before_utc
+    end = cert.not_valid_after_utc
     if now > end:
         raise CertificateError(f"{what} expired at {_timestamp(end)}", CertFault.EXPIRED)
     if now < start:
@@ -385,9 +397,8 @@ def tls_info(credentials: Credentials, now: datetime) -> NodeTLSInfo:
         CertificateError: the certificate was not issued by the roots.
         PreconditionError: there is no certificate yet.
     """
-    from swarm.model import (
-        NodeTLSInfo,
-    )  # the process that serves the managers' port does without it
+    # Imported late, because the process that serves port 2377 does not need the model.
+    from swarm.model import NodeTLSInfo
 
     if credentials.cert_pem is None:
         raise PreconditionError("this node has no certificate yet")

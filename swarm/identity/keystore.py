@@ -64,7 +64,9 @@ class KeyStore:
         with self._locked():
             with self._errors("finish a change of certificates in"):
                 self._recover()
-            root, cert, key = (self._read(name) for name in (ROOT_FILE, CERT_FILE, KEY_FILE))
+            root = self._read(ROOT_FILE)
+            cert = self._read(CERT_FILE)
+            key = self._read(KEY_FILE)
         if root is None and cert is None and key is None:
             return None
         if root is None:
@@ -103,7 +105,9 @@ class KeyStore:
             PreconditionError: the key does not belong to the certificate, or a root without
                 certificate would replace a node's certificate (call :meth:`clear` first).
         """
-        root, cert, key = credentials.root_pem, credentials.cert_pem, credentials.key_pem
+        root = credentials.root_pem
+        cert = credentials.cert_pem
+        key = credentials.key_pem
         if cert is None or key is None:
             if any((self.directory / name).exists() for name in (CERT_FILE, KEY_FILE)):
                 raise PreconditionError(f"{self.directory} already holds a node's certificate")
@@ -141,7 +145,9 @@ class KeyStore:
         """Complete or roll back a certificate update that a crash interrupted."""
         new = [name for name in _FILES if (self.directory / (name + _NEW)).exists()]
         committed = KEY_FILE not in new
-        for name in new if committed else reversed(new):
+        if not committed:
+            new.reverse()  # Remove the new key last, because its absence means "committed".
+        for name in new:
             path = self.directory / (name + _NEW)
             if committed:
                 path.replace(self.directory / name)

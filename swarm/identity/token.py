@@ -24,7 +24,9 @@ from swarm.util.text import unwrap
 
 DIGEST_LENGTH: Final = 50
 SECRET_LENGTH: Final = 25
-_FORMAT: Final = re.compile(r"SWMTKN-(?:1|2-([01]))-([0-9a-z]{50})-([0-9a-z]{25})")
+_FORMAT: Final = re.compile(
+    r"SWMTKN-(?:1|2-(?P<fips>[01]))-(?P<digest>[0-9a-z]{50})-(?P<secret>[0-9a-z]{25})"
+)
 
 
 class TokenError(InvalidArgumentError):
@@ -54,13 +56,13 @@ class JoinToken:
         Raises:
             TokenError: the text is not a join token.
         """
-        found = _FORMAT.fullmatch(unwrap(text))
-        if found is None or int(found[2], 36) >= 1 << 256:
+        match = _FORMAT.fullmatch(unwrap(text))
+        if match is None or int(match["digest"], 36) >= 1 << 256:
             raise TokenError(
-                f"this is not a join token: it must have the form SWMTKN-1-DIGEST-SECRET, with {DIGEST_LENGTH} and "
-                f"{SECRET_LENGTH} characters; was it cut off?"
+                "this is not a join token: it must have the form SWMTKN-1-DIGEST-SECRET, "
+                f"with {DIGEST_LENGTH} and {SECRET_LENGTH} characters; was it cut off?"
             )
-        fips, digest, secret = found.groups()
+        fips, digest, secret = match.groups()
         return cls(version=2 if fips else 1, fips=fips == "1", digest=digest, secret=secret)
 
 

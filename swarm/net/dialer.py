@@ -189,9 +189,10 @@ class TlsDialer:
 
         Repeated calls return the same target. The exceptions are those of :meth:`channel`.
         """
-        same = (each for each in self._routes.values() if each.shared and each.target == target)
-        route = next((each for each in same if each.server_name == server_name), None)
-        if route is None:
+        for route in self._routes.values():
+            if route.shared and route.target == target and route.server_name == server_name:
+                break
+        else:
             route = self._open(target, server_name)
             route.shared = True
         return f"unix:{route.path}"
@@ -248,8 +249,9 @@ class TlsDialer:
     def forget(self, target: str) -> None:
         """Close all connections to a manager, and the sockets that lead to it."""
         self._errors.pop(target, None)
-        for route in [each for each in self._routes.values() if each.target == target]:
-            self._close(route)
+        for route in tuple(self._routes.values()):
+            if route.target == target:
+                self._close(route)
 
     async def run(self) -> None:
         """Serve channels until cancelled, then close all connections and sockets."""
@@ -309,8 +311,10 @@ class TlsDialer:
             route.path.unlink()
 
     def _may_connect(self, route: _Route) -> bool:
-        same = [each for each in self._routes.values() if each.target == route.target]
-        return not route.released and sum(len(each.connections) for each in same) < MAX_CONNECTIONS
+        if route.released:
+            return False
+        same_target = [other for other in self._routes.values() if other.target == route.target]
+        return sum(len(other.connections) for other in same_target) < MAX_CONNECTIONS
 
     async def _serve(self, route: _Route, sock: socket.socket, _: object) -> None:
         """Relay one gRPC connection."""
@@ -358,7 +362,8 @@ class TlsDialer:
     async def _connect(
         self, target: str, server_name: str | None, *protocols: str
     ) -> TlsConnection:
-        credentials, context = self._credentials, self._context
+        credentials = self._credentials
+        context = self._context
         target = self._redirects.get(target, target)
         if server_name is None:
             return await _connect_tls(target, None, unverified_context())
@@ -421,9 +426,8 @@ async def _connect_tcp(host: str, port: int) -> socket.socket:
     """
     loop = asyncio.get_running_loop()
     last: OSError = ConnectionRefusedError(errno.ECONNREFUSED, "no address")
-    for family, kind, protocol, _, address in await loop.getaddrinfo(
-        host, port, type=socket.SOCK_STREAM
-    ):
+    candidates = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    for family, kind, protocol, _, address in candidates:
         for seconds in CONNECT_TIMEOUTS:
             sock = socket.socket(family, kind | socket.SOCK_NONBLOCK, protocol)
             try:

@@ -12,8 +12,8 @@ from swarm.contract import FROM_MANAGER_KEY
 _TOO_LARGE: Final = re.compile(r"message larger than max \((\d+) vs\. (\d+)\)")
 _LOST: Final = re.compile(
     r"socket closed|stream removed|(recv|send)msg:|goaway received|received rst_stream"
-    r"|cancelling all calls|ping timeout|keepalive (watchdog )?timeout|transport (closed|is closing)"
-    r"|end of tcp stream|server shutdown|^cancelled$",
+    r"|cancelling all calls|ping timeout|keepalive (watchdog )?timeout"
+    r"|transport (closed|is closing)|end of tcp stream|server shutdown|^cancelled$",
     re.IGNORECASE,
 )
 _CONNECTION_CODES: Final = frozenset(
@@ -31,15 +31,18 @@ def _transport_failure(error: Any, peer: str) -> str:
 
     ``peer`` names the server in the message, for example "the daemon".
     """
-    code, text = error.code(), error.details() or ""
+    code = error.code()
+    text = error.details() or ""
     if any(key == FROM_MANAGER_KEY for key, _ in error.trailing_metadata() or ()):
         return ""
     if code is grpc.StatusCode.DEADLINE_EXCEEDED and (
         not text or "deadline exceeded" in text.lower()
     ):
         return f"{peer} did not answer in time"
-    if code is grpc.StatusCode.RESOURCE_EXHAUSTED and (sizes := _TOO_LARGE.search(text)):
-        return f"a message of {sizes[1]} bytes to or from {peer} exceeds the limit of {sizes[2]}"
+    too_large = _TOO_LARGE.search(text)
+    if code is grpc.StatusCode.RESOURCE_EXHAUSTED and too_large:
+        size, limit = too_large.groups()
+        return f"a message of {size} bytes to or from {peer} exceeds the limit of {limit}"
     if code is grpc.StatusCode.UNIMPLEMENTED and text.startswith("Method not found"):
         return f"{peer} does not support this request: it may run another release"
     if code in _CONNECTION_CODES:

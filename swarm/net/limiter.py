@@ -60,34 +60,40 @@ class ConnectionLimiter(Generic[T]):
 
     def enter(self, client: T, host: str, now: float = 0.0) -> T | None:
         """Assign a connection slot to a client. Return the client evicted to make room, if any."""
-        address, subnet = keys = _keys(host)
+        keys = _keys(host)
+        address, subnet = keys
         evicted = None
         if address is not None and self._counts[address] >= self._limits.address:
-            evicted = self._first(address)
+            evicted = self._longest_idle(address)
         elif subnet is not None and self._counts[subnet] >= self._limits.subnet:
-            evicted = self._first(subnet)
+            evicted = self._longest_idle(subnet)
         elif self.full:
             subnets = Counter(subnet for _, (_, subnet) in self._clients.values())
-            evicted = self._first(subnets.most_common(1)[0][0])
+            busiest_subnet, _ = subnets.most_common(1)[0]
+            evicted = self._longest_idle(busiest_subnet)
         if evicted is not None:
             self.leave(evicted)
         self._clients[client] = now, keys
         self._counts.update(keys)
         return evicted
 
-    def _first(self, key: Hashable) -> T:
+    def _longest_idle(self, key: Hashable) -> T:
         """Return the client of an address or subnet that has been idle longest."""
         return next(client for client, (_, keys) in self._clients.items() if key in keys)
 
     def touch(self, client: T, now: float = 0.0) -> None:
         """Note that a client is active."""
-        if (slot := self._clients.pop(client, None)) is not None:
-            self._clients[client] = now, slot[1]
+        slot = self._clients.pop(client, None)
+        if slot is not None:
+            _, keys = slot
+            self._clients[client] = now, keys
 
     def leave(self, client: T) -> None:
         """Free the slot of a client, if it has one."""
-        _, keys = self._clients.pop(client, (0.0, None))
-        for key in keys or ():
+        if client not in self._clients:
+            return
+        _, keys = self._clients.pop(client)
+        for key in keys:
             self._counts[key] -= 1
             if not self._counts[key]:
                 del self._counts[key]

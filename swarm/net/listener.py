@@ -68,7 +68,7 @@ LEAST_MEMBERS: Final = 512
 """Lower bound of the limit on authenticated connections, however small the machine is."""
 
 _HANDSHAKES: Final = ConnectionLimits(total=512, address=32, subnet=256)
-_STRANGERS: Final = ConnectionLimits(total=512, address=16, subnet=128)
+_UNAUTHENTICATED: Final = ConnectionLimits(total=512, address=16, subnet=128)
 
 log = structlog.get_logger(__name__)
 
@@ -117,7 +117,7 @@ class ListenerLimits:
     """Maximum lifetime of an unauthenticated connection, in seconds. Joining takes under one."""
     handshakes: ConnectionLimits = _HANDSHAKES
     """Limits on concurrent TLS handshakes."""
-    strangers: ConnectionLimits = _STRANGERS
+    strangers: ConnectionLimits = _UNAUTHENTICATED
     """Limits on established connections from unauthenticated clients."""
     delay: float = 0.3
     """Maximum queueing delay of a handshake step before accepting is paused, in seconds.
@@ -197,7 +197,7 @@ class TlsListener:
         self._handshakes: ConnectionLimiter[asyncio.Task[None]] = ConnectionLimiter(
             self.limits.handshakes
         )
-        self._strangers: ConnectionLimiter[RelayConnection] = ConnectionLimiter(
+        self._unauthenticated: ConnectionLimiter[RelayConnection] = ConnectionLimiter(
             self.limits.strangers
         )
         self._members: dict[RelayConnection, str] = {}
@@ -218,7 +218,7 @@ class TlsListener:
     @property
     def connections(self) -> int:
         """Number of established connections."""
-        return len(self._members) + len(self._strangers)
+        return len(self._members) + len(self._unauthenticated)
 
     def bind(self) -> None:
         """Bind every address; connections wait in the backlog until :meth:`run`.
@@ -253,8 +253,9 @@ class TlsListener:
 
     def disconnect(self, members: Container[str]) -> None:
         """Close the connections of the given nodes or clients, whose rights may have changed."""
-        for connection in [each for each, name in self._members.items() if name in members]:
-            connection.abort()
+        for connection, name in tuple(self._members.items()):
+            if name in members:
+                connection.abort()
 
     async def run(self) -> None:
         """Serve until cancelled, then close all connections and release the addresses.
@@ -299,7 +300,8 @@ class TlsListener:
         task = asyncio.current_task()
         assert task is not None  # noqa: S101  # a coroutine runs in a task
         now = asyncio.get_running_loop().time()
-        evicted = self._handshakes.enter(task, split_target(address)[0], now)
+        host, _ = split_target(address)
+        evicted = self._handshakes.enter(task, host, now)
         if evicted is not None:
             evicted.cancel()
             self._reject(CloseReason.EVICTED, address)
@@ -323,7 +325,7 @@ class TlsListener:
             self._reject(CloseReason.SUBJECT, address, error)
             return
         if peer.identity is None or peer.identity.node_id in self._refused:
-            await self._serve_stranger(client, name, peer)
+            await self._serve_unauthenticated(client, name, peer)
             return
         member = peer.identity.node_id
         connections = self._per_member[member]
@@ -344,16 +346,19 @@ class TlsListener:
             if not self._per_member[member]:
                 del self._per_member[member]
 
-    async def _serve_stranger(self, client: TlsConnection, name: str, peer: PeerIdentity) -> None:
-        evicted = self._strangers.enter(client, split_target(peer.address)[0])
+    async def _serve_unauthenticated(
+        self, client: TlsConnection, name: str, peer: PeerIdentity
+    ) -> None:
+        host, _ = split_target(peer.address)
+        evicted = self._unauthenticated.enter(client, host)
         if evicted is not None:
             evicted.abort()
             self._reject(CloseReason.EVICTED, peer.address)
-        client.on_data = functools.partial(self._strangers.touch, client)
+        client.on_data = functools.partial(self._unauthenticated.touch, client)
         try:
             await self._relay(client, name, peer, Server.PUBLIC, lifetime=self.limits.stranger)
         finally:
-            self._strangers.leave(client)
+            self._unauthenticated.leave(client)
 
     async def _relay(
         self,
@@ -483,8 +488,9 @@ def peer_of(grpc_peer: str) -> PeerIdentity:
         if prefix != _PREFIX:
             raise ValueError(prefix)  # noqa: TRY301
         packed_address = base64.b64decode(packed, altchars=b"-_", validate=True)
-        port, host = packed_address[:2], ipaddress.ip_address(packed_address[2:])
-        address = join_address(str(host), int.from_bytes(port))
+        port = int.from_bytes(packed_address[:2])
+        host = ipaddress.ip_address(packed_address[2:])
+        address = join_address(str(host), port)
         if not identity:
             return PeerIdentity(address=address)
         role, node_id, cluster_id, issued = identity

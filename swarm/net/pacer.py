@@ -16,7 +16,10 @@ class Pacer:
     @property
     def delay(self) -> float:
         """The time that the oldest queued step has been waiting, in seconds."""
-        return asyncio.get_running_loop().time() - self._waiting[0][0] if self._waiting else 0.0
+        if not self._waiting:
+            return 0.0
+        queued_at, _ = self._waiting[0]
+        return asyncio.get_running_loop().time() - queued_at
 
     async def next(self) -> None:
         """Wait for the caller's turn to run an expensive step, which ends at its next ``await``."""
@@ -35,7 +38,8 @@ class Pacer:
 
     def _next(self) -> None:
         try:
-            self._waiting[0][1]()
+            _, callback = self._waiting[0]
+            callback()
         finally:
             self._waiting.popleft()
             if self._waiting:

@@ -100,11 +100,9 @@ class RelayConnection(asyncio.Protocol):
             other.write(data)
         if self.closed.done():
             other.close()
-        elif (
-            # otherwise connection_lost follows, and closes the other
-            not self.transport.is_closing()
-            and other.transport.get_write_buffer_size() <= WRITE_HIGH
-        ):
+        elif self.transport.is_closing():
+            pass  # connection_lost will be called, and closes the other side.
+        elif other.transport.get_write_buffer_size() <= WRITE_HIGH:
             self.transport.resume_reading()
 
     def write(self, data: bytes) -> None:
@@ -230,7 +228,8 @@ class TlsConnection(RelayConnection):
             ValueError: the server name is malformed.
         """
         super().__init__()
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self.session = context.wrap_bio(
             self._incoming, self._outgoing, server_side=server_side, server_hostname=server_name
         )

@@ -48,7 +48,8 @@ def split_target(target: str) -> tuple[str, int]:
     bracketed = host.startswith("[") and host.endswith("]")
     if bracketed:
         host = host[1:-1]
-    if not colon or not host or not (port.isascii() and port.isdigit() and len(port) <= 5):
+    is_numeric_port = port.isascii() and port.isdigit() and len(port) <= 5
+    if not colon or not host or not is_numeric_port:
         raise InvalidArgumentError(f"{target[:256]!r} is not host:port")
     if not 1 <= int(port) <= 65535:
         raise InvalidArgumentError(f"port {port} is not between 1 and 65535")
@@ -84,7 +85,8 @@ def listen_tcp(host: str, port: int) -> list[socket.socket]:
         return [_listen_tcp(host, port)]
     first = _listen_tcp("0.0.0.0", port)
     try:
-        return [first, _listen_tcp("::", first.getsockname()[1])]
+        _, bound_port = first.getsockname()
+        return [first, _listen_tcp("::", bound_port)]
     except HostError as error:
         cause = error.__cause__
         if isinstance(cause, OSError) and cause.errno in _NO_IPV6:
@@ -208,9 +210,11 @@ async def connect_unix(path: Path, *, name: str | None = None) -> socket.socket:
         if name is not None:
             sock.bind(b"\0" + name.encode("ascii"))
         tries = 1
-        while (code := sock.connect_ex(os.fspath(path))) == errno.EAGAIN and tries < CONNECT_TRIES:
+        code = sock.connect_ex(os.fspath(path))
+        while code == errno.EAGAIN and tries < CONNECT_TRIES:
             tries += 1
             await asyncio.sleep(CONNECT_PAUSE)
+            code = sock.connect_ex(os.fspath(path))
     except BaseException:
         sock.close()
         raise

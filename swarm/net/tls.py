@@ -156,10 +156,12 @@ def check_server(
 
 def _received_chain(session: Any) -> list[x509.Certificate]:
     if hasattr(session, "get_unverified_chain"):  # Python 3.13
-        found = session.get_unverified_chain()
+        chain = session.get_unverified_chain()
     else:
-        found = [each.public_bytes(2) for each in session._sslobj.get_unverified_chain() or ()]  # noqa: SLF001  # 2: DER
-    return [x509.load_der_x509_certificate(each) for each in found]
+        encoding_der = 2  # _ssl.ENCODING_DER
+        certs = session._sslobj.get_unverified_chain() or ()  # noqa: SLF001
+        chain = [cert.public_bytes(encoding_der) for cert in certs]
+    return [x509.load_der_x509_certificate(der) for der in chain]
 
 
 # Failures
@@ -175,21 +177,35 @@ _SSL_REASONS: Final = {
     "UNEXPECTED_EOF_WHILE_READING": TlsFault.RESET,
     **dict.fromkeys(
         (
-            "WRONG_VERSION_NUMBER", "HTTP_REQUEST", "HTTPS_PROXY_REQUEST", "UNKNOWN_PROTOCOL", "RECORD_LAYER_FAILURE",
-            "PACKET_LENGTH_TOO_LONG", "UNEXPECTED_MESSAGE", "BAD_RECORD_TYPE", "NOT_SSLV3_RECORD",
-            "INVALID_CCS_MESSAGE", "LENGTH_MISMATCH",
+            "WRONG_VERSION_NUMBER",
+            "HTTP_REQUEST",
+            "HTTPS_PROXY_REQUEST",
+            "UNKNOWN_PROTOCOL",
+            "RECORD_LAYER_FAILURE",
+            "PACKET_LENGTH_TOO_LONG",
+            "UNEXPECTED_MESSAGE",
+            "BAD_RECORD_TYPE",
+            "NOT_SSLV3_RECORD",
+            "INVALID_CCS_MESSAGE",
+            "LENGTH_MISMATCH",
         ),
         TlsFault.NOT_TLS,
     ),
     **dict.fromkeys(
         (
-            "TLSV1_ALERT_UNKNOWN_CA", "SSLV3_ALERT_BAD_CERTIFICATE", "TLSV1_ALERT_ACCESS_DENIED",
-            "SSLV3_ALERT_CERTIFICATE_EXPIRED", "SSLV3_ALERT_CERTIFICATE_REVOKED", "SSLV3_ALERT_CERTIFICATE_UNKNOWN",
-            "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE", "TLSV13_ALERT_CERTIFICATE_REQUIRED", "TLSV1_ALERT_DECRYPT_ERROR",
+            "TLSV1_ALERT_UNKNOWN_CA",
+            "SSLV3_ALERT_BAD_CERTIFICATE",
+            "TLSV1_ALERT_ACCESS_DENIED",
+            "SSLV3_ALERT_CERTIFICATE_EXPIRED",
+            "SSLV3_ALERT_CERTIFICATE_REVOKED",
+            "SSLV3_ALERT_CERTIFICATE_UNKNOWN",
+            "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE",
+            "TLSV13_ALERT_CERTIFICATE_REQUIRED",
+            "TLSV1_ALERT_DECRYPT_ERROR",
         ),
         TlsFault.REJECTED,
     ),
-}  # fmt: skip
+}
 
 
 def classify(error: BaseException) -> TlsFault:
@@ -226,7 +242,8 @@ def explain(fault: TlsFault, target: str, server_name: str | None, error: BaseEx
         TlsFault.NOT_TLS: f"{target} does not speak TLS: it is not a swarm manager",
         TlsFault.INVALID: f"the certificate of {target} cannot be used: {_text(error)}",
         TlsFault.FOREIGN: f"{target} has a certificate of another cluster",
-        TlsFault.EXPIRED: f"the certificate of {target} has expired, or this machine's clock is wrong",
+        TlsFault.EXPIRED: f"the certificate of {target} has expired, "
+        "or this machine's clock is wrong",
         TlsFault.NOT_YET_VALID: f"the certificate of {target} is not valid yet: compare the clocks",
         TlsFault.PURPOSE: f"the certificate of {target} is not valid for a server",
         TlsFault.WRONG_NAME: f"{target} is not a manager: its certificate is not for {server_name}",
