@@ -109,9 +109,7 @@ class EngineNetworks:
         return name
 
     async def withdraw(self) -> None:
-        """Disconnect all containers from Docker's copies of swarm networks, and remove
-        the copies.
-        """
+        """Disconnect all containers from the swarm's networks, and remove those from Docker."""
         self._withdrawn = True
         async with self._lock:
             for copy in await self._docker.networks():

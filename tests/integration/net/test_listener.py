@@ -459,7 +459,7 @@ async def test_a_refused_member_is_disconnected_and_then_a_stranger(
         assert (
             await who(channel) == WORKER
         )  # its name is known, so that it is told why it is refused
-        assert len(served.listener._strangers) == 1
+        assert len(served.listener._unauthenticated) == 1
         await channel.close()
         await other_channel.close()
 
