@@ -7,7 +7,7 @@ from swarm.process.footprint import prepare
 
 if __name__ == "__main__":
     prepare()
-    # aiohttp would read the certificates of all public authorities, while the first client waits.
+    # Stop aiohttp from loading all public CA certificates, which would delay the first client.
     os.environ["SSL_CERT_FILE"] = os.devnull
     from swarmctl.engineapi.process import main
 

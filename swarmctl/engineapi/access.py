@@ -1,8 +1,8 @@
 """The requests that clients with a read-only certificate may make.
 
-The list names everything that they may read. All other requests are refused, including those that a later version of
-Docker's API may add. Some read-only requests are left out because they would expose join tokens, keys or container
-files.
+The list names everything that they may read. All other requests are refused, including those that a
+later version of Docker's API may add. Some read-only requests are left out because they would
+expose join tokens, keys or container files.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _READABLE: Final = re.compile(
 
 
 def reading_request(head: Head) -> Head:
-    """Return the request to make for a reader that has sent this head.
+    """Check a read-only client's request, and return a sanitised copy to forward.
 
     It is new, because a reader's own headers and body could carry a second request past this check.
 

@@ -1,7 +1,7 @@
-"""A client's connection, which carries one request.
+"""Routes a client connection, which carries one request, to a handler or to the engine.
 
-The head of the request decides who answers it: our handlers, or the host's engine. In the second case, both connections
-are joined and bytes pass unchanged in both directions, so that uploads, streams and terminals need no code here.
+For the engine, bytes are relayed unchanged in both directions, so uploads, streams and terminals
+need no special handling.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from swarmctl.engineapi.routes import find_handler
 from swarmctl.engineapi.versions import Version, text, translate_query
 
 HEAD_SECONDS: Final = 30.0
-"""How long a client may take to send the head."""
+"""Timeout for receiving the request line and headers."""
 
 
 class Connection(asyncio.Protocol):
-    """Reads the head of the request.
+    """A client connection that reads the request headers and then routes the request.
 
     Args:
         engine: answers what we do not.
@@ -63,7 +63,8 @@ class Connection(asyncio.Protocol):
             if (parsed := parse_head_untrusted(self._received)) is None:
                 return
             head, body = parsed
-            # The engine decodes the path, too, and must not join the swarm beside our daemon.
+            # Decode the path as the engine would. Otherwise, an encoded request could reach the
+            # engine and make it join the swarm alongside our daemon.
             version, path = split(unquote(head.path))
         except RefusedError as error:
             self._refuse(error)
@@ -79,7 +80,7 @@ class Connection(asyncio.Protocol):
         self._spawn(self._join_engine(version, path, head, body))
 
     async def _join_engine(self, version: Version, path: str, head: Head, body: bytes) -> None:
-        """Send the request to the engine, and join both connections."""
+        """Forward the request to the engine, and relay data in both directions."""
         socket = self._engine.find()
         try:
             gap = await self._engine.gap(version)
@@ -92,7 +93,7 @@ class Connection(asyncio.Protocol):
             others = (header for header in head.headers if header[0].lower() != b"connection")
             head = head._replace(headers=[*others, (b"Connection", b"close")])
         client, engine = RelayConnection(), RelayConnection()
-        client.half_open = True  # as after: echo text | docker run -i
+        client.half_open = True  # needed for: echo text | docker run -i
         if socket is None:
             self._refuse(RefusedError(503, NO_ENGINE))
             return
@@ -116,7 +117,7 @@ class Connection(asyncio.Protocol):
 
 
 def response_to(error: RefusedError) -> bytes:
-    """Return the response that refuses a request."""
+    """Serialise an error as a complete HTTP response."""
     body = json.dumps(error.body).encode()
     headers = {
         **COMMON_HEADERS,

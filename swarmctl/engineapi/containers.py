@@ -1,7 +1,7 @@
-"""``/containers``: the engine creates and describes containers, but it knows the networks of the swarm under other ids.
+"""Handlers for ``/containers``, which translate network IDs between the swarm and the engine.
 
-Engines before version 25 connect a new container to one network only, but clients expect more if we report a later
-version.
+Docker before version 25 connects a new container to only one network. Clients expect more of the
+API version that we report, so the remaining networks are connected separately.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from swarmctl.engineapi.versions import translate_container
 from swarmctl.spec_warnings import container_warnings
 
 NETWORK_SECONDS: Final = 5.0
-"""How long to wait for a new network. The agent of each host creates it in the engine, which takes a moment."""
+"""How long to wait for the agent to create a new swarm network in the engine."""
 
 SEVERAL_NETWORKS: Final = (1, 44)
-"""The version of the API since when an engine connects a new container to several networks."""
+"""First API version that can create a container with several networks."""
 
 _PAUSE: Final = 0.1
 _MODES: Final = frozenset({"", "default", "bridge", "host", "none"})
@@ -78,9 +78,9 @@ async def create(call: Call) -> web.Response:
 
 
 async def describe(call: Call) -> web.Response:
-    """Answer one or all containers, with the ids that their networks have in ``/networks``.
+    """List or inspect containers, showing the same network IDs as ``/networks``.
 
-    Docker Compose creates a container anew if they differ.
+    Docker Compose recreates a container if the IDs differ.
     """
     answer = await (call.ask_engine() if call.name else _list(call))
     if answer.status != 200:
@@ -102,7 +102,7 @@ async def describe(call: Call) -> web.Response:
 
 
 async def _list(call: Call) -> web.Response:
-    """Pass a request on. The engine knows neither the swarm's ids of networks, nor which containers are tasks."""
+    """List containers, handling the ``network`` and ``is-task`` filters for the engine."""
     if not any(name in call.query.get("filters", "") for name in ('"network"', '"is-task"')):
         return await call.ask_engine()
     query, filters = dict(call.query), call.filters(None)
@@ -130,14 +130,14 @@ def _take_is_task(filters: dict[str, list[str]]) -> bool | None:
 
 
 def _take_others(body: Json) -> Json:
-    """Remove from a request all endpoints except the first; return them by the name of their network."""
+    """Remove all but the primary endpoint from a request, and return them by network name."""
     endpoints = _endpoints(body)
     if not endpoints:
         return {}
     mode = next(_networks(body))
     first = mode if mode in endpoints else next(iter(endpoints))
     if mac := fields(endpoints[first]).get("macaddress"):
-        body["MacAddress"] = mac  # where those engines look for it
+        body["MacAddress"] = mac  # older engines expect it here
     others = {name: endpoint for name, endpoint in endpoints.items() if name != first}
     for name in others:
         del endpoints[name]
@@ -158,7 +158,7 @@ def _endpoints(body: Json) -> Json:
 
 
 def _rename_networks(body: Json, names: dict[str, str]) -> None:
-    """Replace ids by names, because the engine has other ids for these networks."""
+    """Replace the swarm's network IDs in a request with names, which the engine recognises."""
     for part in body.values():
         for key, value in part.items() if isinstance(part, dict) else ():
             if key.lower() == "networkmode":
@@ -173,7 +173,7 @@ async def _is_known(call: Call, name: str) -> bool:
 
 
 async def _wait_for_networks(call: Call, names: list[str]) -> None:
-    """Wait until the engine knows networks, unless the swarm has no such network.
+    """Wait for the named swarm networks to appear in the engine.
 
     Raises:
         RefusedError: only services may use a network.
@@ -183,7 +183,8 @@ async def _wait_for_networks(call: Call, names: list[str]) -> None:
         for name in names:
             found = find_network(networks, name)
             if found is None:
-                return  # the engine refuses to start it; after a 404 here, clients would pull the image
+                # Let the container fail at start. A 404 here would make clients pull the image.
+                return
             if not found.spec.attachable:
                 raise RefusedError(
                     403,

@@ -30,14 +30,14 @@ from swarmctl.engineapi.errors import (
 
 CALL_TIMEOUT: Final = 30.0
 JOIN_TIMEOUT: Final = 180.0
-"""For calls that start or stop a manager."""
+"""Timeout in seconds for calls that start or stop a manager."""
 
 MAX_VALUES: Final = 1000
-"""Values of a filter, or services whose status is requested, in one call; managers accept little more."""
+"""Maximum number of filter values or service IDs per call. Managers enforce a similar limit."""
 
 
 class Daemon:
-    """The daemon behind ``path``. All methods raise RefusedError."""
+    """A gRPC client for the daemon's socket at ``path``. Failed calls raise RefusedError."""
 
     def __init__(self, path: Path) -> None:
         self._channel = grpc.aio.insecure_channel(f"unix:{path}", options=grpc_options.client())
@@ -77,7 +77,7 @@ class Daemon:
         return self._stream(self._events.WatchEvents(request, timeout=limit))
 
     def logs(self, request: Any) -> AsyncIterator[Any]:
-        """Yield what the containers of services write."""
+        """Stream the log messages of the requested services or tasks."""
         return self._stream(self._logs.SubscribeLogs(request))
 
     async def _stream(self, call: Any) -> AsyncIterator[Any]:
@@ -98,14 +98,17 @@ class Daemon:
         return cluster
 
     async def list(self, kind: str, **filters: Any) -> Sequence[Any]:
-        """Return objects; ``kind`` is such as ``node``."""
+        """List the objects of one kind, such as ``node``, that match the filters."""
         request = getattr(pb, f"List{kind.title()}sRequest")(filters=filters)
         answer = await self.manager(f"List{kind.title()}s", request)
         found: Sequence[Any] = getattr(answer, f"{kind}s")
         return found
 
     async def list_by(self, kind: str, name: str, values: Collection[str]) -> Sequence[Any]:
-        """Return the objects that match one of any number of values of a filter; without values, none."""
+        """List the objects that match any of ``values`` in the filter ``name``.
+
+        Large sets are requested in batches. An empty set matches nothing.
+        """
         texts = sorted(values)
         found: dict[str, Any] = {}
         for start in range(0, len(texts), MAX_VALUES):
@@ -114,12 +117,12 @@ class Daemon:
         return tuple(found.values())
 
     async def find(self, kind: str, text: str) -> Any:
-        """Return the object with this id, else with this name, else whose id begins so."""
+        """Look up an object by ID, name or ID prefix, in that order."""
         if len(text) == ID_LENGTH:
             for each in await self.list(kind, id_prefixes=[text]):
                 if each.id == text:
                     return each
-        by_name = await self.list(kind, names=[text])  # a node's is its host name
+        by_name = await self.list(kind, names=[text])  # nodes match by hostname
         name = text if by_name else ""
         matches = by_name or await self.list(kind, id_prefixes=[text])
         found = lookup(kind, text, matches, lambda each: (each.id, name))
@@ -128,7 +131,7 @@ class Daemon:
         return found
 
     async def networks(self, texts: Collection[str]) -> Sequence[objects_pb2.Network]:
-        """Return the networks that these names, ids or beginnings of ids can mean."""
+        """Return the networks that match any of the given names, IDs or ID prefixes."""
         texts = [text for text in texts if text.isascii()]  # others may not be valid UTF-8
         ids = [text for text in texts if len(text) == ID_LENGTH]
         found = {each.id: each for each in await self.list_by("network", "id_prefixes", ids)}

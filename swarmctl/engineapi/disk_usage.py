@@ -1,4 +1,4 @@
-"""``/system/df``: since API 1.52, clients expect totals that older engines leave to them."""
+"""Handler for ``/system/df``, which adds the totals that engines before API 1.52 omit."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def describe(call: Call) -> web.Response:
 
 
 def totals(lists: Json) -> Json:
-    """Return the usage of each kind of object that an older engine has listed."""
+    """Compute disk usage totals from the object lists in an older engine's response."""
     images, containers, volumes, cache = (
         lists.get(key) or [] for key in ("Images", "Containers", "Volumes", "BuildCache")
     )

@@ -1,7 +1,7 @@
 """Error responses, with dockerd's status codes and messages, which clients depend on.
 
-Each also has a ``code`` for programs: the name of a gRPC status, or one of ``STALE_VERSION``, ``NOT_IN_SWARM``,
-``NOT_MANAGER`` and ``LOCKED``.
+Each also has a ``code`` for programs: the name of a gRPC status, or one of ``STALE_VERSION``,
+``NOT_IN_SWARM``, ``NOT_MANAGER`` and ``LOCKED``.
 """
 
 from __future__ import annotations
@@ -25,9 +25,12 @@ _DEFAULT_CODES: Final = {http: name for name, http in reversed(_STATUSES.items()
 _OUTAGES: Final = frozenset(
     {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "RESOURCE_EXHAUSTED", "INTERNAL"}
 )
-"""Their texts are ours alone. Other errors keep dockerd's prefix ``rpc error:``, which programs match."""
+"""Statuses that are reported without dockerd's ``rpc error:`` prefix.
+
+Other errors keep the prefix, because programs match on it.
+"""
 _OUT_OF_SEQUENCE: Final = ("UNKNOWN", "update out of sequence")
-"""How SwarmKit's API reports an outdated version; it has no status of its own."""
+"""The gRPC status and message with which SwarmKit rejects an outdated object version."""
 
 NOT_IN_SWARM: Final = "This node is not part of a swarm"
 IN_SWARM: Final = (
@@ -76,13 +79,16 @@ class RefusedError(Exception):
 
 
 def refusal(status: str, text: str, detail: str = "") -> RefusedError:
-    """Return the answer for the gRPC status of a daemon's or manager's call."""
+    """Convert a gRPC status from the daemon or a manager to an HTTP error."""
     reason = "STALE_VERSION" if (status, detail) == _OUT_OF_SEQUENCE else status
     return RefusedError(_STATUSES.get(status, 500), text, detail, reason)
 
 
 def manager_refusal(status: str, text: str, info: local_pb2.InfoResponse) -> RefusedError:
-    """Return the answer for a failed call of a manager, or why this node has none."""
+    """Convert a failed manager call to an HTTP error.
+
+    If this node is not an active manager, the error reports that instead.
+    """
     reason = _no_manager(info)
     if reason:
         return RefusedError(503, reason, text)
@@ -93,7 +99,7 @@ def manager_refusal(status: str, text: str, info: local_pb2.InfoResponse) -> Ref
 
 
 def _no_manager(info: local_pb2.InfoResponse) -> str:
-    """Return why a node cannot answer managers' calls; empty if it can."""
+    """Return the reason why the node cannot serve manager calls, or "" if it can."""
     if info.lifecycle == local_pb2.NODE_LIFECYCLE_LOCKED:
         return _LOCKED
     if not info.node_id:

@@ -1,4 +1,4 @@
-"""``/events``: those of the host's engine and, on a manager, changes of the swarm's objects."""
+"""Handler for ``/events``, which merges the engine's events with the swarm's."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from swarmctl.engineapi.parameters import format_filters
 from swarmctl.engineapi.request import Call
 
 HISTORY_SECONDS: Final = 10.0
-"""How long the manager may take to send the past events, if a client asks only for those."""
+"""Timeout for fetching past events when the client's ``until`` time has already passed."""
 
 ENGINE_RETRY: Final = 1.0
 
@@ -40,7 +40,10 @@ async def follow(call: Call) -> web.StreamResponse:
     await call.start(response)
 
     async def copy_from_engine() -> None:
-        """Continue after a restart of the engine: the client's stream stays open, so it would never ask again."""
+        """Relay the engine's events, reconnecting if the engine restarts.
+
+        The client cannot detect the restart, because its own stream stays open.
+        """
         query = await _engine_query(call, filters)
         while True:
             try:
@@ -49,7 +52,7 @@ async def follow(call: Call) -> web.StreamResponse:
             except UnavailableError:
                 pass
             except (RefusedError, SwarmError):
-                return  # the swarm's events go on
+                return  # keep streaming the swarm's events
             if until is not None:
                 return
             query["since"] = f"{time.time():.6f}"
@@ -73,7 +76,7 @@ async def follow(call: Call) -> web.StreamResponse:
 
 
 async def _engine_query(call: Call, filters: dict[str, list[str]]) -> dict[str, str]:
-    """Return the client's query, with names in place of the swarm's ids in the filter ``network``."""
+    """Return the event query for the engine, adding names for any swarm network IDs in it."""
     if texts := filters.get("network"):
         with contextlib.suppress(RefusedError):  # the engine's events go on without the swarm
             names = await names_by_id(call, texts)
@@ -83,7 +86,7 @@ async def _engine_query(call: Call, filters: dict[str, list[str]]) -> dict[str, 
 
 
 async def _with_swarm_id(call: Call, line: bytes) -> bytes:
-    """Return an event of the engine; one about its copy of an overlay network describes the swarm's network."""
+    """Rewrite an engine event about an overlay network to show the swarm's ID and driver."""
     if f'"type":"{ENGINE_DRIVER}"'.encode() not in line:
         return line
     event = json.loads(line)
@@ -96,7 +99,7 @@ async def _with_swarm_id(call: Call, line: bytes) -> bytes:
 
 
 def matches(event: events_pb2.ObjectEvent, filters: Mapping[str, Sequence[str]]) -> bool:
-    """Return whether an event of the swarm passes a client's filters. The engine applies them to its own."""
+    """Return whether a swarm event matches the client's filters."""
     exact = {"type": event.type, "event": event.action, "scope": "swarm"}
     names = (event.id, event.attributes["name"])
     return (
@@ -113,7 +116,7 @@ def matches(event: events_pb2.ObjectEvent, filters: Mapping[str, Sequence[str]])
 async def _of_swarm(
     call: Call, since: int | None, until: int | None
 ) -> AsyncIterator[events_pb2.ObjectEvent]:
-    """Yield the swarm's events, also across restarts of the manager and after this node has become one."""
+    """Yield the swarm's events, retrying whenever no manager is running on this node."""
     resume = time.time_ns() if since is None else since
     end = math.inf if until is None else until
     backoff = Backoff(0.5, 5.0)
@@ -152,7 +155,7 @@ def _line(event: events_pb2.ObjectEvent) -> bytes:
 
 
 def _time(call: Call, name: str) -> int | None:
-    """Return a time in the query, in nanoseconds since the epoch."""
+    """Parse a timestamp query parameter into nanoseconds since the epoch."""
     text = call.query.get(name)
     if not text:
         return None

@@ -1,8 +1,10 @@
 """Matches clients' regular expressions without delaying other clients.
 
-RE2 matches in linear time, with the syntax that Docker has, so the cost is known beforehand. Cheap
-searches run in the caller. The others run in a child process with a CPU time limit, and so do
-expressions in Python's syntax, such as ``^(?!test)``, which releases up to 0.3.0 accepted.
+RE2 has the same syntax as Docker and runs in linear time, so the cost of a search is predictable.
+Cheap searches run inline, and the others in a child process with a CPU time limit.
+
+Compatibility with 0.3 and earlier: Python's syntax, such as ``^(?!test)``, is also accepted. Such
+expressions always run in the child process.
 """
 
 from __future__ import annotations
@@ -24,9 +26,9 @@ from swarm.errors import InvalidArgumentError, UnavailableError
 
 MAX_CPU_SECONDS: Final = 1
 MAX_MEMORY: Final = 512 << 20
-"""Limits of the child process."""
+"""Memory limit in bytes for the child process that runs expensive searches."""
 MAX_WAIT_SECONDS: Final = 30.0
-"""Includes the wait for other clients' searches: only one child runs at a time."""
+"""Timeout for an expensive search, including the time spent queued behind other searches."""
 
 _INLINE_LENGTH: Final = 2048  # characters of all expressions
 _INLINE_MEMORY: Final = 64 << 10  # for one compiled expression
@@ -37,7 +39,7 @@ _children: Final = ThreadPoolExecutor(max_workers=1)
 
 
 async def search(patterns: Sequence[str], texts: Collection[str]) -> set[str]:
-    """Return the texts that any pattern matches. An invalid one matches nothing, as in Docker.
+    """Return the strings that match any pattern. As in Docker, invalid patterns match nothing.
 
     Raises:
         InvalidArgumentError: the search exceeds a limit.
@@ -67,7 +69,7 @@ def _compile_if_cheap(patterns: Sequence[str], texts: Collection[str]) -> list[A
 
 
 def _compile_re2(pattern: str, memory: int) -> Any:
-    """Return None if RE2 cannot compile the pattern."""
+    """Compile a pattern with RE2, or return None if RE2 does not support it."""
     if "{," in pattern:  # RE2 would take Python's a{,3} literally, and no name has braces
         return None
     options = re2.Options()

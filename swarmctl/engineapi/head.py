@@ -1,4 +1,4 @@
-"""Parses the head of an HTTP request."""
+"""Parses the head of an HTTP request: its request line and headers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import h11
 from swarmctl.engineapi.errors import RefusedError
 
 MAX_HEAD: Final = 64 << 10
-"""Largest request line with headers, in bytes; passwords for several registries fit."""
+"""Maximum size of a request head in bytes, with room for several registries' credentials."""
 
 _END: Final = re.compile(rb"\n\r?\n")
 
@@ -34,7 +34,10 @@ class Head(NamedTuple):
 
 
 def parse_head_untrusted(data: bytes | bytearray) -> tuple[Head, bytes] | None:
-    """Return the head and what follows it, or None if it is incomplete. Raises RefusedError."""
+    """Split ``data`` into a request head and the remaining bytes.
+
+    Returns None if the head is incomplete, and raises RefusedError if it is invalid.
+    """
     if (end := _END.search(data, 0, MAX_HEAD)) is None:
         if len(data) >= MAX_HEAD:
             raise RefusedError(431, "the headers of the request are too large")

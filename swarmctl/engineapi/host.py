@@ -1,4 +1,4 @@
-"""The host's own container engine, and the Docker API versions that it and we support."""
+"""A client for the host's container engine, with Docker API version negotiation."""
 
 from __future__ import annotations
 
@@ -15,14 +15,20 @@ from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.versions import Version, VersionGap, text
 
 VERSION: Final[Version] = (1, 52)
-"""What we offer with any engine: the latest change to the swarm's routes. Clients from 29.0 refuse less than 1.44."""
+"""The API version that is offered regardless of the engine's version.
+
+It is the latest one that changed the swarm routes. Docker 29.0 clients require at least 1.44.
+"""
 
 MAX_VERSION: Final[Version] = (1, 55)
-"""What we offer if the engine does. Later versions may change the routes that are answered here."""
+"""Newest API version that is offered, provided that the engine supports it.
+
+Later versions might change the routes that we handle.
+"""
 
 MIN_VERSION: Final[Version] = (1, 24)
 FACTS_SECONDS: Final = 10.0
-"""How long to rely on what the engine has said about itself; it may be upgraded at any time."""
+"""How long to cache the engine's version information. The engine may be upgraded at any time."""
 HANG_SECONDS: Final = 1.0
 
 NO_ENGINE: Final = (
@@ -41,7 +47,7 @@ class EngineFacts:
     newest: Version = VERSION
     builder: str = ""
     is_docker: bool = False
-    """False for Podman, and while the engine does not answer."""
+    """Whether the engine is Docker. False for Podman and for an unreachable engine."""
 
     @property
     def offered(self) -> Version:
@@ -70,7 +76,7 @@ def split(path: str) -> tuple[Version, str]:
 
 
 class HostEngine:
-    """The engine of this host, which may come and go.
+    """A client for this host's container engine, which may start or stop at any time.
 
     Args:
         candidates: its possible sockets, the preferred one first.
@@ -82,14 +88,14 @@ class HostEngine:
         self._facts = EngineFacts()
         self._known_until = 0.0
         self.network_ids: Mapping[str, str] = {}
-        """The ids that clients see of its networks, by its own; remembered because clients list containers often."""
+        """Cache that maps the engine's network IDs to the IDs shown to clients."""
 
     def find(self) -> Path | None:
-        """Return the engine's socket, None if there is no engine now."""
+        """Return the path of the engine's socket, or None if there is none."""
         return next((path for path in self._candidates if path.is_socket()), None)
 
     async def get(self, path: str, **query: str) -> Any:
-        """Return the JSON that the engine answers; None if there is no engine."""
+        """Send a GET request and return the JSON response, or None if the engine is down."""
         client = await self._connect()
         if client is None:
             return None
@@ -101,7 +107,7 @@ class HostEngine:
     async def forward(
         self, method: str, path: str, body: object, *, patient: bool = False
     ) -> tuple[int, str, bytes]:
-        """Return status, content type and content of the engine's answer, whatever it is.
+        """Send a request to the engine and return the status, content type and body.
 
         A ``patient`` call has no time limit.
 
@@ -117,7 +123,7 @@ class HostEngine:
             raise RefusedError(503, str(error)) from error
 
     async def events(self, version: Version, query: Mapping[str, str]) -> AsyncIterator[bytes]:
-        """Yield the engine's events as lines; none if there is no engine."""
+        """Yield the engine's events as JSON lines. Yields nothing if there is no engine."""
         client = await self._connect()
         if client is not None:
             path = f"/v{text((await self.gap(version)).engine)}/events"
@@ -126,17 +132,18 @@ class HostEngine:
                     yield line
 
     async def facts(self) -> EngineFacts:
-        """Return what the engine says about itself; the defaults if there is none."""
+        """Return the engine's cached version information, or defaults if it is unavailable."""
         if (began := time.monotonic()) > self._known_until:
             facts = await self._ask()
             self._facts, now = facts or EngineFacts(), time.monotonic()
-            # An engine that is down may be back for the next request. One that hangs must not delay every request.
+            # Do not cache a quick failure, since the engine may be back for the next request. Cache
+            # a slow one, so that a hung engine does not delay every request.
             if facts is not None or now - began > HANG_SECONDS:
                 self._known_until = now + FACTS_SECONDS
         return self._facts
 
     async def gap(self, version: Version) -> VersionGap:
-        """Return the version in which to ask the engine what a client has asked in ``version``.
+        """Pair the client's API version with the closest version that the engine supports.
 
         Raises:
             RefusedError: the version is too new.

@@ -1,4 +1,4 @@
-"""``/services/ID/logs`` and ``/tasks/ID/logs``."""
+"""Handlers for ``/services/ID/logs`` and ``/tasks/ID/logs``."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _PREFIX: Final = "com.docker.swarm"
 _MAX_DIGITS: Final = 20
 _LAST_SECOND: Final = 253_402_300_799  # of the year 9999
 _FRAMES_SINCE: Final = (1, 42)
-"""API version that has a content type for frames."""
+"""First API version with a separate content type for multiplexed log streams."""
 
 
 async def service_logs(call: Call) -> web.StreamResponse:
@@ -57,17 +57,20 @@ async def _logs(call: Call, spec: Any, selector: pb.LogSelector) -> web.StreamRe
                 line = _prefix(message, timestamps=timestamps, details=details) + message.data
                 chunks.append(line if tty else frame(_STREAMS.get(message.stream, "stdout"), line))
             await response.write(b"".join(chunks))
-    except RefusedError as error:  # too late for a status
+    except RefusedError as error:  # the HTTP status has already been sent
         text = f"Error grabbing logs: {error.detail or error}\n".encode()
         await response.write(text if tty else error_frame(text))
     except (ConnectionError, asyncio.CancelledError):
-        return response  # the client has enough
+        return response  # the client has disconnected
     await response.write_eof()
     return response
 
 
 def _prefix(message: pb.LogMessage, *, timestamps: bool, details: bool) -> bytes:
-    """Return what comes before a line. Times have nine digits, as in Docker, so that lines can be sorted."""
+    """Return the timestamp and details that precede a log line.
+
+    As in Docker, timestamps always have nine fractional digits, so that lines can be sorted.
+    """
     prefix = b""
     if timestamps:
         at = message.timestamp
@@ -95,7 +98,7 @@ def _details(node: str, service: str, task: str, attributes: tuple[tuple[str, st
 
 
 def _tail(text: str) -> int:
-    """Return what SwarmKit understands: 0 for everything, else -(N + 1)."""
+    """Convert the ``tail`` parameter to SwarmKit's encoding: 0 for all lines, -(N + 1) for N."""
     if text in {"", "all"}:
         return 0
     if not text.isdecimal() or len(text) > _MAX_DIGITS:

@@ -22,7 +22,7 @@ def random_name() -> str:
 
 
 def unused_name(stem: str, taken: Container[str]) -> str:
-    """Return ``stem``, with a number if that is taken."""
+    """Return ``stem``, appending a number if that name is already taken."""
     name, number = stem, 1
     while name in taken:
         number += 1

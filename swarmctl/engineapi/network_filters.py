@@ -1,4 +1,4 @@
-"""The filters of ``docker network ls`` and ``docker network prune``, applied to networks in their JSON form."""
+"""Applies the filters of ``docker network ls`` and ``prune`` to networks in JSON form."""
 
 from __future__ import annotations
 
@@ -47,7 +47,10 @@ def dangling(values: Sequence[str]) -> bool:
 
 
 def until(values: Sequence[str]) -> float:
-    """Return the ``until`` filter in seconds since the epoch. It is a duration, a date or a Unix time."""
+    """Return the ``until`` filter in seconds since the epoch.
+
+    It is a duration, a date or a Unix time.
+    """
     if not values:
         return float("inf")
     if len(values) > 1:
@@ -72,7 +75,7 @@ def created(network: Json) -> float:
 
 
 def has_labels(labels: Mapping[str, str], texts: Sequence[str]) -> bool:
-    """Return whether all of ``texts``, which are ``key`` or ``key=value``, are among the labels."""
+    """Return whether ``labels`` match every ``key`` or ``key=value`` filter in ``texts``."""
     return all(
         key in labels and (not equals or labels[key] == value)
         for key, equals, value in (text.partition("=") for text in texts)

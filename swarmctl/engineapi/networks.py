@@ -1,4 +1,4 @@
-"""``/networks``: those of the swarm, and through the same calls those of the host's engine."""
+"""Handlers for ``/networks``, covering both swarm networks and the engine's local networks."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from swarmctl.engineapi.versions import check_connect, translate_network
 from swarmctl.spec_warnings import network_warnings
 
 ENGINE_DRIVER: Final = "overswarm"
-"""Driver of the networks through which an engine's containers join those of the swarm."""
+"""Name of the network driver that represents overlay networks inside the engine."""
 
 _SWARM_ID: Final = re.compile(r"[0-9a-z]{25}")
 _PREDEFINED_NAMES: Final = [each.spec.annotations.name for each in PREDEFINED]
@@ -68,7 +68,7 @@ async def _engine_networks(call: Call, filters: dict[str, list[str]]) -> list[Js
 
 
 def _without_copies(found: list[Json], networks: list[objects_pb2.Network]) -> list[Json]:
-    """Return the engine's networks, except those that the agent created there for ``networks`` of the swarm."""
+    """Filter out the engine networks that the agent created to represent swarm networks."""
     local = {each.spec.annotations.name for each in networks if is_node_local(each)}
     return [each for each in found if each["Driver"] != ENGINE_DRIVER and each["Name"] not in local]
 
@@ -96,7 +96,7 @@ async def inspect(call: Call) -> web.Response:
     try:
         endpoints = await call.daemon.local("ListEndpoints", request)
     except RefusedError as error:
-        if error.code != 404:  # no container of this host is on it
+        if error.code != 404:  # 404 means that no local container uses the network
             raise
     result = network_json(network, endpoints, verbose=call.flag("verbose"))
     info = await call.daemon.info()
@@ -113,7 +113,7 @@ async def inspect(call: Call) -> web.Response:
 
 
 async def _local_part(call: Call, network: objects_pb2.Network) -> Json:
-    """Return what this host's engine has made of a node-local network, if it is in use here."""
+    """Return the engine's details of a node-local network, if it exists on this host."""
     found = await _engine_network(call, network.spec.annotations.name) or {}
     return {key: found[key] for key in ("IPAM", "Containers", "Options") if key in found}
 
@@ -176,7 +176,10 @@ def _name_is_taken(name: object) -> RefusedError:
 
 
 async def prune(call: Call) -> web.Response:
-    """Remove unused networks. The engine must not prune by itself: it would remove its copies of the swarm's."""
+    """Remove unused swarm networks and local networks.
+
+    The request is not forwarded, because the engine would also prune its copies of swarm networks.
+    """
     filters = call.filters(("label", "label!", "until"))
     until = network_filters.until(filters.get("until", ()))
 
@@ -215,7 +218,7 @@ async def remove(call: Call) -> web.Response:
 
 
 async def attach(call: Call) -> web.Response:
-    """Connect a container of the engine to a network, or disconnect it. The engine knows only the names of ours."""
+    """Connect or disconnect a container, passing a swarm network to the engine by name."""
     network, body = await _find(call), await call.body()
     check_connect(await call.gap(), body)
     drop_swarm_id(fields(body).get("endpointconfig"))
@@ -226,7 +229,7 @@ async def attach(call: Call) -> web.Response:
 
 
 def drop_swarm_id(endpoint: object) -> None:
-    """Remove our id of a network from endpoint settings that a client sends back; the engine then goes by the name."""
+    """Clear a swarm network ID in endpoint settings, so that the engine uses the name instead."""
     if isinstance(endpoint, dict) and _SWARM_ID.fullmatch(str(fields(endpoint).get("networkid"))):
         set_key(endpoint, "NetworkID", "")
 
@@ -234,10 +237,10 @@ def drop_swarm_id(endpoint: object) -> None:
 async def swarm_networks(
     call: Call, texts: Collection[str] = (), *, stack: str = ""
 ) -> list[objects_pb2.Network]:
-    """Return the networks of the swarm; on a worker, those in use there; outside of a swarm, none.
+    """Return the swarm's networks. A worker returns only the networks that it uses.
 
-    With ``texts``, those that :func:`find_network` would not find for any of them may be missing. With a ``stack``, those
-    of other stacks may be.
+    ``texts`` (names, IDs or ID prefixes) and ``stack`` are optimisation hints: networks that do not
+    match them may be omitted. Outside a swarm, the result is empty.
     """
     info = await call.daemon.info()
     if info.manager:
@@ -250,10 +253,10 @@ async def swarm_networks(
 
 
 async def _service_networks(call: Call, texts: Collection[str]) -> list[objects_pb2.Network]:
-    """Return the networks for services that these texts can mean: the managers', and the predefined ones."""
+    """Return the stored networks that match the names or IDs, plus the predefined networks."""
     stored = await call.daemon.networks(texts)
     if any(each.id.startswith(text) for each in PREDEFINED for text in texts):
-        # A swarm that came from Docker has them under other ids.
+        # A swarm migrated from Docker stores the predefined networks under different IDs.
         stored = [*stored, *await call.daemon.list("network", names=_PREDEFINED_NAMES)]
         stored = list({each.id: each for each in stored}.values())
     names = {each.spec.annotations.name for each in stored}
@@ -262,7 +265,7 @@ async def _service_networks(call: Call, texts: Collection[str]) -> list[objects_
 
 
 async def resolve_targets(call: Call, configs: Sequence[types_pb2.NetworkAttachmentConfig]) -> None:
-    """Replace the networks that a service's spec names by their ids in the swarm."""
+    """Resolve the network references in a service spec to swarm network IDs, in place."""
     networks = await _service_networks(call, {config.target for config in configs})
     for config in configs:
         found = find_network(networks, config.target)
@@ -281,17 +284,20 @@ async def resolve_targets(call: Call, configs: Sequence[types_pb2.NetworkAttachm
 
 
 def find_network(networks: list[objects_pb2.Network], text: str) -> objects_pb2.Network | None:
-    """Return the network with this id, else with this name, else whose id begins so."""
+    """Look up a network by ID, name or ID prefix, in that order."""
     return lookup("network", text, networks, lambda each: (each.id, each.spec.annotations.name))
 
 
 def swarm_id(network: Json) -> str:
-    """Return the id in the swarm of a network that the engine describes."""
+    """Extract the swarm's network ID from the engine's JSON for a network."""
     return str((network["IPAM"]["Options"] or {}).get("network") or network["Id"])
 
 
 async def shown_ids(call: Call, ids: Iterable[str]) -> Mapping[str, str]:
-    """Return the ids that clients see of the engine's networks, by its own; ask it again unless ``ids`` are known."""
+    """Return a map from the engine's network IDs to the IDs shown to clients.
+
+    The cached map is refreshed if it lacks any of ``ids``.
+    """
     engine = call.engine
     if not engine.network_ids.keys() >= set(ids):
         engine.network_ids = {
@@ -302,7 +308,7 @@ async def shown_ids(call: Call, ids: Iterable[str]) -> Mapping[str, str]:
 
 
 async def names_by_id(call: Call, texts: list[str]) -> dict[str, str]:
-    """Return the names of networks that a client has named by the beginning of their ids in the swarm."""
+    """Map each unambiguous swarm network ID or ID prefix in ``texts`` to the network's name."""
     filters = json.dumps({"driver": [ENGINE_DRIVER]})
     names = {
         swarm_id(each): each["Name"]
@@ -322,14 +328,14 @@ async def _find(call: Call) -> objects_pb2.Network | None:
 
 
 async def _ask_engine(call: Call, body: Json | None = None) -> web.Response:
-    """Let the host's engine answer for its own networks."""
+    """Forward a request about a local network to the host's engine."""
     if call.name and (call.engine.find() is None or call.query.get("scope") == "swarm"):
         raise not_found("network", call.name)
     return await call.ask_engine(body)
 
 
 async def _used_networks(call: Call) -> set[str]:
-    """Return the ids of networks that tasks or services use; on a worker, those with endpoints here."""
+    """Return the IDs of the networks in use. A worker considers only its own endpoints."""
     if not (await call.daemon.info()).manager:
         found = await call.daemon.local("ListEndpoints", local_pb2.ListEndpointsRequest())
         return {each.network_id for each in found.local}

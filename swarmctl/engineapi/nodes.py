@@ -1,4 +1,4 @@
-"""``/nodes``."""
+"""Handlers for ``/nodes``."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ async def list_(call: Call) -> web.Response:
 async def inspect(call: Call) -> web.Response:
     node = await call.daemon.find("node", call.name)
     result = to_json(node)
-    if call.flag("networks"):  # ours: for 'swarm node inspect --pretty'
+    if call.flag("networks"):  # our extension, for 'swarm node inspect --pretty'
         result["NetworkAddresses"] = {
             each.network.spec.annotations.name: list(each.addresses) for each in node.attachments
         }
-    if call.flag("warnings"):  # ours: for 'swarm node update --availability drain'
+    if call.flag("warnings"):  # our extension, for 'swarm node update --availability drain'
         result["DrainWarnings"] = await drain_warnings(call, node.id)
     return answer(result)
 
@@ -43,7 +43,8 @@ async def update(call: Call) -> web.Response:
     node = await call.daemon.find("node", call.name)
     spec, _ = read_spec(specs_pb2.NodeSpec, await call.body())
     spec.membership = node.spec.membership
-    wants_warnings = call.flag("warnings")  # ours: for the command of release 0.3
+    # Compatibility with 0.3 and earlier: the CLI requests the warnings with the update.
+    wants_warnings = call.flag("warnings")
     warnings = await drain_warnings(call, node.id) if wants_warnings else []
     await call.daemon.manager(
         "UpdateNode",
@@ -64,7 +65,7 @@ async def remove(call: Call) -> web.Response:
 
 
 def _numbers(kind: Any, name: str, filters: dict[str, list[str]]) -> list[int]:
-    """Return the values of a filter for an enumeration."""
+    """Convert the values of the filter ``name`` to members of the protobuf enum ``kind``."""
     numbers = {key.rpartition("_")[2].lower(): number for key, number in kind.items()}
     try:
         return [numbers[text.lower()] for text in filters.get(name, ()) if text]

@@ -1,4 +1,4 @@
-"""The objects of Docker's API that combine or rearrange what the managers store."""
+"""Converts clusters and networks between protobuf and the JSON of Docker's API."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _TASK_NAME: Final = re.compile(r"([^.]+)\.[0-9a-z]+\.[0-9a-z]{25}")
 
 
 def cluster_json(cluster: objects_pb2.Cluster) -> Json:
-    """Return ``Swarm.Cluster`` of ``GET /info``; ``GET /swarm`` has the join tokens, too."""
+    """Return the cluster's JSON for ``GET /info`` and ``GET /swarm``, without the join tokens."""
     root, rotation = bytes(cluster.root_ca.ca_cert), cluster.root_ca.root_rotation
     subject, public_key = _issuer(bytes(rotation.ca_cert) or root)
     meta = to_json(cluster.meta)
@@ -54,7 +54,7 @@ def tokens_json(cluster: objects_pb2.Cluster) -> Json:
 
 @functools.lru_cache(maxsize=4)
 def _issuer(root: bytes) -> tuple[str, str]:
-    """Return subject and public key of a certificate, in base64."""
+    """Return a certificate's subject and public key in base64."""
     import base64
 
     from cryptography import x509
@@ -77,9 +77,10 @@ def services_json(
     services: Iterable[objects_pb2.Service],
     own_address: str,
 ) -> Json:
-    """Return the ``Services`` of ``docker network inspect --verbose``: the endpoints on all hosts, by service.
+    """Return the ``Services`` field of ``docker network inspect --verbose``.
 
-    Containers that belong to no service are under the empty name. Workers do not know ``services``, and show no virtual IPs.
+    It groups the endpoints of all hosts by service, with standalone containers under the empty
+    name. On a worker, ``services`` is empty, so no virtual IPs are shown.
     """
     found = [
         (each.service_name, each.name, each.endpoint_id, each.address, each.vtep)
@@ -176,7 +177,7 @@ def network_json(
 
 
 def _delivery_json(endpoints: local_pb2.ListEndpointsResponse) -> Json:
-    """Return who holds floating addresses and gateways' prefixes, and dropped multicast packets, if there are any."""
+    """Return the JSON fields for floating addresses, gateway routes and multicast drops."""
     names = {each.address.partition("/")[0]: each.name for each in endpoints.remote}
     for local in endpoints.local:
         names |= {address.partition("/")[0]: local.container_name for address in local.addresses}
@@ -192,7 +193,7 @@ def _delivery_json(endpoints: local_pb2.ListEndpointsResponse) -> Json:
 
 
 def is_node_local(network: objects_pb2.Network) -> bool:
-    """Return whether each node creates this network in its own engine, as with the macvlan driver."""
+    """Return whether each node creates the network in its own engine, as with macvlan."""
     return network.driver_state.name not in {"", "overlay"}
 
 
@@ -221,7 +222,7 @@ def _containers_json(endpoints: local_pb2.ListEndpointsResponse) -> Json:
 
 
 def network_spec(values: Mapping[str, Any]) -> specs_pb2.NetworkSpec:
-    """Return the spec that a request to create a network describes; the names are in lower case.
+    """Build a network spec from the body of a create request, whose keys are in lower case.
 
     Raises:
         InvalidArgumentError: a value is invalid.

@@ -20,13 +20,13 @@ if TYPE_CHECKING:
 
 PREFIX: Final = "/ui/"
 IDLE_SECONDS: Final = 60.0
-"""How long to collect the state after the last browser has gone."""
+"""How long to keep collecting the cluster's state after the last browser request."""
 
 log = structlog.get_logger(component="engineapi")
 
 
 class RemotePage:
-    """Serves the page. The state of the cluster is collected only while somebody looks at it.
+    """Serves the web UI, collecting the cluster's state only while a browser is viewing it.
 
     Args:
         daemon: socket of the daemon on a manager.
@@ -41,7 +41,7 @@ class RemotePage:
         self._used = 0.0
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Answer a request below ``/ui/``."""
+        """Handle a request for a path under ``/ui/``."""
         from swarmctl.ui.server import UiServer  # most API processes never need it
 
         if self._server is None:
@@ -49,7 +49,10 @@ class RemotePage:
         return await self._server.answer(request, request.path.removeprefix(PREFIX))
 
     async def next(self, old: Json, seconds: float) -> Json:
-        """See :meth:`swarmctl.ui.source.Source.next`; raises ConnectionError if the browser has to start over."""
+        """Wait for the next cluster state, like :meth:`swarmctl.ui.source.Source.next`.
+
+        Raises ConnectionError if collection has stopped and the browser must reconnect.
+        """
         if old and self._source is None:
             raise ConnectionError("the state is no longer being collected")
         return await self._collected().next(old, seconds)

@@ -13,12 +13,12 @@ _FALSE: Final = frozenset({"", "0", "no", "false", "none"})
 
 
 def is_true(value: str) -> bool:
-    """Return what dockerd makes of a Boolean parameter."""
+    """Parse a Boolean query parameter as dockerd does."""
     return value.strip().lower() not in _FALSE
 
 
 def set_key(body: Json, key: str, value: object) -> None:
-    """Set a key of a JSON object, in whichever case the client has written it."""
+    """Set a key in a JSON object, replacing any existing key that differs only in case."""
     for other in [each for each in body if each.lower() == key.lower()]:
         del body[other]
     body[key] = value

@@ -19,7 +19,7 @@ from swarmctl.engineapi.server import ApiServer
 
 
 def main() -> int:
-    """Serve until SIGTERM, SIGINT or the end of the parent process; return the exit code."""
+    """Serve until SIGTERM or SIGINT arrives or the parent exits. Return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m swarmctl.engineapi", description=__doc__)
     parser.add_argument("--daemon", type=Path, required=True, help="the daemon's socket")
     parser.add_argument("--engine", type=Path, action="append", default=[])
@@ -46,8 +46,8 @@ async def _until_signalled(server: ApiServer) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, task.cancel)
-    # After a crash of the daemon, clients must wait in the socket's queue for the next one. A flag
-    # would not do: during a downgrade, the daemon starts the API process of the earlier release.
+    # Exit if the daemon crashes, so that clients queue on the socket until it restarts. The PID is
+    # not passed as a flag, because a downgrade starts an older API process that would reject it.
     if parent := os.environ.get("SWARM_API_PARENT"):
         try:
             ended = libc.pidfd_open(int(parent))

@@ -1,8 +1,8 @@
-"""Docker's API for clients on other hosts, over TLS. It is off unless the daemon has an address for it.
+"""Serves Docker's API to remote clients over TLS, if the daemon is configured to do so.
 
-Every client needs a certificate from ``swarm client-cert create --docker``. Its connection is decrypted here, and goes
-on to ``docker.sock``. For read-only clients and browsers, only requests built by :mod:`swarmctl.engineapi.access` are
-passed on.
+Every client needs a certificate from ``swarm client-cert create --docker``. Its connection is
+decrypted here, and goes on to ``docker.sock``. For read-only clients and browsers, only requests
+built by :mod:`swarmctl.engineapi.access` are passed on.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.head import parse_head_untrusted
 
 CHECK_SECONDS: Final = 5.0
-"""How long a revoked certificate may still be used."""
+"""Interval between revocation checks. A revoked certificate stays usable until the next one."""
 
 TRUST_SECONDS: Final = 30.0
-"""How long to rely on what the managers have said last, for example while they elect a leader."""
+"""How long to trust the cached list of valid certificates while the managers are unavailable."""
 
 RENEWAL_SECONDS: Final = 300.0
-"""How long to use one server certificate. After a rotation of the root CA, the next one trusts the new root."""
+"""Interval between renewals of the server certificate. A renewal also picks up a new root CA."""
 
 _LIMITS: Final = ListenerLimits(member=256)
 _NO_ACCESS: Final = (
@@ -106,7 +106,7 @@ class RemoteAccess:
 
 
 class _Server(TlsListener):
-    """Admits clients with a certificate for this API."""
+    """A TLS listener that accepts only clients whose certificate grants Docker API access."""
 
     def __init__(
         self,
@@ -123,7 +123,7 @@ class _Server(TlsListener):
         self._cluster = cluster
         self._cluster_id = ""
         self._names: dict[str, str] = {}
-        """Of the valid certificates, by common name."""
+        """The user-assigned names of the valid client certificates, keyed by common name."""
 
     def reload(self, credentials: Credentials) -> None:
         super().reload(credentials)
@@ -131,7 +131,7 @@ class _Server(TlsListener):
         self._context.set_alpn_protocols(["http/1.1"])
 
     def update(self, cluster: objects_pb2.Cluster) -> None:
-        """Learn which certificates are valid, and end the connections of others."""
+        """Update the set of valid certificates, and disconnect clients that are not in it."""
         self._cluster_id = cluster.id
         self._names = {each.cn: each.name for each in cluster.client_certificates}
         self.disconnect(set(self._members.values()) - self._names.keys())
@@ -162,7 +162,7 @@ class _Server(TlsListener):
                 del self._members[client]
 
     async def _connect(self, client: TlsConnection, gate: _Gate) -> None:
-        client.half_open = True  # as after: echo text | docker run -i
+        client.half_open = True  # needed for: echo text | docker run -i
         try:
             await gate.adopt(await connect_unix(self._api))
         except OSError as error:
@@ -172,7 +172,10 @@ class _Server(TlsListener):
 
 
 class _Gate(RelayConnection):
-    """The connection to the API. It checks the request before anything passes, and logs those that may change something."""
+    """A relay to the API socket that authorises the request before forwarding it.
+
+    Requests other than GET and HEAD are logged.
+    """
 
     def __init__(self, client: TlsConnection, name: str, *, is_reader: bool) -> None:
         super().__init__()
@@ -183,7 +186,7 @@ class _Gate(RelayConnection):
 
     def write(self, data: bytes) -> None:
         if self._head is None:
-            if not self._is_reader:  # of a reader, only its first request counts
+            if not self._is_reader:  # drop anything that follows a read-only client's request
                 super().write(data)
             return
         self._head += data
@@ -191,7 +194,8 @@ class _Gate(RelayConnection):
             if (parsed := parse_head_untrusted(self._head)) is None:
                 return
             (head, body), self._head = parsed, None
-            # Any page can make requests, and the browser sends its user's certificate with them.
+            # Treat browsers as read-only: they send the user's certificate with requests from any
+            # website.
             self._is_reader |= bool(head.values(*_BROWSER_HEADERS))
             if self._is_reader:
                 head, body = reading_request(head), b""

@@ -1,4 +1,4 @@
-"""What handlers see of a request, and how they answer."""
+"""The request object that handlers receive, and helpers for building responses."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from swarmctl.engineapi.versions import VersionGap, text
 from swarmctl.spec_warnings import service_warnings
 
 MAX_BODY: Final = 4 << 20
-"""Largest body of a request that is answered here, in bytes; a config has at most 1 MB, in base64."""
+"""Maximum request body size in bytes for our handlers. It fits a 1 MB config in base64."""
 
 COMMON_HEADERS: Final = {
     "Api-Version": text(VERSION),
@@ -34,7 +34,7 @@ COMMON_HEADERS: Final = {
 _MAX_OBJECT_VERSION: Final = (1 << 64) - 1
 
 MAX_WARNINGS: Final = 16
-"""Unknown keys of one request that are reported."""
+"""Maximum number of unknown keys reported per request."""
 
 M = TypeVar("M", bound=Message)
 
@@ -43,7 +43,7 @@ log = structlog.get_logger(component="engineapi")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Call:
-    """A request that is answered here.
+    """An API request, together with the daemon and engine clients that its handler needs.
 
     Attributes:
         path: decoded and without the version.
@@ -76,20 +76,20 @@ class Call:
         return is_true(self.query.get(name, ""))
 
     def object_version(self) -> int:
-        """Return the version of the object that the client has seen."""
+        """Return the ``version`` parameter: the object version on which an update is based."""
         text = self.query.get("version", "")
         try:
             version = int(text)
-        except ValueError:  # also of too many digits
+        except ValueError:  # also raised for too many digits
             version = -1
         if not 0 <= version <= _MAX_OBJECT_VERSION:
             raise RefusedError(400, f"invalid version '{text:.40}': it must be a number")
         return version
 
     def filters(self, accepted: Collection[str] | None) -> dict[str, list[str]]:
-        """Return the values of each filter.
+        """Return the values of each filter in the query.
 
-        Other filters than those in ``accepted`` are refused; None accepts all.
+        Filters that are not in ``accepted`` are rejected, unless ``accepted`` is None.
         """
         found = parse_filters(self.query.get("filters", ""))
         for name in found:
@@ -103,9 +103,10 @@ class Call:
     async def ask_engine(
         self, body: Json | None = None, *, query: str = "", patient: bool = False
     ) -> web.Response:
-        """Let the host's engine answer; ``query`` replaces the client's.
+        """Forward this request to the host's engine, optionally with a different query.
 
-        There is no time limit for a ``patient`` call, nor for a change, which would go on if we stopped waiting.
+        ``patient`` disables the timeout. Requests other than GET never time out, because the engine
+        would complete the change anyway.
         """
         path = f"/v{text((await self.gap()).engine)}{quote(self.path)}"
         if query := query or self.request.rel_url.raw_query_string:
@@ -118,13 +119,13 @@ class Call:
         return web.Response(status=status, body=data, headers=headers)
 
     async def start(self, response: web.StreamResponse) -> None:
-        """Send the headers of an answer that has no end yet."""
+        """Send the headers of a streaming response."""
         response.headers.update(COMMON_HEADERS)
         response.force_close()
         await response.prepare(self.request)
 
     async def content(self) -> bytearray:
-        """Return the body."""
+        """Read the request body, rejecting it if it exceeds ``MAX_BODY``."""
         data = bytearray()
         async for chunk in self.request.content.iter_any():
             data += chunk
@@ -146,9 +147,10 @@ class Call:
 
 
 def read_spec(kind: type[M], data: object) -> tuple[M, list[str]]:
-    """Return the spec in a request, and a warning for each part that has no effect; they are logged, too.
+    """Parse a spec from JSON, and return it with warnings about settings that have no effect.
 
-    Unknown keys are not refused, because dockerd ignores them and clients send their own bookkeeping along.
+    Unknown keys are logged but not rejected, because dockerd ignores them and clients often send
+    extra fields.
     """
     spec = from_json(kind, data)
     warnings = _warnings(kind.DESCRIPTOR.name, unknown_keys(kind, data))
@@ -156,7 +158,7 @@ def read_spec(kind: type[M], data: object) -> tuple[M, list[str]]:
 
 
 def warn_of_other_keys(request: str, body: Json, known: Collection[str]) -> list[str]:
-    """Do the same for a request that is not a spec; ``known`` are its keys in lower case."""
+    """Log and return warnings for body keys whose lower-case form is not in ``known``."""
     return _warnings(request, [key for key in body if body[key] and key.lower() not in known])
 
 
@@ -168,18 +170,18 @@ def _warnings(request: str, unknown: list[str]) -> list[str]:
 
 
 def labels_of(texts: Collection[str]) -> dict[str, str]:
-    """Return the labels in a filter, which are ``key`` or ``key=value``."""
+    """Parse label filters of the form ``key`` or ``key=value`` into a dictionary."""
     return {key: value for key, _, value in (text.partition("=") for text in texts)}
 
 
 def answer_list(texts: Iterable[str]) -> web.Response:
-    """Return a response with a list of objects that are JSON already."""
+    """Return a JSON array response built from already serialised objects."""
     body = f"[{','.join(texts)}]\n".encode()
     return web.Response(body=body, headers={"Content-Type": "application/json"})
 
 
 def answer(value: object = None, status: int = 200) -> web.Response:
-    """Return a response with JSON. Clients do not understand errors with another content type."""
+    """Return a JSON response. Clients parse errors only if they have this exact content type."""
     if value is None:
         return web.Response(status=status)
     return web.Response(

@@ -1,4 +1,4 @@
-"""Which requests are answered here; all others go to the host's engine."""
+"""Maps requests to handlers. Requests without a handler are forwarded to the host's engine."""
 
 from __future__ import annotations
 
@@ -82,13 +82,16 @@ ROUTES: Final[dict[tuple[str, str], Handler]] = {
 }
 
 _OURS: Final = frozenset({"swarm", "nodes", "services", "tasks", "secrets", "configs", "ui"})
-"""First words of paths that never reach the engine, which must not join the swarm beside our daemon."""
+"""Top-level path segments that are never forwarded to the engine.
+
+The engine must not join the swarm alongside our daemon.
+"""
 
 log = structlog.get_logger(component="engineapi")
 
 
 def find_handler(method: str, path: str) -> tuple[Handler, str] | None:
-    """Return who answers a request, and the name in its path; None if that is the host's engine."""
+    """Return a request's handler and the object name in its path, or None to use the engine."""
     path = path.rstrip("/")
     handler = ROUTES.get((method, path))
     if handler is not None:
@@ -108,7 +111,7 @@ async def _page_not_found(_: Call) -> web.StreamResponse:
 
 
 class Dispatcher:
-    """Passes each request to its handler, and turns exceptions into refusals."""
+    """Passes each request to its handler, and converts exceptions to error responses."""
 
     def __init__(self, daemon: Daemon, engine: HostEngine, page: RemotePage) -> None:
         self._daemon = daemon
@@ -139,9 +142,9 @@ class Dispatcher:
             return await self._page.answer(request)
         version, path = split(request.path)
         if version > VERSION:
-            await self._engine.gap(version)  # refuses it unless the engine has it
+            await self._engine.gap(version)  # raises if the engine does not support this version
         found = find_handler(request.method, path)
-        if found is None:  # only if the connection's first line was read differently
+        if found is None:  # only if aiohttp and our own parser disagree about the request line
             raise RefusedError(404, "page not found")
         handler, name = found
         return await handler(

@@ -1,4 +1,4 @@
-"""``/secrets`` and ``/configs``, whose calls differ only in names."""
+"""Shared handlers for ``/secrets`` and ``/configs``."""
 
 from __future__ import annotations
 

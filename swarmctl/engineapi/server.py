@@ -1,4 +1,4 @@
-"""Serves the clients of ``docker.sock``, through which they reach the swarm and the host's engine."""
+"""The server behind ``docker.sock``, which exposes the swarm and the host's engine."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from swarmctl.engineapi.routes import Dispatcher
 
 STOP_GRACE: Final = 0.5
 IDLE_SECONDS: Final = 600.0
-"""How long the process stays without clients; the next one waits while it starts again."""
+"""Idle time after which the API process exits. It is restarted when the next client connects."""
 
 log = structlog.get_logger(component="engineapi")
 
@@ -74,7 +74,8 @@ class ApiServer:
                 return Connection(engine, handlers, group.create_task, self._connected)
 
             loop = asyncio.get_running_loop()
-            # Since Python 3.13, create_unix_server deletes the socket's file when the server closes.
+            # Since Python 3.13, create_unix_server deletes the socket's file when the server
+            # closes.
             server = await loop.create_server(connection, sock=self._listener)
             stack.callback(server.close)
             if self._remote is not None:

@@ -1,4 +1,4 @@
-"""The spec of a service as clients see it, and what it means if they send that back."""
+"""Adds defaults to the service specs shown to clients, and removes them again on updates."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from swarm.specs import DEFAULT_MONITOR, DEFAULT_RESTART_DELAY
 
 
 def with_defaults(stored: specs_pb2.ServiceSpec) -> specs_pb2.ServiceSpec:
-    """Return a copy with what the managers assume for absent fields, as ``docker service inspect`` shows it."""
+    """Return a copy of a spec with defaults filled in, as ``docker service inspect`` shows it."""
     spec = specs_pb2.ServiceSpec()
     spec.CopyFrom(stored)
     task = spec.task
@@ -32,16 +32,16 @@ def with_defaults(stored: specs_pb2.ServiceSpec) -> specs_pb2.ServiceSpec:
 
 
 def drop_default_update(spec: specs_pb2.ServiceSpec) -> None:
-    """Remove the update config that :func:`with_defaults` has given to a job, which must not have one."""
+    """Remove the default update config from a job's spec, since jobs must not have one."""
     is_job = spec.HasField("replicated_job") or spec.HasField("global_job")
     if is_job and spec.update == with_defaults(specs_pb2.ServiceSpec()).update:
         spec.ClearField("update")
 
 
 def restore_unchanged(spec: specs_pb2.ServiceSpec, stored: specs_pb2.ServiceSpec) -> bool:
-    """Replace a client's spec, or its task template, by the stored one if it is what the client has read.
+    """Restore the stored spec or task template if the client sent it back unchanged.
 
-    Neither the defaults that the client was shown nor the fields that it cannot see may restart the tasks.
+    Otherwise, filled-in defaults and fields that the client dropped would restart the tasks.
     Returns whether the task template is unchanged.
     """
     sent, views = to_json(spec), [to_json(stored), to_json(with_defaults(stored))]

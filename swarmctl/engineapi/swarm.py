@@ -1,4 +1,4 @@
-"""``/swarm``: create, join and leave a swarm, and its settings."""
+"""Handlers for ``/swarm``: create, join, leave, configure and unlock a swarm."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ async def init(call: Call) -> web.Response:
         **_addresses(values),
         data_path_port=values.get("datapathport") or 0,
         default_addr_pools=pools,
-        # Clients send the default size also without a pool.
+        # Clients send the default size even without a pool.
         default_addr_pool_mask_length=values.get("subnetsize") or 0 if pools else 0,
         cert_expiry_ns=spec.ca_config.node_cert_expiry.ToNanoseconds(),
         dispatcher_heartbeat_ns=spec.dispatcher.heartbeat_period.ToNanoseconds(),
@@ -84,13 +84,16 @@ async def init(call: Call) -> web.Response:
 
 
 def _log_ineffective(spec: specs_pb2.ClusterSpec) -> None:
-    """Docker's answers to these requests have no room for warnings; ``docker info`` shows them, too."""
+    """Log the Raft settings that have no effect.
+
+    The response has no field for warnings, but ``docker info`` also shows them.
+    """
     for warning in ineffective_settings(to_json(spec.raft)):
         log.warning("swarm.setting.ignored", detail=warning)
 
 
 async def _await_manager(call: Call) -> None:
-    """Wait until the restarted manager answers, because clients ask it for the join token at once."""
+    """Wait for the restarted manager, because clients request the join token immediately."""
     deadline = time.monotonic() + CALL_TIMEOUT
     backoff = Backoff(0.05, 0.5)
     while time.monotonic() < deadline:
@@ -194,7 +197,7 @@ def _build(kind: Any, **values: Any) -> Any:
 
 
 async def _unavailable(attempt: Awaitable[Any]) -> None:
-    """Refuse with 503, as dockerd does, what the state of the swarm does not allow."""
+    """Await a call, changing status 400 to the 503 that dockerd returns for state conflicts."""
     try:
         await attempt
     except RefusedError as error:

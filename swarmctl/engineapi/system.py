@@ -1,4 +1,4 @@
-"""``/_ping``, ``/version`` and ``/info``: the engine's answers, extended with information about the swarm."""
+"""Handlers for ``/_ping``, ``/version`` and ``/info``, which combine engine and swarm data."""
 
 from __future__ import annotations
 
@@ -61,10 +61,10 @@ async def version(call: Call) -> web.Response:
 
 async def info(call: Call) -> web.Response:
     node = await call.daemon.info()
-    if call.flag("swarm"):  # ours: for 'swarm node ls'
+    if call.flag("swarm"):  # our extension, for 'swarm node ls'
         return answer({"Swarm": await _swarm(call, node, local=call.flag("local"))})
     path = f"/v{text((await call.gap()).engine)}/info"  # newer versions lack some fields
-    about = asyncio.create_task(call.engine.get(path))  # engines take their time
+    about = asyncio.create_task(call.engine.get(path))  # slow, so run it concurrently
     try:
         swarm = await _swarm(call, node)
         found = {**(await about or _host(node)), "Swarm": swarm}
@@ -80,7 +80,7 @@ _ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 def _host(node: local_pb2.InfoResponse) -> Json:
-    """Describe this host, as far as clients need it, if it has no engine."""
+    """Return a minimal ``/info`` response for a host without a container engine."""
     return {
         "ID": node.node_id,
         "Name": node.hostname,

@@ -1,10 +1,12 @@
-"""Keeps the meaning of a request that the engine gets in another API version than the client has used.
+"""Translates requests when the client and the engine use different API versions.
 
-An engine ignores what its version does not have. So each such request is translated, or gets a warning, or is refused
-if the engine would do something else than the client has asked for. Parameters that only add details to a response pass.
-``volumes`` and ``disk_usage`` have the differences that need more than that.
+An engine silently ignores settings from newer versions. Such a setting is translated if possible.
+Otherwise it causes a warning, or an error if the engine would do something other than what was
+requested. Parameters that only add detail to a response pass unchanged. ``volumes`` and
+``disk_usage`` handle the more complex differences.
 
-Source: moby ``api/docs/CHANGELOG.md`` and ``api/server/router``, from version 1.41 (Docker 20.10) on.
+Source: moby ``api/docs/CHANGELOG.md`` and ``api/server/router``, from version 1.41 (Docker 20.10)
+on.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ _NEW_PARAMETERS: Final = (
     ((1, 49), "GET /images/.+/json", "platform"),
     ((1, 50), "DELETE /images/.+", "platforms"),
 )
-"""Parameters of the query that older engines cannot be made to honour."""
+"""Query parameters that cannot be emulated on older engines, as (first version, route, name)."""
 
 _NEW_DRIVER_OPTIONS: Final = {
     "com.docker.network.endpoint.sysctls": (1, 46),
@@ -41,7 +43,7 @@ _NEW_DRIVER_OPTIONS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class VersionGap:
-    """The version in which a client has asked, and the one in which the engine is asked."""
+    """The API version of a client's request, and the version used to forward it to the engine."""
 
     client: Version
     engine: Version
@@ -71,7 +73,7 @@ def text(version: Version) -> str:
 
 
 def translate_query(gap: VersionGap, method: str, path: str, query: str) -> str:
-    """Return the query for the engine; ``path`` is decoded and has no version.
+    """Translate a query string for the engine. ``path`` is decoded and has no version prefix.
 
     Raises:
         RefusedError: the engine cannot do what it asks for.
@@ -111,7 +113,7 @@ def _changed_parameters(gap: VersionGap, route: str, values: dict[str, str]) -> 
 
 
 def translate_container(gap: VersionGap, body: Json) -> list[str]:
-    """Adapt a request to create a container, and return a warning for each setting that has no effect.
+    """Adapt a container create request in place, and return warnings about ignored settings.
 
     Raises:
         RefusedError: the container would get more access to a volume or directory than it asks for.
@@ -145,7 +147,10 @@ def translate_container(gap: VersionGap, body: Json) -> list[str]:
 
 
 def check_connect(gap: VersionGap, body: Json) -> None:
-    """Refuse settings of a new endpoint that the engine would ignore; the response has no place for a warning."""
+    """Reject endpoint settings that the engine would ignore.
+
+    The response to a connect request has no field for warnings.
+    """
     for setting, since in _endpoint_settings(fields(body).get("endpointconfig")):
         gap.require(setting, since)
 

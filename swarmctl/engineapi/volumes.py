@@ -1,7 +1,7 @@
-"""``/volumes``: the requests whose meaning depends on the engine.
+"""Handlers for the ``/volumes`` requests that behave differently from engine to engine.
 
-Since API 1.42, a prune removes only anonymous volumes unless it has the filter ``all``. Older engines remove named ones,
-too, and so does Podman, whichever version it reports.
+Since API 1.42, a prune removes only anonymous volumes unless it has the filter ``all``. Older
+engines remove named ones, too, and so does Podman, whichever version it reports.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from swarmctl.engineapi.request import Call, answer
 ONLY_ANONYMOUS: Final = (1, 42)
 
 _GENERATED_NAME: Final = re.compile(r"[0-9a-f]{64}")
-"""Those engines do not say which volumes are anonymous, but this is how they name them."""
+"""Pattern of anonymous volume names, for engines that do not mark such volumes."""
 
 _BOOLEANS: Final = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
 
@@ -76,7 +76,7 @@ async def _prune_anonymous(call: Call, filters: dict[str, list[str]]) -> Json:
     deleted = []
     for name in names:
         status, _, _ = await call.engine.forward("DELETE", f"/volumes/{name}", None, patient=True)
-        if status < 300:  # else a container uses it by now
+        if status < 300:  # fails if a container has started using the volume
             deleted.append(name)
     reclaimed = sum(max(sizes.get(name, 0), 0) for name in deleted)
     return {"VolumesDeleted": deleted, "SpaceReclaimed": reclaimed}
