@@ -15,7 +15,8 @@ from swarmctl.engineapi.head import Head
 
 _PATHS: Final = """
     /_ping /version /info /events /system/df
-    /nodes /nodes/NAME /services /services/NAME /services/NAME/logs /tasks /tasks/NAME /tasks/NAME/logs
+    /nodes /nodes/NAME /services /services/NAME /services/NAME/logs
+    /tasks /tasks/NAME /tasks/NAME/logs
     /secrets /secrets/NAME /configs /configs/NAME /networks /networks/NAME /volumes /volumes/NAME
     /containers/json /containers/NAME/json /containers/NAME/logs /containers/NAME/stats
     /images/json /images/IMAGE/json /images/IMAGE/history
@@ -33,10 +34,10 @@ _READABLE: Final = re.compile(
 def reading_request(head: Head) -> Head:
     """Check a read-only client's request, and return a sanitised copy to forward.
 
-    It is new, because a reader's own headers and body could carry a second request past this check.
+    The client's headers and body are dropped, since they could smuggle in a second request.
 
     Raises:
-        RefusedError: it is not one that readers may make.
+        RefusedError: read-only clients may not make this request.
     """
     if head.method not in {"GET", "HEAD"} or not _READABLE.fullmatch(head.path):
         raise RefusedError(

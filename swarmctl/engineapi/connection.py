@@ -28,10 +28,10 @@ class Connection(asyncio.Protocol):
     """A client connection that reads the request headers and then routes the request.
 
     Args:
-        engine: answers what we do not.
+        engine: receives the requests that have no handler.
         handler: creates the protocol that parses a request for our handlers.
         spawn: starts a task that the server owns.
-        connected: is called with the transport.
+        connected: called with the transport when the client connects.
     """
 
     def __init__(
@@ -60,7 +60,8 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._received += data
         try:
-            if (parsed := parse_head_untrusted(self._received)) is None:
+            parsed = parse_head_untrusted(self._received)
+            if parsed is None:
                 return
             head, body = parsed
             # Decode the path as the engine would. Otherwise, an encoded request could reach the
@@ -88,11 +89,13 @@ class Connection(asyncio.Protocol):
         except RefusedError as error:
             self._refuse(error)
             return
-        head = head._replace(path=f"/v{text(gap.engine)}{split(head.path)[1]}", query=query)
+        _, encoded_path = split(head.path)
+        head = head._replace(path=f"/v{text(gap.engine)}{encoded_path}", query=query)
         if b"upgrade" not in b"".join(head.values(b"connection")):
             others = (header for header in head.headers if header[0].lower() != b"connection")
             head = head._replace(headers=[*others, (b"Connection", b"close")])
-        client, engine = RelayConnection(), RelayConnection()
+        client = RelayConnection()
+        engine = RelayConnection()
         client.half_open = True  # needed for: echo text | docker run -i
         if socket is None:
             self._refuse(RefusedError(503, NO_ENGINE))
@@ -125,5 +128,7 @@ def response_to(error: RefusedError) -> bytes:
         "Content-Length": str(len(body)),
         "Connection": "close",
     }
-    lines = [f"HTTP/1.1 {error.code} Refused", *(f"{k}: {v}" for k, v in headers.items())]
+    lines = [f"HTTP/1.1 {error.code} Refused"]
+    for name, value in headers.items():
+        lines.append(f"{name}: {value}")
     return "\r\n".join(lines).encode() + b"\r\n\r\n" + body

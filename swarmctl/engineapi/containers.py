@@ -53,7 +53,7 @@ async def create(call: Call) -> web.Response:
         _rename_networks(body, known)
         await _wait_for_networks(call, [known.get(text, text) for text in missing])
     is_old = (await call.engine.facts()).newest < SEVERAL_NETWORKS
-    others = _take_others(body) if is_old else {}
+    others = _pop_extra_endpoints(body) if is_old else {}
     answer = await call.ask_engine(body)
     if answer.status != 201:
         return answer
@@ -85,19 +85,18 @@ async def describe(call: Call) -> web.Response:
     answer = await (call.ask_engine() if call.name else _list(call))
     if answer.status != 200:
         return answer
-    found = json.loads(answer.body)  # type: ignore[arg-type]  # these are bytes
-    endpoints = [
-        endpoint
-        for container in (found if isinstance(found, list) else [found])
-        for endpoint in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values()
-        if endpoint[
-            "NetworkID"
-        ]  # Podman leaves out the settings, and Docker the ids of unused networks
-    ]
-    shown = await shown_ids(call, (each["NetworkID"] for each in endpoints))
+    document = json.loads(answer.body)  # type: ignore[arg-type]  # these are bytes
+    containers = document if isinstance(document, list) else [document]
+    endpoints: list[Json] = []
+    for container in containers:
+        # Podman may omit the settings, and Docker omits the IDs of unused networks.
+        settings = container.get("NetworkSettings") or {}
+        networks = settings.get("Networks") or {}
+        endpoints += [endpoint for endpoint in networks.values() if endpoint["NetworkID"]]
+    shown = await shown_ids(call, (endpoint["NetworkID"] for endpoint in endpoints))
     for endpoint in endpoints:
         endpoint["NetworkID"] = shown.get(endpoint["NetworkID"], endpoint["NetworkID"])
-    answer.body = json.dumps(found, separators=(",", ":")).encode() + b"\n"
+    answer.body = json.dumps(document, separators=(",", ":")).encode() + b"\n"
     return answer
 
 
@@ -105,18 +104,24 @@ async def _list(call: Call) -> web.Response:
     """List containers, handling the ``network`` and ``is-task`` filters for the engine."""
     if not any(name in call.query.get("filters", "") for name in ('"network"', '"is-task"')):
         return await call.ask_engine()
-    query, filters = dict(call.query), call.filters(None)
+    query = dict(call.query)
+    filters = call.filters(None)
     if texts := filters.get("network"):
         names = await names_by_id(call, texts)
         filters["network"] = [names.get(text, text) for text in texts]
     wants_tasks = _take_is_task(filters)
     limit = None
     if wants_tasks is not None and _LIMIT.fullmatch(query.get("limit", "")):
-        limit, query["all"] = int(query.pop("limit")), "1"  # a limit includes stopped containers
+        limit = int(query.pop("limit"))
+        query["all"] = "1"  # in Docker, a limit also includes stopped containers
     answer = await call.ask_engine(query=urlencode({**query, "filters": json.dumps(filters)}))
     if wants_tasks is not None and answer.status == 200:
-        found = json.loads(answer.body)  # type: ignore[arg-type]  # these are bytes
-        kept = [each for each in found if (_TASK_LABEL in (each["Labels"] or ())) == wants_tasks]
+        containers = json.loads(answer.body)  # type: ignore[arg-type]  # these are bytes
+        kept = []
+        for container in containers:
+            is_task = _TASK_LABEL in (container["Labels"] or ())
+            if is_task == wants_tasks:
+                kept.append(container)
         answer.body = json.dumps(kept[:limit]).encode()
     return answer
 
@@ -129,7 +134,7 @@ def _take_is_task(filters: dict[str, list[str]]) -> bool | None:
     return next(iter(values), None)
 
 
-def _take_others(body: Json) -> Json:
+def _pop_extra_endpoints(body: Json) -> Json:
     """Remove all but the primary endpoint from a request, and return them by network name."""
     endpoints = _endpoints(body)
     if not endpoints:
@@ -160,11 +165,13 @@ def _endpoints(body: Json) -> Json:
 def _rename_networks(body: Json, names: dict[str, str]) -> None:
     """Replace the swarm's network IDs in a request with names, which the engine recognises."""
     for part in body.values():
-        for key, value in part.items() if isinstance(part, dict) else ():
+        if not isinstance(part, dict):
+            continue
+        for key, value in part.items():
             if key.lower() == "networkmode":
                 part[key] = names.get(value, value)
             elif key.lower() == "endpointsconfig" and value:
-                part[key] = {names.get(each, each): value[each] for each in value}
+                part[key] = {names.get(network, network): value[network] for network in value}
 
 
 async def _is_known(call: Call, name: str) -> bool:
@@ -181,11 +188,11 @@ async def _wait_for_networks(call: Call, names: list[str]) -> None:
     if (await call.daemon.info()).manager:
         networks = await swarm_networks(call, names)
         for name in names:
-            found = find_network(networks, name)
-            if found is None:
+            network = find_network(networks, name)
+            if network is None:
                 # Let the container fail at start. A 404 here would make clients pull the image.
                 return
-            if not found.spec.attachable:
+            if not network.spec.attachable:
                 raise RefusedError(
                     403,
                     f"Could not attach to network {name}: rpc error: code = PermissionDenied desc ="
@@ -193,5 +200,6 @@ async def _wait_for_networks(call: Call, names: list[str]) -> None:
                 )
     deadline = asyncio.get_running_loop().time() + NETWORK_SECONDS
     for name in names:
-        while not await _is_known(call, name) and asyncio.get_running_loop().time() < deadline:  # noqa: ASYNC110  # the engine has no event for it
+        # Poll: the engine has no event for this.
+        while not await _is_known(call, name) and asyncio.get_running_loop().time() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(_PAUSE)

@@ -65,7 +65,7 @@ class Daemon:
     async def manager(self, method: str, request: Any) -> Any:
         """Call a manager: a method of ``Control``, ``CA`` or ``ClientCertificates``."""
         stubs = (self._control, self._ca, self._certificates)
-        stub = next(each for each in stubs if hasattr(each, method))
+        stub = next(candidate for candidate in stubs if hasattr(candidate, method))
         try:
             return await getattr(stub, method)(request, timeout=CALL_TIMEOUT)
         except grpc.aio.AioRpcError as error:
@@ -101,8 +101,8 @@ class Daemon:
         """List the objects of one kind, such as ``node``, that match the filters."""
         request = getattr(pb, f"List{kind.title()}sRequest")(filters=filters)
         answer = await self.manager(f"List{kind.title()}s", request)
-        found: Sequence[Any] = getattr(answer, f"{kind}s")
-        return found
+        objects: Sequence[Any] = getattr(answer, f"{kind}s")
+        return objects
 
     async def list_by(self, kind: str, name: str, values: Collection[str]) -> Sequence[Any]:
         """List the objects that match any of ``values`` in the filter ``name``.
@@ -110,34 +110,36 @@ class Daemon:
         Large sets are requested in batches. An empty set matches nothing.
         """
         texts = sorted(values)
-        found: dict[str, Any] = {}
+        by_id: dict[str, Any] = {}
         for start in range(0, len(texts), MAX_VALUES):
             batch = await self.list(kind, **{name: texts[start : start + MAX_VALUES]})
-            found |= {each.id: each for each in batch}
-        return tuple(found.values())
+            by_id |= {item.id: item for item in batch}
+        return tuple(by_id.values())
 
     async def find(self, kind: str, text: str) -> Any:
         """Look up an object by ID, name or ID prefix, in that order."""
         if len(text) == ID_LENGTH:
-            for each in await self.list(kind, id_prefixes=[text]):
-                if each.id == text:
-                    return each
+            for candidate in await self.list(kind, id_prefixes=[text]):
+                if candidate.id == text:
+                    return candidate
         by_name = await self.list(kind, names=[text])  # nodes match by hostname
         name = text if by_name else ""
         matches = by_name or await self.list(kind, id_prefixes=[text])
-        found = lookup(kind, text, matches, lambda each: (each.id, name))
-        if found is None:
+        match = lookup(kind, text, matches, lambda candidate: (candidate.id, name))
+        if match is None:
             raise not_found(kind, text)
-        return found
+        return match
 
     async def networks(self, texts: Collection[str]) -> Sequence[objects_pb2.Network]:
         """Return the networks that match any of the given names, IDs or ID prefixes."""
         texts = [text for text in texts if text.isascii()]  # others may not be valid UTF-8
         ids = [text for text in texts if len(text) == ID_LENGTH]
-        found = {each.id: each for each in await self.list_by("network", "id_prefixes", ids)}
-        names = set(texts) - found.keys()
+        by_id = {
+            network.id: network for network in await self.list_by("network", "id_prefixes", ids)
+        }
+        names = set(texts) - by_id.keys()
         named = await self.list_by("network", "names", names)
-        prefixes = names - {each.spec.annotations.name for each in named}
+        prefixes = names - {network.spec.annotations.name for network in named}
         others = await self.list_by("network", "id_prefixes", prefixes)
-        found |= {each.id: each for each in (*named, *others)}
-        return list(found.values())
+        by_id |= {network.id: network for network in (*named, *others)}
+        return list(by_id.values())

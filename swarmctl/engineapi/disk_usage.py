@@ -21,14 +21,18 @@ async def describe(call: Call) -> web.Response:
     if answered.status != 200 or not (await call.gap()).engine_lacks(TOTALS):
         return answered
     lists = json.loads(answered.body)  # type: ignore[arg-type]  # these are bytes
-    return answer(totals(lists) | ({} if call.flag("verbose") else lists))
+    result = totals(lists)
+    if not call.flag("verbose"):
+        result |= lists
+    return answer(result)
 
 
 def totals(lists: Json) -> Json:
     """Compute disk usage totals from the object lists in an older engine's response."""
-    images, containers, volumes, cache = (
-        lists.get(key) or [] for key in ("Images", "Containers", "Volumes", "BuildCache")
-    )
+    images = lists.get("Images") or []
+    containers = lists.get("Containers") or []
+    volumes = lists.get("Volumes") or []
+    cache = lists.get("BuildCache") or []
     usages = [volume.get("UsageData") or {} for volume in volumes]
     image_usage = _usage(
         images,

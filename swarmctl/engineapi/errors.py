@@ -42,8 +42,8 @@ _WORKER: Final = (
     " Please run this command on a manager node or promote the current node to a manager."
 )
 _OUTSIDE: Final = (
-    'This node is not a swarm manager. Use "docker swarm init" or "docker swarm join" to connect this'
-    " node to swarm and try again."
+    'This node is not a swarm manager. Use "docker swarm init" or "docker swarm join" to connect'
+    " this node to swarm and try again."
 )
 _LOCKED: Final = (
     "Swarm is encrypted and needs to be unlocked before it can be used. Please use"
@@ -62,7 +62,8 @@ class RefusedError(Exception):
 
     Attributes:
         code: its HTTP status.
-        detail: what our own daemon or manager said, if dockerd has another text for it. The ``swarm`` command prints it.
+        detail: our original message, if it was replaced with dockerd's wording. The ``swarm``
+            command prints it.
         reason: the ``code`` in the body.
     """
 

@@ -27,12 +27,15 @@ HISTORY_SECONDS: Final = 10.0
 ENGINE_RETRY: Final = 1.0
 
 _OBJECT_FILTERS: Final = (
-    "config", "container", "daemon", "image", "network", "node", "plugin", "secret", "service", "volume",
+    "config", "container", "daemon", "image", "network",
+    "node", "plugin", "secret", "service", "volume",
 )  # fmt: skip
 
 
 async def follow(call: Call) -> web.StreamResponse:
-    filters, since, until = call.filters(None), _time(call, "since"), _time(call, "until")
+    filters = call.filters(None)
+    since = _time(call, "since")
+    until = _time(call, "until")
     if since is not None and until is not None and until < since:
         raise RefusedError(400, "`since` time cannot be after `until` time")
     response = web.StreamResponse()
@@ -59,7 +62,7 @@ async def follow(call: Call) -> web.StreamResponse:
             await asyncio.sleep(ENGINE_RETRY)
 
     async def copy_from_swarm() -> None:
-        async for event in _of_swarm(call, since, until):
+        async for event in _swarm_events(call, since, until):
             if matches(event, filters):
                 await response.write(_line(event))
 
@@ -101,19 +104,18 @@ async def _with_swarm_id(call: Call, line: bytes) -> bytes:
 def matches(event: events_pb2.ObjectEvent, filters: Mapping[str, Sequence[str]]) -> bool:
     """Return whether a swarm event matches the client's filters."""
     exact = {"type": event.type, "event": event.action, "scope": "swarm"}
-    names = (event.id, event.attributes["name"])
-    return (
-        all(value in filters[name] for name, value in exact.items() if filters.get(name))
-        and all(
-            any(each.startswith(tuple(filters[name])) for each in names)
-            for name in _OBJECT_FILTERS
-            if filters.get(name)
-        )
-        and has_labels(event.attributes, filters.get("label", ()))
-    )
+    for name, value in exact.items():
+        if filters.get(name) and value not in filters[name]:
+            return False
+    object_name = event.attributes["name"]
+    for name in _OBJECT_FILTERS:
+        prefixes = tuple(filters.get(name, ()))
+        if prefixes and not (event.id.startswith(prefixes) or object_name.startswith(prefixes)):
+            return False
+    return has_labels(event.attributes, filters.get("label", ()))
 
 
-async def _of_swarm(
+async def _swarm_events(
     call: Call, since: int | None, until: int | None
 ) -> AsyncIterator[events_pb2.ObjectEvent]:
     """Yield the swarm's events, retrying whenever no manager is running on this node."""
@@ -127,7 +129,12 @@ async def _of_swarm(
     while True:
         request = events_pb2.WatchEventsRequest(since_ns=resume)
         is_last = remaining() <= 0
-        limit = None if until is None else HISTORY_SECONDS if is_last else remaining()
+        if until is None:
+            limit = None
+        elif is_last:
+            limit = HISTORY_SECONDS
+        else:
+            limit = remaining()
         with contextlib.suppress(RefusedError):  # no manager runs here, or the time is up
             async for message in call.daemon.events(request, limit=limit):
                 backoff.reset()

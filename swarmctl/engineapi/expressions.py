@@ -45,7 +45,8 @@ async def search(patterns: Sequence[str], texts: Collection[str]) -> set[str]:
         InvalidArgumentError: the search exceeds a limit.
         UnavailableError: too many expensive searches are waiting.
     """
-    if (expressions := _compile_if_cheap(patterns, texts)) is not None:
+    expressions = _compile_if_cheap(patterns, texts)
+    if expressions is not None:
         return _matching(expressions, texts)
     try:
         async with asyncio.timeout(MAX_WAIT_SECONDS):
@@ -59,10 +60,15 @@ async def search(patterns: Sequence[str], texts: Collection[str]) -> set[str]:
 def _compile_if_cheap(patterns: Sequence[str], texts: Collection[str]) -> list[Any] | None:
     if sum(map(len, patterns)) > _INLINE_LENGTH:
         return None
-    expressions, instructions = [], _INLINE_STEPS // (_COMPILE_STEPS + sum(map(len, texts)))
+    steps_per_instruction = _COMPILE_STEPS + sum(map(len, texts))
+    instructions_left = _INLINE_STEPS // steps_per_instruction
+    expressions = []
     for pattern in patterns:
         expression = _compile_re2(pattern, _INLINE_MEMORY)
-        if expression is None or (instructions := instructions - expression.programsize) < 0:
+        if expression is None:
+            return None
+        instructions_left -= expression.programsize
+        if instructions_left < 0:
             return None
         expressions.append(expression)
     return expressions
@@ -73,7 +79,9 @@ def _compile_re2(pattern: str, memory: int) -> Any:
     if "{," in pattern:  # RE2 would take Python's a{,3} literally, and no name has braces
         return None
     options = re2.Options()
-    options.max_mem, options.never_capture, options.log_errors = memory, True, False
+    options.max_mem = memory
+    options.never_capture = True
+    options.log_errors = False
     try:
         return re2.compile(pattern, options)
     except re2.error:

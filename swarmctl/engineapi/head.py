@@ -29,7 +29,8 @@ class Head(NamedTuple):
         return [value.lower() for name, value in self.headers if name.lower() in names]
 
     def __bytes__(self) -> bytes:
-        line = f"{self.method} {self.path}{self.query and '?'}{self.query} HTTP/{self.protocol}"
+        target = f"{self.path}?{self.query}" if self.query else self.path
+        line = f"{self.method} {target} HTTP/{self.protocol}"
         return b"\r\n".join([line.encode(), *map(b": ".join, self.headers), b"\r\n"])
 
 
@@ -38,7 +39,8 @@ def parse_head_untrusted(data: bytes | bytearray) -> tuple[Head, bytes] | None:
 
     Returns None if the head is incomplete, and raises RefusedError if it is invalid.
     """
-    if (end := _END.search(data, 0, MAX_HEAD)) is None:
+    end = _END.search(data, 0, MAX_HEAD)
+    if end is None:
         if len(data) >= MAX_HEAD:
             raise RefusedError(431, "the headers of the request are too large")
         return None
@@ -58,7 +60,7 @@ def parse_head_untrusted(data: bytes | bytearray) -> tuple[Head, bytes] | None:
     path, _, query = re.sub(r"^[\w+.-]+:(//[^/?]*)?", "", request.target.decode()).partition("?")
     if not path.startswith("/"):
         raise RefusedError(400, "malformed request line: the path must begin with a slash")
-    method, protocol = request.method.decode(), request.http_version.decode()
-    return Head(method, path, query, request.headers.raw_items(), protocol), bytes(
-        data[end.end() :]
-    )
+    method = request.method.decode()
+    protocol = request.http_version.decode()
+    head = Head(method, path, query, request.headers.raw_items(), protocol)
+    return head, bytes(data[end.end() :])

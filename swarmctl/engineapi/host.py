@@ -32,8 +32,8 @@ FACTS_SECONDS: Final = 10.0
 HANG_SECONDS: Final = 1.0
 
 NO_ENGINE: Final = (
-    "this host has no container engine: install Docker or Podman, or use 'swarm run' for commands of the"
-    " host"
+    "this host has no container engine: install Docker or Podman, or use 'swarm run' for commands"
+    " of the host"
 )
 
 _PREFIX: Final = re.compile(r"/v(?:(\d{1,3})\.(\d{1,3})(\.[\d.]*)?|[\d.]+)(?=/)", re.ASCII)
@@ -61,7 +61,8 @@ def split(path: str) -> tuple[Version, str]:
     Raises:
         RefusedError: the version is too old.
     """
-    if (prefix := _PREFIX.match(path)) is None:
+    prefix = _PREFIX.match(path)
+    if prefix is None:
         return VERSION, path
     version = (int(prefix[1]), int(prefix[2])) if prefix[1] else VERSION
     if prefix[3] and not MIN_VERSION <= version <= VERSION:  # Podman's clients send /v4.3.1
@@ -133,9 +134,11 @@ class HostEngine:
 
     async def facts(self) -> EngineFacts:
         """Return the engine's cached version information, or defaults if it is unavailable."""
-        if (began := time.monotonic()) > self._known_until:
-            facts = await self._ask()
-            self._facts, now = facts or EngineFacts(), time.monotonic()
+        began = time.monotonic()
+        if began > self._known_until:
+            facts = await self._fetch_facts()
+            self._facts = facts or EngineFacts()
+            now = time.monotonic()
             # Do not cache a quick failure, since the engine may be back for the next request. Cache
             # a slow one, so that a hung engine does not delay every request.
             if facts is not None or now - began > HANG_SECONDS:
@@ -170,19 +173,22 @@ class HostEngine:
             self._client = Engine(path)
         return self._client
 
-    async def _ask(self) -> EngineFacts | None:
+    async def _fetch_facts(self) -> EngineFacts | None:
         client = await self._connect()
         if client is None:
             return None
         try:
-            headers, about = await client.ping(), await client.call("GET", "/version")
+            headers = await client.ping()
+            about = await client.call("GET", "/version")
         except (UnavailableError, EngineError):
             return None
         return EngineFacts(
             oldest=_parse(about.get("MinAPIVersion", "")) or MIN_VERSION,
             newest=_parse(about.get("ApiVersion", "")) or VERSION,
             builder=headers.get("Builder-Version", ""),
-            is_docker=not any("Podman" in each["Name"] for each in about.get("Components") or ()),
+            is_docker=not any(
+                "Podman" in component["Name"] for component in about.get("Components") or ()
+            ),
         )
 
 

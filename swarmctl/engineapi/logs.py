@@ -41,7 +41,8 @@ async def _logs(call: Call, spec: Any, selector: pb.LogSelector) -> web.StreamRe
         streams=streams, follow=call.flag("follow"), tail=_tail(call.query.get("tail", ""))
     )
     options.since.FromNanoseconds(_nanoseconds(call.query.get("since") or "0"))
-    timestamps, details = call.flag("timestamps"), call.flag("details")
+    timestamps = call.flag("timestamps")
+    details = call.flag("details")
     tty = spec.container.tty
     response = web.StreamResponse()
     response.content_type = "application/vnd.docker.raw-stream"
@@ -78,7 +79,7 @@ def _prefix(message: pb.LogMessage, *, timestamps: bool, details: bool) -> bytes
     if details:
         context = message.context
         attrs = message.attrs  # usually empty, and slow to iterate over
-        attributes = tuple((each.key, each.value) for each in attrs) if attrs else ()
+        attributes = tuple((attr.key, attr.value) for attr in attrs) if attrs else ()
         prefix += _details(context.node_id, context.service_id, context.task_id, attributes)
     return prefix
 

@@ -31,12 +31,14 @@ async def select(networks: Iterable[Json], filters: Filters) -> list[Json]:
 def matches(network: Json, filters: Filters) -> bool:
     """Return whether a network passes the filters for its driver, scope, type and labels."""
     exact = {"driver": network["Driver"], "scope": network["Scope"], "type": "custom"}
-    labels, excluded = network["Labels"] or {}, filters.get("label!")
-    return (
-        all(value in filters[name] for name, value in exact.items() if filters.get(name))
-        and has_labels(labels, filters.get("label", ()))
-        and not (excluded and has_labels(labels, excluded))
-    )
+    for name, value in exact.items():
+        if filters.get(name) and value not in filters[name]:
+            return False
+    labels = network["Labels"] or {}
+    excluded = filters.get("label!")
+    if excluded and has_labels(labels, excluded):
+        return False
+    return has_labels(labels, filters.get("label", ()))
 
 
 def dangling(values: Sequence[str]) -> bool:
@@ -76,7 +78,8 @@ def created(network: Json) -> float:
 
 def has_labels(labels: Mapping[str, str], texts: Sequence[str]) -> bool:
     """Return whether ``labels`` match every ``key`` or ``key=value`` filter in ``texts``."""
-    return all(
-        key in labels and (not equals or labels[key] == value)
-        for key, equals, value in (text.partition("=") for text in texts)
-    )
+    for text in texts:
+        key, equals, value = text.partition("=")
+        if key not in labels or (equals and labels[key] != value):
+            return False
+    return True

@@ -33,14 +33,26 @@ ENGINE_DRIVER: Final = "overswarm"
 """Name of the network driver that represents overlay networks inside the engine."""
 
 _SWARM_ID: Final = re.compile(r"[0-9a-z]{25}")
-_PREDEFINED_NAMES: Final = [each.spec.annotations.name for each in PREDEFINED]
+_PREDEFINED_NAMES: Final = [network.spec.annotations.name for network in PREDEFINED]
 _CREATE_KEYS: Final = (
-    *("name", "checkduplicate", "driver", "scope", "options", "labels", "ipam", "internal"),
-    *("enableipv4", "enableipv6", "attachable", "ingress", "configonly", "configfrom"),
+    "name",
+    "checkduplicate",
+    "driver",
+    "scope",
+    "options",
+    "labels",
+    "ipam",
+    "internal",
+    "enableipv4",
+    "enableipv6",
+    "attachable",
+    "ingress",
+    "configonly",
+    "configfrom",
 )
 _WORKER: Final = (
-    "Cannot create a multi-host network from a worker node. Please create the network from a manager"
-    " node."
+    "Cannot create a multi-host network from a worker node. Please create the network from a"
+    " manager node."
 )
 
 
@@ -52,11 +64,13 @@ async def list_(call: Call) -> web.Response:
         swarm_networks(call, stack=stack if stack.isascii() else ""),
         _engine_networks(call, filters),
     )
-    ours = [network_json(each) for each in networks]
+    ours = [network_json(network) for network in networks]
     if "dangling" in filters:
         unused = network_filters.dangling(filters["dangling"])
         used = await _used_networks(call)
-        ours = [each for each in ours if (each["Id"] in used or each["Ingress"]) != unused]
+        ours = [
+            network for network in ours if (network["Id"] in used or network["Ingress"]) != unused
+        ]
     ours = await network_filters.select(ours, filters)
     return answer([*ours, *_without_copies(others, networks)])
 
@@ -67,10 +81,14 @@ async def _engine_networks(call: Call, filters: dict[str, list[str]]) -> list[Js
     return await call.engine.get("/networks", filters=json.dumps(filters)) or []
 
 
-def _without_copies(found: list[Json], networks: list[objects_pb2.Network]) -> list[Json]:
+def _without_copies(engine_networks: list[Json], networks: list[objects_pb2.Network]) -> list[Json]:
     """Filter out the engine networks that the agent created to represent swarm networks."""
-    local = {each.spec.annotations.name for each in networks if is_node_local(each)}
-    return [each for each in found if each["Driver"] != ENGINE_DRIVER and each["Name"] not in local]
+    local = {network.spec.annotations.name for network in networks if is_node_local(network)}
+    return [
+        network
+        for network in engine_networks
+        if network["Driver"] != ENGINE_DRIVER and network["Name"] not in local
+    ]
 
 
 async def inspect(call: Call) -> web.Response:
@@ -81,14 +99,14 @@ async def inspect(call: Call) -> web.Response:
         network = None if scope == "local" else await _find(call)
     if network is None:
         answered = await _ask_engine(call)
-        found = json.loads(answered.body or b"{}") if answered.status == 200 else {}  # type: ignore[arg-type]
-        if found.get("Driver") != ENGINE_DRIVER:
+        local = json.loads(answered.body or b"{}") if answered.status == 200 else {}  # type: ignore[arg-type]
+        if local.get("Driver") != ENGINE_DRIVER:
             return answered
         if scope == "local":
             raise not_found("network", call.name)
-        network = find_network(await swarm_networks(call, [swarm_id(found)]), swarm_id(found))
+        network = find_network(await swarm_networks(call, [swarm_id(local)]), swarm_id(local))
         if network is None:  # a worker knows a network of the swarm only while it is in use there
-            return answer({**found, "Id": swarm_id(found), "Scope": "swarm", "Driver": "overlay"})
+            return answer({**local, "Id": swarm_id(local), "Scope": "swarm", "Driver": "overlay"})
     if is_node_local(network):
         return answer({**network_json(network), **await _local_part(call, network)})
     endpoints = local_pb2.ListEndpointsResponse()
@@ -105,8 +123,8 @@ async def inspect(call: Call) -> web.Response:
         own = {"Name": gossip.self_name, "IP": info.advertise_addr}
         result["Peers"] = [own, *result.get("Peers", ())]
     if call.flag("verbose"):
-        on_it = {"network_ids": [network.id]}
-        services = await call.daemon.list("service", **on_it) if info.manager else ()
+        filters = {"network_ids": [network.id]}
+        services = await call.daemon.list("service", **filters) if info.manager else ()
         if shown := services_json(network.id, endpoints, services, info.advertise_addr):
             result["Services"] = shown
     return answer(result)
@@ -114,8 +132,8 @@ async def inspect(call: Call) -> web.Response:
 
 async def _local_part(call: Call, network: objects_pb2.Network) -> Json:
     """Return the engine's details of a node-local network, if it exists on this host."""
-    found = await _engine_network(call, network.spec.annotations.name) or {}
-    return {key: found[key] for key in ("IPAM", "Containers", "Options") if key in found}
+    details = await _engine_network(call, network.spec.annotations.name) or {}
+    return {key: details[key] for key in ("IPAM", "Containers", "Options") if key in details}
 
 
 async def _engine_network(call: Call, text: str) -> Json | None:
@@ -152,7 +170,7 @@ async def create(call: Call) -> web.Response:
     if taken or (other and other["Name"] == name and other["Driver"] != ENGINE_DRIVER):
         raise _name_is_taken(name)
     try:
-        made = await call.daemon.manager("CreateNetwork", request)
+        created = await call.daemon.manager("CreateNetwork", request)
     except RefusedError as error:
         if error.code == 403:  # dockerd makes these checks before it calls the manager
             raise RefusedError(403, error.detail) from error
@@ -161,13 +179,13 @@ async def create(call: Call) -> web.Response:
     warnings += network_warnings(request.spec)
     if values.get("enableipv4") is False:
         warnings.append("--ipv4=false has no effect: a swarm's networks always have IPv4")
-    return answer({"Id": made.network.id, "Warning": "; ".join(warnings)}, status=201)
+    return answer({"Id": created.network.id, "Warning": "; ".join(warnings)}, status=201)
 
 
 async def _is_swarm_name(call: Call, name: str) -> bool:
     with contextlib.suppress(RefusedError):  # the engine's own networks work without the swarm
         similar = await swarm_networks(call, [name])
-        return any(each.spec.annotations.name == name for each in similar)
+        return any(network.spec.annotations.name == name for network in similar)
     return False
 
 
@@ -187,8 +205,11 @@ async def prune(call: Call) -> web.Response:
         is_old = network_filters.created(network) <= until
         return is_old and network_filters.matches(network, filters)
 
-    networks, deleted = await swarm_networks(call), []
-    for network in networks if (await call.daemon.info()).manager else ():
+    networks = await swarm_networks(call)
+    deleted = []
+    is_manager = (await call.daemon.info()).manager
+    removable = networks if is_manager else []
+    for network in removable:
         if network.spec.ingress or not is_selected(network_json(network)):
             continue
         try:
@@ -219,7 +240,8 @@ async def remove(call: Call) -> web.Response:
 
 async def attach(call: Call) -> web.Response:
     """Connect or disconnect a container, passing a swarm network to the engine by name."""
-    network, body = await _find(call), await call.body()
+    network = await _find(call)
+    body = await call.body()
     check_connect(await call.gap(), body)
     drop_swarm_id(fields(body).get("endpointconfig"))
     if network is not None:
@@ -243,24 +265,28 @@ async def swarm_networks(
     match them may be omitted. Outside a swarm, the result is empty.
     """
     info = await call.daemon.info()
-    if info.manager:
-        daemon, labels = call.daemon, {STACK_LABEL: stack} if stack else {}
-        found = await (daemon.networks(texts) if texts else daemon.list("network", labels=labels))
+    if info.manager and texts:
+        networks = await call.daemon.networks(texts)
+    elif info.manager:
+        labels = {STACK_LABEL: stack} if stack else {}
+        networks = await call.daemon.list("network", labels=labels)
     else:
         answer = await call.daemon.local("ListLocalNetworks", local_pb2.ListLocalNetworksRequest())
-        found = [each.network for each in answer.networks]
-    return [each for each in found if PREDEFINED_LABEL not in each.spec.annotations.labels]
+        networks = [local.network for local in answer.networks]
+    return [
+        network for network in networks if PREDEFINED_LABEL not in network.spec.annotations.labels
+    ]
 
 
 async def _service_networks(call: Call, texts: Collection[str]) -> list[objects_pb2.Network]:
     """Return the stored networks that match the names or IDs, plus the predefined networks."""
     stored = await call.daemon.networks(texts)
-    if any(each.id.startswith(text) for each in PREDEFINED for text in texts):
+    if any(network.id.startswith(text) for network in PREDEFINED for text in texts):
         # A swarm migrated from Docker stores the predefined networks under different IDs.
         stored = [*stored, *await call.daemon.list("network", names=_PREDEFINED_NAMES)]
-        stored = list({each.id: each for each in stored}.values())
-    names = {each.spec.annotations.name for each in stored}
-    missing = [each for each in PREDEFINED if each.spec.annotations.name not in names]
+        stored = list({network.id: network for network in stored}.values())
+    names = {network.spec.annotations.name for network in stored}
+    missing = [network for network in PREDEFINED if network.spec.annotations.name not in names]
     return [*stored, *map(codec.encode, missing)]
 
 
@@ -268,24 +294,27 @@ async def resolve_targets(call: Call, configs: Sequence[types_pb2.NetworkAttachm
     """Resolve the network references in a service spec to swarm network IDs, in place."""
     networks = await _service_networks(call, {config.target for config in configs})
     for config in configs:
-        found = find_network(networks, config.target)
-        if found is None and (local := await _engine_network(call, config.target)):
+        network = find_network(networks, config.target)
+        if network is None and (local := await _engine_network(call, config.target)):
             # Clients know "host" and "bridge" by the engine's ids.
-            found = find_network(await _service_networks(call, [local["Name"]]), local["Name"])
-            if found is None and local["Driver"] != ENGINE_DRIVER:
+            network = find_network(await _service_networks(call, [local["Name"]]), local["Name"])
+            if network is None and local["Driver"] != ENGINE_DRIVER:
                 raise RefusedError(
                     403,
-                    f"The network {local['Name']} cannot be used with services. Only networks scoped"
-                    " to the swarm can be used, such as those created with the overlay driver.",
+                    f"The network {local['Name']} cannot be used with services. Only networks"
+                    " scoped to the swarm can be used, such as those created with the overlay"
+                    " driver.",
                 )
-        if found is None:
+        if network is None:
             raise not_found("network", config.target)
-        config.target = found.id
+        config.target = network.id
 
 
 def find_network(networks: list[objects_pb2.Network], text: str) -> objects_pb2.Network | None:
     """Look up a network by ID, name or ID prefix, in that order."""
-    return lookup("network", text, networks, lambda each: (each.id, each.spec.annotations.name))
+    return lookup(
+        "network", text, networks, lambda network: (network.id, network.spec.annotations.name)
+    )
 
 
 def swarm_id(network: Json) -> str:
@@ -300,27 +329,27 @@ async def shown_ids(call: Call, ids: Iterable[str]) -> Mapping[str, str]:
     """
     engine = call.engine
     if not engine.network_ids.keys() >= set(ids):
-        engine.network_ids = {
-            each["Id"]: swarm_id(each) if each["Driver"] == ENGINE_DRIVER else each["Id"]
-            for each in await engine.get("/networks") or ()
-        }
+        shown = {}
+        for network in await engine.get("/networks") or ():
+            is_overlay = network["Driver"] == ENGINE_DRIVER
+            shown[network["Id"]] = swarm_id(network) if is_overlay else network["Id"]
+        engine.network_ids = shown
     return engine.network_ids
 
 
 async def names_by_id(call: Call, texts: list[str]) -> dict[str, str]:
     """Map each unambiguous swarm network ID or ID prefix in ``texts`` to the network's name."""
     filters = json.dumps({"driver": [ENGINE_DRIVER]})
-    names = {
-        swarm_id(each): each["Name"]
-        for each in await call.engine.get("/networks", filters=filters) or ()
-    }
-    names |= {each.id: each.spec.annotations.name for each in await swarm_networks(call, texts)}
-    found = {text: {names[key] for key in names if key.startswith(text)} for text in texts}
-    return {
-        text: matches.pop()
-        for text, matches in found.items()
-        if len(matches) == 1 and text not in names.values()  # a name comes first
-    }
+    engine_networks = await call.engine.get("/networks", filters=filters) or ()
+    names = {swarm_id(network): network["Name"] for network in engine_networks}
+    for network in await swarm_networks(call, texts):
+        names[network.id] = network.spec.annotations.name
+    resolved = {}
+    for text in texts:
+        matches = {name for network_id, name in names.items() if network_id.startswith(text)}
+        if len(matches) == 1 and text not in names.values():  # names take precedence over IDs
+            resolved[text] = matches.pop()
+    return resolved
 
 
 async def _find(call: Call) -> objects_pb2.Network | None:
@@ -337,16 +366,16 @@ async def _ask_engine(call: Call, body: Json | None = None) -> web.Response:
 async def _used_networks(call: Call) -> set[str]:
     """Return the IDs of the networks in use. A worker considers only its own endpoints."""
     if not (await call.daemon.info()).manager:
-        found = await call.daemon.local("ListEndpoints", local_pb2.ListEndpointsRequest())
-        return {each.network_id for each in found.local}
-    tasks, services = await call.daemon.list("task"), await call.daemon.list("service")
+        endpoints = await call.daemon.local("ListEndpoints", local_pb2.ListEndpointsRequest())
+        return {endpoint.network_id for endpoint in endpoints.local}
+    tasks = await call.daemon.list("task")
+    services = await call.daemon.list("service")
     running = types_pb2.TASK_STATE_RUNNING
-    attached = {
-        each.network.id
-        for task in tasks
-        if task.desired_state <= running and task.status.state <= running
-        for each in task.networks
-    }
-    specs = [each.spec for each in services]
-    wanted = {each.target for spec in specs for each in (*spec.task.networks, *spec.networks)}
-    return attached | wanted
+    used: set[str] = set()
+    for task in tasks:
+        if task.desired_state <= running and task.status.state <= running:
+            used.update(attachment.network.id for attachment in task.networks)
+    for service in services:
+        used.update(config.target for config in service.spec.task.networks)
+        used.update(config.target for config in service.spec.networks)
+    return used

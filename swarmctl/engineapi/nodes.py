@@ -32,7 +32,8 @@ async def inspect(call: Call) -> web.Response:
     result = to_json(node)
     if call.flag("networks"):  # our extension, for 'swarm node inspect --pretty'
         result["NetworkAddresses"] = {
-            each.network.spec.annotations.name: list(each.addresses) for each in node.attachments
+            attachment.network.spec.annotations.name: list(attachment.addresses)
+            for attachment in node.attachments
         }
     if call.flag("warnings"):  # our extension, for 'swarm node update --availability drain'
         result["DrainWarnings"] = await drain_warnings(call, node.id)

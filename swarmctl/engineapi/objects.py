@@ -28,7 +28,8 @@ _TASK_NAME: Final = re.compile(r"([^.]+)\.[0-9a-z]+\.[0-9a-z]{25}")
 
 def cluster_json(cluster: objects_pb2.Cluster) -> Json:
     """Return the cluster's JSON for ``GET /info`` and ``GET /swarm``, without the join tokens."""
-    root, rotation = bytes(cluster.root_ca.ca_cert), cluster.root_ca.root_rotation
+    root = bytes(cluster.root_ca.ca_cert)
+    rotation = cluster.root_ca.root_rotation
     subject, public_key = _issuer(bytes(rotation.ca_cert) or root)
     meta = to_json(cluster.meta)
     return {
@@ -82,19 +83,31 @@ def services_json(
     It groups the endpoints of all hosts by service, with standalone containers under the empty
     name. On a worker, ``services`` is empty, so no virtual IPs are shown.
     """
-    found = [
-        (each.service_name, each.name, each.endpoint_id, each.address, each.vtep)
-        for each in endpoints.remote
-        if each.name
+    rows = [
+        (
+            endpoint.service_name,
+            endpoint.name,
+            endpoint.endpoint_id,
+            endpoint.address,
+            endpoint.vtep,
+        )
+        for endpoint in endpoints.remote
+        if endpoint.name
     ]
-    for each in endpoints.local:
-        task = _TASK_NAME.fullmatch(each.container_name)
-        address = next(iter(each.addresses), "")
-        found.append(
-            (task[1] if task else "", each.container_name, each.endpoint_id, address, own_address)
+    for endpoint in endpoints.local:
+        task = _TASK_NAME.fullmatch(endpoint.container_name)
+        address = next(iter(endpoint.addresses), "")
+        rows.append(
+            (
+                task[1] if task else "",
+                endpoint.container_name,
+                endpoint.endpoint_id,
+                address,
+                own_address,
+            )
         )
     result: Json = {}
-    for service_name, name, endpoint_id, address, host in sorted(found):
+    for service_name, name, endpoint_id, address, host in sorted(rows):
         entry = result.setdefault(
             service_name, {"VIP": "", "Ports": [], "LocalLBIndex": 0, "Tasks": []}
         )
@@ -108,9 +121,9 @@ def services_json(
         )
     for service in services:
         if entry := result.get(service.spec.annotations.name):
-            ips = [each for each in service.endpoint.virtual_ips if each.network_id == network_id]
-            entry["VIP"] = ips[0].addr.partition("/")[0] if ips else ""
-            if all(each.target != network_id for each in service.spec.task.networks):  # ingress
+            vips = [vip for vip in service.endpoint.virtual_ips if vip.network_id == network_id]
+            entry["VIP"] = vips[0].addr.partition("/")[0] if vips else ""
+            if all(config.target != network_id for config in service.spec.task.networks):  # ingress
                 entry["Ports"] = [
                     f"Target: {port.target_port}, Publish: {port.published_port}"
                     for port in service.endpoint.ports
@@ -129,12 +142,15 @@ def network_json(
 
     Args:
         network: the network.
-        endpoints: those that this host knows; only given when a network is inspected.
+        endpoints: the endpoints known to this host; only given when a network is inspected.
         verbose: show the endpoints of other hosts, too.
     """
-    spec, driver, ipam = network.spec, network.driver_state, network.ipam
+    spec = network.spec
+    driver = network.driver_state
+    ipam = network.ipam
     if is_node_local(network):  # the managers allocate nothing; each node applies the spec
-        driver, ipam = spec.driver_config, spec.ipam
+        driver = spec.driver_config
+        ipam = spec.ipam
     result: Json = {
         "Name": spec.annotations.name,
         "Id": network.id,
@@ -146,7 +162,7 @@ def network_json(
         "IPAM": {
             "Driver": network.ipam.driver.name,
             "Options": dict(network.ipam.driver.options) or None,
-            "Config": [_subnet_json(each) for each in ipam.configs],
+            "Config": [_subnet_json(config) for config in ipam.configs],
         },
         "Internal": spec.internal,
         "Attachable": spec.attachable,
@@ -158,27 +174,29 @@ def network_json(
         "Labels": dict(spec.annotations.labels),
     }
     if endpoints is not None:
-        peers = sorted({(each.gossip_node, each.vtep) for each in endpoints.remote if each.vtep})
+        peers = sorted(
+            {(remote.gossip_node, remote.vtep) for remote in endpoints.remote if remote.vtep}
+        )
         if peers:
             result["Peers"] = [{"Name": name, "IP": address} for name, address in peers]
         result |= _delivery_json(endpoints)
         if verbose:
             result["Endpoints"] = [
                 {
-                    "EndpointID": each.endpoint_id,
-                    "Name": each.name,
-                    "Address": each.address,
-                    "MacAddress": each.mac,
-                    "Host": each.vtep,
+                    "EndpointID": remote.endpoint_id,
+                    "Name": remote.name,
+                    "Address": remote.address,
+                    "MacAddress": remote.mac,
+                    "Host": remote.vtep,
                 }
-                for each in endpoints.remote
+                for remote in endpoints.remote
             ]
     return result
 
 
 def _delivery_json(endpoints: local_pb2.ListEndpointsResponse) -> Json:
     """Return the JSON fields for floating addresses, gateway routes and multicast drops."""
-    names = {each.address.partition("/")[0]: each.name for each in endpoints.remote}
+    names = {remote.address.partition("/")[0]: remote.name for remote in endpoints.remote}
     for local in endpoints.local:
         names |= {address.partition("/")[0]: local.container_name for address in local.addresses}
     result: Json = {}
@@ -210,14 +228,14 @@ def _subnet_json(config: Any) -> Json:
 def _containers_json(endpoints: local_pb2.ListEndpointsResponse) -> Json:
     """Return the containers of this host on a network, by container id."""
     return {
-        each.container_id: {
-            "Name": each.container_name,
-            "EndpointID": each.endpoint_id,
-            "MacAddress": each.mac,
-            "IPv4Address": next((text for text in each.addresses if ":" not in text), ""),
-            "IPv6Address": next((text for text in each.addresses if ":" in text), ""),
+        endpoint.container_id: {
+            "Name": endpoint.container_name,
+            "EndpointID": endpoint.endpoint_id,
+            "MacAddress": endpoint.mac,
+            "IPv4Address": next((text for text in endpoint.addresses if ":" not in text), ""),
+            "IPv6Address": next((text for text in endpoint.addresses if ":" in text), ""),
         }
-        for each in endpoints.local
+        for endpoint in endpoints.local
     }
 
 
@@ -251,8 +269,8 @@ def network_spec(values: Mapping[str, Any]) -> specs_pb2.NetworkSpec:
         configs = ipam.get("config") or []
         if not isinstance(configs, list):
             raise InvalidArgumentError("IPAM.Config is not a list")
-        for each in configs:
-            config = fields(each, "IPAM.Config")
+        for entry in configs:
+            config = fields(entry, "IPAM.Config")
             try:
                 spec.ipam.configs.add(
                     subnet=config.get("subnet") or "",
@@ -261,5 +279,5 @@ def network_spec(values: Mapping[str, Any]) -> specs_pb2.NetworkSpec:
                     reserved=config.get("auxiliaryaddresses") or {},
                 )
             except (TypeError, ValueError) as error:
-                raise InvalidArgumentError(f"invalid IPAM.Config: {each}") from error
+                raise InvalidArgumentError(f"invalid IPAM.Config: {entry}") from error
     return spec

@@ -19,7 +19,7 @@ def is_true(value: str) -> bool:
 
 def set_key(body: Json, key: str, value: object) -> None:
     """Set a key in a JSON object, replacing any existing key that differs only in case."""
-    for other in [each for each in body if each.lower() == key.lower()]:
+    for other in [name for name in body if name.lower() == key.lower()]:
         del body[other]
     body[key] = value
 
@@ -27,9 +27,9 @@ def set_key(body: Json, key: str, value: object) -> None:
 def parse_filters(data: str) -> dict[str, list[str]]:
     """Return the distinct values of each filter; clients send them as lists or as maps."""
     try:
-        found = json_untrusted(data or "{}")
+        filters = json_untrusted(data or "{}")
         return {
-            name: list(dict.fromkeys(map(str, values))) for name, values in (found or {}).items()
+            name: list(dict.fromkeys(map(str, values))) for name, values in (filters or {}).items()
         }
     except (ValueError, TypeError, AttributeError) as error:
         raise RefusedError(400, "invalid filter") from error

@@ -51,7 +51,12 @@ async def _until_signalled(server: ApiServer) -> None:
     if parent := os.environ.get("SWARM_API_PARENT"):
         try:
             ended = libc.pidfd_open(int(parent))
-            loop.add_reader(ended, lambda: (loop.remove_reader(ended), task.cancel()))
+
+            def parent_exited() -> None:
+                loop.remove_reader(ended)
+                task.cancel()
+
+            loop.add_reader(ended, parent_exited)
         except ProcessLookupError:
             task.cancel()
     with contextlib.suppress(asyncio.CancelledError):

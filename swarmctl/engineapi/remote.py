@@ -57,7 +57,7 @@ class RemoteAccess:
 
     Args:
         listener: a TCP socket.
-        daemon: tells which certificates are valid.
+        daemon: the source of the list of valid certificates.
         api: the socket of the API.
         names: additional names and addresses at which clients reach this host.
     """
@@ -73,7 +73,7 @@ class RemoteAccess:
     async def run(self) -> None:
         clock = asyncio.get_running_loop().time
         server: _Server | None = None
-        renewal = trusted = 0.0
+        renew_at = trusted_until = 0.0
         async with asyncio.TaskGroup() as group:
             while True:
                 try:
@@ -81,16 +81,16 @@ class RemoteAccess:
                     if server is None:
                         credentials = await self._credentials()
                         server = _Server(self._socket, credentials, self._api, self._daemon.cluster)
-                        renewal = clock() + RENEWAL_SECONDS
+                        renew_at = clock() + RENEWAL_SECONDS
                         group.create_task(server.run())
-                    elif clock() > renewal:
+                    elif clock() > renew_at:
                         server.reload(await self._credentials())
-                        renewal = clock() + RENEWAL_SECONDS
+                        renew_at = clock() + RENEWAL_SECONDS
                     server.update(cluster)
-                    trusted = clock() + TRUST_SECONDS
+                    trusted_until = clock() + TRUST_SECONDS
                 except RefusedError as error:
                     log.warning("remote.unavailable", reason=error.detail or str(error))
-                    if server is not None and clock() > trusted:
+                    if server is not None and clock() > trusted_until:
                         server.update(objects_pb2.Cluster())
                 await asyncio.sleep(CHECK_SECONDS)
 
@@ -133,7 +133,9 @@ class _Server(TlsListener):
     def update(self, cluster: objects_pb2.Cluster) -> None:
         """Update the set of valid certificates, and disconnect clients that are not in it."""
         self._cluster_id = cluster.id
-        self._names = {each.cn: each.name for each in cluster.client_certificates}
+        self._names = {
+            certificate.cn: certificate.name for certificate in cluster.client_certificates
+        }
         self.disconnect(set(self._members.values()) - self._names.keys())
 
     async def _established(self, client: TlsConnection, address: str) -> None:
@@ -191,16 +193,21 @@ class _Gate(RelayConnection):
             return
         self._head += data
         try:
-            if (parsed := parse_head_untrusted(self._head)) is None:
+            parsed = parse_head_untrusted(self._head)
+            if parsed is None:
                 return
-            (head, body), self._head = parsed, None
+            head, body = parsed
+            self._head = None
             # Treat browsers as read-only: they send the user's certificate with requests from any
             # website.
             self._is_reader |= bool(head.values(*_BROWSER_HEADERS))
             if self._is_reader:
-                head, body = reading_request(head), b""
+                head = reading_request(head)
+                body = b""
         except RefusedError as error:
-            self._head, self._is_reader = None, True  # nothing more passes
+            # Discard all further data from this client.
+            self._head = None
+            self._is_reader = True
             self._client.write(response_to(error))
             self._client.close()
             return

@@ -46,7 +46,7 @@ class Call:
     """An API request, together with the daemon and engine clients that its handler needs.
 
     Attributes:
-        path: decoded and without the version.
+        path: the decoded path, without the version prefix.
         name: the id or name in the path.
         version: the API version that the client uses.
     """
@@ -91,11 +91,11 @@ class Call:
 
         Filters that are not in ``accepted`` are rejected, unless ``accepted`` is None.
         """
-        found = parse_filters(self.query.get("filters", ""))
-        for name in found:
+        filters = parse_filters(self.query.get("filters", ""))
+        for name in filters:
             if accepted is not None and name not in accepted:
                 raise RefusedError(400, f"invalid filter '{name}'")
-        return found
+        return filters
 
     async def gap(self) -> VersionGap:
         return await self.engine.gap(self.version)
@@ -109,7 +109,8 @@ class Call:
         would complete the change anyway.
         """
         path = f"/v{text((await self.gap()).engine)}{quote(self.path)}"
-        if query := query or self.request.rel_url.raw_query_string:
+        query = query or self.request.rel_url.raw_query_string
+        if query:
             path += f"?{query}"
         method = self.request.method
         status, content_type, data = await self.engine.forward(
@@ -139,11 +140,11 @@ class Call:
         if not data.strip():
             raise RefusedError(400, "invalid JSON: got EOF while reading request body")
         try:
-            found = json_untrusted(data)
+            document = json_untrusted(data)
         except ValueError as error:
             raise RefusedError(400, f"invalid JSON: {error}") from error
-        fields(found)
-        return dict(found or {})
+        fields(document)
+        return dict(document or {})
 
 
 def read_spec(kind: type[M], data: object) -> tuple[M, list[str]]:
@@ -154,7 +155,9 @@ def read_spec(kind: type[M], data: object) -> tuple[M, list[str]]:
     """
     spec = from_json(kind, data)
     warnings = _warnings(kind.DESCRIPTOR.name, unknown_keys(kind, data))
-    return spec, warnings + (service_warnings(spec) if isinstance(spec, ServiceSpec) else [])
+    if isinstance(spec, ServiceSpec):
+        warnings += service_warnings(spec)
+    return spec, warnings
 
 
 def warn_of_other_keys(request: str, body: Json, known: Collection[str]) -> list[str]:
@@ -171,7 +174,11 @@ def _warnings(request: str, unknown: list[str]) -> list[str]:
 
 def labels_of(texts: Collection[str]) -> dict[str, str]:
     """Parse label filters of the form ``key`` or ``key=value`` into a dictionary."""
-    return {key: value for key, _, value in (text.partition("=") for text in texts)}
+    labels = {}
+    for label in texts:
+        key, _, value = label.partition("=")
+        labels[key] = value
+    return labels
 
 
 def answer_list(texts: Iterable[str]) -> web.Response:

@@ -143,10 +143,10 @@ class Dispatcher:
         version, path = split(request.path)
         if version > VERSION:
             await self._engine.gap(version)  # raises if the engine does not support this version
-        found = find_handler(request.method, path)
-        if found is None:  # only if aiohttp and our own parser disagree about the request line
+        route = find_handler(request.method, path)
+        if route is None:  # only if aiohttp and our own parser disagree about the request line
             raise RefusedError(404, "page not found")
-        handler, name = found
+        handler, name = route
         return await handler(
             Call(
                 request=request,

@@ -15,14 +15,14 @@ _SPECS: Final[dict[str, Any]] = {"secret": specs_pb2.SecretSpec, "config": specs
 
 async def list_(call: Call) -> web.Response:
     filters = call.filters(("names", "name", "id", "label"))
-    found = await call.daemon.list(
+    objects = await call.daemon.list(
         _kind(call),
         names=filters.get("names", ()),
         name_prefixes=filters.get("name", ()),
         id_prefixes=filters.get("id", ()),
         labels=labels_of(filters.get("label", ())),
     )
-    return answer(list(map(to_json, found)))
+    return answer(list(map(to_json, objects)))
 
 
 async def inspect(call: Call) -> web.Response:
@@ -32,8 +32,10 @@ async def inspect(call: Call) -> web.Response:
 async def create(call: Call) -> web.Response:
     kind = _kind(call)
     spec, _ = read_spec(_SPECS[kind], await call.body())
-    made = await call.daemon.manager(f"Create{kind.title()}", _request("Create", kind, spec=spec))
-    return answer({"ID": getattr(made, kind).id}, status=201)
+    created = await call.daemon.manager(
+        f"Create{kind.title()}", _request("Create", kind, spec=spec)
+    )
+    return answer({"ID": getattr(created, kind).id}, status=201)
 
 
 async def update(call: Call) -> web.Response:

@@ -30,11 +30,11 @@ class ApiServer:
     """Serves clients until it has been idle for a while, or until cancelled.
 
     Args:
-        listener: the socket on which they connect.
+        listener: the socket on which clients connect.
         daemon: the daemon's socket.
         engines: possible sockets of the host's engine.
         remote: the TCP socket for clients with a certificate, if remote access is enabled.
-        names: additional names at which they reach this host.
+        names: additional names at which remote clients reach this host.
     """
 
     def __init__(
@@ -55,7 +55,8 @@ class ApiServer:
         self._used = 0.0
 
     async def run(self) -> None:
-        daemon, engine = Daemon(self._daemon), HostEngine(self._engines)
+        daemon = Daemon(self._daemon)
+        engine = HostEngine(self._engines)
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(daemon.close)
             stack.push_async_callback(engine.close)
@@ -87,7 +88,8 @@ class ApiServer:
                 stack.callback(remote.cancel)
             log.info("engineapi.started")
             self._used = loop.time()
-            while self._is_used() or loop.time() < self._used + IDLE_SECONDS:  # noqa: ASYNC110  # nothing tells
+            # Poll: there is no notification when a relayed connection closes.
+            while self._is_used() or loop.time() < self._used + IDLE_SECONDS:  # noqa: ASYNC110
                 await asyncio.sleep(IDLE_SECONDS / 10)
             log.info("engineapi.idle")
 
@@ -96,5 +98,7 @@ class ApiServer:
         self._used = asyncio.get_running_loop().time()
 
     def _is_used(self) -> bool:
-        self._transports = {each for each in self._transports if not each.is_closing()}
+        self._transports = {
+            transport for transport in self._transports if not transport.is_closing()
+        }
         return bool(self._transports)

@@ -44,7 +44,8 @@ def restore_unchanged(spec: specs_pb2.ServiceSpec, stored: specs_pb2.ServiceSpec
     Otherwise, filled-in defaults and fields that the client dropped would restart the tasks.
     Returns whether the task template is unchanged.
     """
-    sent, views = to_json(spec), [to_json(stored), to_json(with_defaults(stored))]
+    sent = to_json(spec)
+    views = [to_json(stored), to_json(with_defaults(stored))]
     if spec.task.HasField("container"):
         for view in views:
             view["TaskTemplate"].pop("ProcessSpec", None)  # stock clients drop it

@@ -25,14 +25,12 @@ _NODE_KEYS: Final = ("listenaddr", "advertiseaddr", "datapathaddr", "availabilit
 _JOIN_KEYS: Final = (*_NODE_KEYS, "remoteaddrs", "jointoken")
 _INIT_KEYS: Final = (
     *_NODE_KEYS,
-    *(
-        "spec",
-        "forcenewcluster",
-        "autolockmanagers",
-        "datapathport",
-        "defaultaddrpool",
-        "subnetsize",
-    ),
+    "spec",
+    "forcenewcluster",
+    "autolockmanagers",
+    "datapathport",
+    "defaultaddrpool",
+    "subnetsize",
 )
 
 _NAME: Final = "default"
@@ -76,11 +74,11 @@ async def init(call: Call) -> web.Response:
         snapshot_interval=spec.raft.snapshot_interval,
         max_snapshots=spec.raft.keep_old_snapshots,
     )
-    made = await call.daemon.local("Init", request, limit=JOIN_TIMEOUT)
+    response = await call.daemon.local("Init", request, limit=JOIN_TIMEOUT)
     _log_ineffective(spec)
     if force:
         await _await_manager(call)
-    return answer(made.node_id)
+    return answer(response.node_id)
 
 
 def _log_ineffective(spec: specs_pb2.ClusterSpec) -> None:
@@ -154,8 +152,10 @@ async def update(call: Call) -> web.Response:
 
 
 async def unlock_key(call: Call) -> web.Response:
-    found = await call.daemon.manager("GetUnlockKey", ca_pb2.GetUnlockKeyRequest())
-    return answer({"UnlockKey": format_unlock_key(found.unlock_key) if found.unlock_key else ""})
+    response = await call.daemon.manager("GetUnlockKey", ca_pb2.GetUnlockKeyRequest())
+    return answer(
+        {"UnlockKey": format_unlock_key(response.unlock_key) if response.unlock_key else ""}
+    )
 
 
 async def unlock(call: Call) -> web.Response:

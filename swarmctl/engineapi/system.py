@@ -67,11 +67,11 @@ async def info(call: Call) -> web.Response:
     about = asyncio.create_task(call.engine.get(path))  # slow, so run it concurrently
     try:
         swarm = await _swarm(call, node)
-        found = {**(await about or _host(node)), "Swarm": swarm}
+        result = {**(await about or _host(node)), "Swarm": swarm}
         raft = swarm.get("Cluster", {}).get("Spec", {}).get("Raft", {})
         if warnings := [f"WARNING: {text}" for text in ineffective_settings(raft)]:
-            found["Warnings"] = [*(found.get("Warnings") or ()), *warnings]
-        return answer(found)
+            result["Warnings"] = [*(result.get("Warnings") or ()), *warnings]
+        return answer(result)
     finally:
         about.cancel()
 
@@ -103,7 +103,7 @@ def _host(node: local_pb2.InfoResponse) -> Json:
 
 
 async def _swarm(call: Call, node: local_pb2.InfoResponse, *, local: bool = False) -> Json:
-    managers = [{"NodeID": each.node_id, "Addr": each.addr} for each in node.managers]
+    managers = [{"NodeID": peer.node_id, "Addr": peer.addr} for peer in node.managers]
     result: Json = {
         "NodeID": node.node_id,
         "NodeAddr": node.advertise_addr,
@@ -122,7 +122,7 @@ async def _swarm(call: Call, node: local_pb2.InfoResponse, *, local: bool = Fals
         result |= {
             "ControlAvailable": True,
             "Nodes": len(nodes),
-            "Managers": sum(each.HasField("manager_status") for each in nodes),
+            "Managers": sum(member.HasField("manager_status") for member in nodes),
             "Cluster": cluster_json(cluster),
         }
     return result

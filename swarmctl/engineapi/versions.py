@@ -76,22 +76,23 @@ def translate_query(gap: VersionGap, method: str, path: str, query: str) -> str:
     """Translate a query string for the engine. ``path`` is decoded and has no version prefix.
 
     Raises:
-        RefusedError: the engine cannot do what it asks for.
+        RefusedError: the engine does not support one of the parameters.
     """
     if gap.client == gap.engine:
         return query
-    route, pairs = f"{method} {path}", parse_qsl(query)
+    route = f"{method} {path}"
+    pairs = parse_qsl(query)
     for since, pattern, name in _NEW_PARAMETERS:
-        if any(key == name and value != "0" for key, value in pairs) and re.fullmatch(
-            pattern, route
-        ):
+        is_set = any(key == name and value != "0" for key, value in pairs)
+        if is_set and re.fullmatch(pattern, route):
             gap.require(f"the parameter {name!r}", since)
     if sum(key == "platform" for key, _ in pairs) > 1:
         gap.require("more than one platform", (1, 52))
     changes = _changed_parameters(gap, route, dict(reversed(pairs)))  # the first value counts
     if not changes:
         return query
-    return urlencode([*changes.items(), *(pair for pair in pairs if pair[0] not in changes)])
+    unchanged = [(key, value) for key, value in pairs if key not in changes]
+    return urlencode([*changes.items(), *unchanged])
 
 
 def _changed_parameters(gap: VersionGap, route: str, values: dict[str, str]) -> dict[str, str]:

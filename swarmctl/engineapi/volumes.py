@@ -36,7 +36,8 @@ async def create(call: Call) -> web.Response:
 
 async def prune(call: Call) -> web.Response:
     filters = await _filters(call)
-    facts, gap = await call.engine.facts(), await call.gap()
+    facts = await call.engine.facts()
+    gap = await call.gap()
     wants_all = _takes_all(filters) or call.version < ONLY_ANONYMOUS
     if facts.is_docker and gap.engine >= ONLY_ANONYMOUS:
         filters["all"] = ["true" if wants_all else "false"]
@@ -72,7 +73,7 @@ async def _prune_anonymous(call: Call, filters: dict[str, list[str]]) -> Json:
         if _is_selected(volume, filters)
     ]
     usage = await _volumes(call, "/system/df") if names else []
-    sizes = {each["Name"]: (each.get("UsageData") or {}).get("Size", 0) for each in usage}
+    sizes = {volume["Name"]: (volume.get("UsageData") or {}).get("Size", 0) for volume in usage}
     deleted = []
     for name in names:
         status, _, _ = await call.engine.forward("DELETE", f"/volumes/{name}", None, patient=True)
@@ -83,7 +84,8 @@ async def _prune_anonymous(call: Call, filters: dict[str, list[str]]) -> Json:
 
 
 def _is_selected(volume: Json, filters: dict[str, list[str]]) -> bool:
-    labels, excluded = volume.get("Labels") or {}, filters.get("label!")
+    labels = volume.get("Labels") or {}
+    excluded = filters.get("label!")
     return bool(
         _GENERATED_NAME.fullmatch(volume["Name"])
         and volume["Driver"] == "local"
