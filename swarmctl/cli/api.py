@@ -25,13 +25,13 @@ from swarm.errors import (
 from swarm.process.daemon_socket import DaemonUnreachableError, socket_path
 
 CALL_TIMEOUT: Final = 60.0
-"""In seconds. The first call also waits until the process that answers has started."""
+"""Request timeout in seconds. It allows for the API process starting on the first request."""
 
 SWARM_INFO: Final = "/info?swarm=1"
-"""What ``docker info`` says of the swarm, without asking the host's engine, which takes long."""
+"""Request path for the swarm section of ``docker info``, without the slow query to the engine."""
 
 NODE_INFO: Final = f"{SWARM_INFO}&local=1"
-"""The part of that which needs no manager."""
+"""Request path for this node's swarm status, which is available without a manager."""
 
 _ERRORS: Final[Mapping[int, type[SwarmError]]] = {
     400: InvalidArgumentError,
@@ -42,9 +42,10 @@ _ERRORS: Final[Mapping[int, type[SwarmError]]] = {
 
 
 class Api:
-    """The API of the daemon at ``unix:///path``, by default as :func:`swarm.process.daemon_socket.socket_path` finds it.
+    """A client for the Docker API of the daemon at ``host``, given as ``unix:///path``.
 
-    All methods raise DaemonUnreachableError if the daemon is not running, and another SwarmError if the call is refused.
+    The default comes from :func:`swarm.process.daemon_socket.socket_path`. Methods raise
+    DaemonUnreachableError if the daemon is not running, and another SwarmError if a request fails.
     """
 
     def __init__(self, host: str | None = None) -> None:
@@ -54,7 +55,10 @@ class Api:
         """The value for ``DOCKER_HOST``."""
 
     def get(self, *targets: str) -> Any:
-        """Return the JSON at a path; for several paths a list, after asking for all of them at the same time."""
+        """GET a path and return its JSON.
+
+        Several paths are fetched concurrently and give a list.
+        """
         answers = [self._ask("GET", each, None) for each in targets]
         found = [_json(each) for each in answers]
         return found if len(targets) > 1 else found[0]
@@ -66,11 +70,11 @@ class Api:
         body: object = None,
         headers: Mapping[str, str] | None = None,
     ) -> Any:
-        """Send a request, and return the JSON in the answer; None if it is empty."""
+        """Send a request and return the JSON response, or None if the body is empty."""
         return _json(self._ask(method, target, body, headers=headers))
 
     def stream(self, target: str) -> BinaryIO:
-        """Return an answer that may have no end."""
+        """GET a path without a timeout, and return the response body as a stream."""
         return _content(self._ask("GET", target, None, timeout=None))
 
     def _ask(
@@ -97,7 +101,7 @@ class Api:
 
 
 def path(*parts: str, **query: object) -> str:
-    """Return a path with a query. Maps and lists in it are sent as JSON, as filters are."""
+    """Build a URL path and query string. Dictionaries and lists are encoded as JSON."""
     text = "/" + "/".join(quote(os.fsencode(part), safe="") for part in parts)
     values = {
         name: value if isinstance(value, str | int) else json.dumps(value)
@@ -116,7 +120,7 @@ def _json(answer: BinaryIO) -> Any:
 
 
 def _content(answer: BinaryIO) -> BinaryIO:
-    """Read the head of an answer; raise the error that it may be."""
+    """Consume a response's headers and return its body stream. Raise if it reports an error."""
     status = answer.readline().split(b" ", 2)
     while answer.readline().strip():
         pass
@@ -131,7 +135,7 @@ def _content(answer: BinaryIO) -> BinaryIO:
 
 
 def _error(status: int, body: bytes) -> SwarmError:
-    """Return the error for a response, by its ``code``, or by its HTTP status if it has none."""
+    """Convert an error response to an exception, based on its ``code`` or its HTTP status."""
     try:
         refusal = json.loads(body)
         text = refusal.get("detail") or refusal["message"]

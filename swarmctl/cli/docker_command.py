@@ -17,7 +17,7 @@ _CONNECTION_VARIABLES: Final = (
 
 
 def find_docker() -> str:
-    """Return the program's path; raise HostError if it is not installed."""
+    """Return the path of the ``docker`` program, or raise HostError if it is not installed."""
     docker = shutil.which("docker")
     if docker is None:
         raise HostError(

@@ -21,7 +21,8 @@ def main() -> None:
     for stream in filter(None, (sys.stdout, sys.stderr)):
         with contextlib.suppress(OSError):
             stream.flush()
-    # A normal exit can hang: it stops gRPC's threads, and then runs finalizers that need their locks.
+    # A normal exit can hang: it stops gRPC's threads, and then runs finalizers that need their
+    # locks.
     os._exit(status)
 
 
@@ -34,7 +35,8 @@ def invoke(arguments: list[str]) -> int:
     except KeyboardInterrupt:
         return 130
     except BrokenPipeError:
-        # A reader such as head has closed the pipe. Python would fail again when it flushes at exit.
+        # A reader such as head has closed the pipe. Python would fail again when it flushes at
+        # exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
     except SwarmError as error:
@@ -47,7 +49,7 @@ def invoke(arguments: list[str]) -> int:
 
 
 def _show(*words: str) -> bool:
-    """Run a command that only shows something, unless it has options; return whether it was one."""
+    """Run a simple read-only command without importing click. Return False if it needs click."""
     command, names = words[:2], words[2:]
     if names and command in VIEWS_OF and not any(name.startswith("-") for name in names):
         VIEWS_OF[command](Api(), names)

@@ -18,8 +18,8 @@ UPDATE_ATTEMPTS: Final = 5
 def retry_if_changed(update: Callable[P, T]) -> Callable[P, T]:
     """Repeat a function that reads and then updates an object, if the object changed in between.
 
-    Managers change objects too, for example their status. Do not use this for a rollback: if managers have just
-    rolled the service back, a second rollback would undo that.
+    Managers change objects too, for example their status. Do not use this for a rollback: if
+    managers have just rolled the service back, a second rollback would undo that.
     """
 
     @functools.wraps(update)

@@ -1,4 +1,4 @@
-"""The command tree. click parses the command line, prints help, and completes words in the shell."""
+"""The root click command, its lazily loaded subcommands, and the reporting of usage errors."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ _DOCKER_OPTIONS: Final = frozenset(
 
 
 class DockerCommandError(click.UsageError):
-    """Only Docker's client has the command."""
+    """Raised for a command that exists in ``docker`` but not in ``swarm``."""
 
 
 class _Root(Group):
@@ -171,8 +171,8 @@ def swarm(ctx: click.Context, host: str | None) -> None:
       swarm migrate check                   # if you run Docker Swarm today
       swarm lab up                          # a trial cluster on this machine
 
-    Commands for the swarm follow Docker's names and options. For images, volumes and everything else, use the docker command.
-    The packages install the manual in /usr/share/doc/overswarm/docs.
+    Commands for the swarm follow Docker's names and options. For images, volumes and everything
+    else, use the docker command. The packages install the manual in /usr/share/doc/overswarm/docs.
     """  # noqa: D301
     ctx.obj = host
 
@@ -193,7 +193,7 @@ def completion(ctx: click.Context, shell: str) -> None:
 
 
 def _docker_hint(error: click.UsageError) -> str:
-    """Return where to find a command or option that only Docker has; empty for other errors."""
+    """Return a hint if the error concerns a command or option that only ``docker`` has."""
     if error.ctx is None:
         return ""
     command = error.ctx.command_path.split()[1:]

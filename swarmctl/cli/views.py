@@ -1,7 +1,7 @@
-"""What ``ls``, ``ps`` and ``inspect`` show of nodes, networks and services.
+"""The output of ``ls``, ``ps`` and ``inspect`` for nodes, networks and services.
 
-People type these commands often. Without options, ``main`` runs them without click, which takes longer to import than they
-take otherwise. So this module does not import it either.
+This module must not import click, which takes longer to load than these frequent commands take to
+run. ``main`` calls it directly when no options are given.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ def hostname(node: Row) -> str:
 
 
 def find_node(api: Api, name: str, **query: object) -> Any:
-    """Return a node; ``self`` is the node of this host."""
+    """Fetch a node by name or ID. The name ``self`` refers to this host's node."""
     if name == "self":
         name = api.get(NODE_INFO)["Swarm"]["NodeID"]
     return api.get(path("nodes", name, **query))
@@ -123,7 +123,7 @@ def _overswarm_version(node: Row) -> str:
 
 
 def _tls_status(node: Row, cluster: Row) -> str:
-    """Return whether a node has followed the last rotation of the root CA."""
+    """Return the TLS STATUS column, which shows whether a node uses the current root CA."""
     info, expected = node["Description"].get("TLSInfo", {}), cluster.get("TLSInfo", {})
     if not info.get("TrustRoot"):
         return "Unknown"
@@ -160,7 +160,7 @@ def show_networks(api: Api, names: Sequence[str], *, form: str = "", verbose: bo
 
 
 def swarm_networks(api: Api, filters: Mapping[str, Sequence[str]]) -> list[Row]:
-    """Return the networks of the swarm, without those of this host's engine; on a worker, those in use there."""
+    """Return the swarm-scoped networks, sorted by name. A worker returns only those it uses."""
     found = api.get(path("networks", filters={"scope": ["swarm"], **filters}))
     ours = (each for each in found if each["Scope"] == "swarm")
     return sorted(ours, key=lambda each: natural(each["Name"]))
@@ -210,10 +210,12 @@ def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: boo
     tasks, nodes = api.get(path("tasks", filters={"service": ids}), "/nodes")
     for each in services:
         own_tasks = [task for task in tasks if task["ServiceID"] == each["ID"]]
-        each["Endpoint"]["SourceAddress"] = source_address(each, own_tasks, nodes)  # ours
+        # Docker does not have this field.
+        each["Endpoint"]["SourceAddress"] = source_address(each, own_tasks, nodes)
         _with_addresses(each, each["Endpoint"].get("Ports", ()))
         if placement := each["Spec"]["TaskTemplate"].get("Placement"):
-            placement.setdefault("MaxReplicas", 0)  # the API omits it, but this command never has
+            # The API omits a zero, but scripts expect this command to print it.
+            placement.setdefault("MaxReplicas", 0)
         if legacy.is_selected():
             legacy.add_zero_durations(each["Spec"])
     if not pretty:
@@ -225,7 +227,7 @@ def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: boo
 
 
 def _with_addresses(service: Row, ports: Sequence[dict[str, Any]]) -> Sequence[Row]:
-    """Add ``Addresses`` and ``Clients`` to the ports of a service or its tasks that have such limits."""
+    """Add ``Addresses`` and ``Clients`` to the ports that the service's labels restrict."""
     spec, families = service["Spec"], ("overswarm.publish", "overswarm.clients")
     if any(key.startswith(families) for key in spec.get("Labels") or ()):
         from swarmctl.cli.port_labels import clients_of, published_on  # slow to import
@@ -257,7 +259,7 @@ def _addressing(labels: Mapping[str, str]) -> Iterable[tuple[str, str]]:
 
 
 def _runs(job: Row) -> Iterable[tuple[str, str]]:
-    """Yield the status of a job with a schedule."""
+    """Yield (name, value) pairs that describe the last and next runs of a scheduled job."""
     if "NextExecution" not in job and not job.get("Paused"):
         return
     started = go_time(job["LastExecution"]) if "LastExecution" in job else "never"
@@ -281,7 +283,7 @@ def _replicas(service: Row) -> str:
 
 
 def _mode(service: Row) -> str:
-    """Return the mode as docker's list shows it, such as ``replicated job``; empty if there is none."""
+    """Return the service's mode as ``docker service ls`` shows it, such as ``replicated job``."""
     name = next(iter(service["Spec"]["Mode"]), "")
     return re.sub("(?<=[a-z])(?=[A-Z])", "-" if legacy.is_selected() else " ", name).lower()
 
@@ -336,14 +338,14 @@ def _print_pretty(service: Row, network_name: Callable[[str], str]) -> None:
 
 
 def source_address(service: Row, tasks: Iterable[Row], nodes: Iterable[Row]) -> dict[str, Any]:
-    """Return whether tasks see the addresses of clients that use a port of the routing mesh.
+    """Describe whether the routing mesh preserves client addresses for a service's tasks.
 
-    Docker engines replace the client's address with their own, both when a client connects to them and when the task
-    runs on them.
+    Docker engines replace the client's address with their own, both when a client connects to them
+    and when the task runs on them.
 
     Returns:
-        ``Client`` is ``kept``, or ``partly`` together with the names of the engines. Empty if the service has no port
-        in the routing mesh.
+        A dictionary whose ``Client`` is ``kept`` or ``partly``. In the latter case, it also names
+        the engines. It is empty if the service has no port in the routing mesh.
     """
     ports = service["Endpoint"].get("Ports", ())
     if not any(port["PublishMode"] == "ingress" for port in ports):
@@ -369,7 +371,7 @@ def show_source_address(address: Row) -> str:
 
 
 def _is_engine(node: Row) -> bool:
-    """Return whether a node is a Docker engine."""
+    """Return whether a node is a Docker engine in swarm mode, without Overswarm."""
     engine = node["Description"].get("Engine", {})
     return bool(engine) and AGENT_VERSION_LABEL not in engine.get("Labels", {})
 
@@ -379,7 +381,7 @@ VIEWS: Final[Mapping[tuple[str, ...], Callable[[Api], None]]] = {
     ("network", "ls"): list_networks,
     ("service", "ls"): list_services,
 }
-"""Commands without arguments."""
+"""Commands that take no arguments and can run without click."""
 
 VIEWS_OF: Final[Mapping[tuple[str, ...], Callable[[Api, Sequence[str]], None]]] = {
     ("node", "inspect"): show_nodes,
@@ -387,4 +389,4 @@ VIEWS_OF: Final[Mapping[tuple[str, ...], Callable[[Api, Sequence[str]], None]]] 
     ("service", "inspect"): show_services,
     ("service", "ps"): list_tasks,
 }
-"""Commands with the names of objects as arguments."""
+"""Commands that take object names as arguments and can run without click."""

@@ -1,4 +1,4 @@
-"""``swarm backup`` and ``swarm restore``."""
+"""The ``swarm backup`` and ``swarm restore`` commands."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from swarmctl.cli.printing.progress import spinner
 BACKUP_TIMEOUT: Final = 120
 
 _MAX_FILE: Final = 1 << 30
-"""Twice the size of the largest snapshot."""
+"""Maximum size of a backup file in bytes: twice the size of the largest snapshot."""
 
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 _PASSPHRASE_FILE: Final = option(
@@ -47,7 +47,8 @@ def backup(client: Client, file: Path, passphrase_file: Any) -> None:
     """Write the state of the swarm to FILE, encrypted with a passphrase.
 
     It contains networks, services, secrets, configs, tokens, keys and the root CA, but no volumes.
-    Everything keeps running. Run this on a manager, and 'swarm restore' on a new host if all managers are lost.
+    Everything keeps running. Run this on a manager, and 'swarm restore' on a new host if all
+    managers are lost.
 
     \b
     Example:
@@ -73,9 +74,10 @@ def backup(client: Client, file: Path, passphrase_file: Any) -> None:
 def restore(
     client: Client, file: Path, passphrase_file: Any, availability: str, **flags: Any
 ) -> None:
-    """Continue the swarm of a backup, with this host as its only manager.
+    """Restore a swarm from a backup, with this host as its only manager.
 
-    Do this only if all managers are lost. The other nodes reconnect on their own, and former managers become workers.
+    Do this only if all managers are lost. The other nodes reconnect on their own, and former
+    managers become workers.
     """
     check_log_options(flags["log"], flags["log_cert"])
     data = _read(file)
@@ -113,7 +115,7 @@ def _passphrase(file: Any, *, confirm: bool) -> str:
         return first_line(file, "the passphrase file")
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("error", GetPassWarning)  # it would show the passphrase
+            warnings.simplefilter("error", GetPassWarning)  # never echo the passphrase
             return str(
                 click.prompt("Passphrase", hide_input=True, confirmation_prompt=confirm, err=True)
             )

@@ -22,7 +22,7 @@ from swarmctl.cli.retry import retry_if_changed
 
 POLL_INTERVAL: Final = 0.2
 MANAGER_TIMEOUT: Final = 30.0
-"""Seconds to keep asking for the progress while no manager answers."""
+"""How long to keep polling the rotation's progress while no manager responds, in seconds."""
 
 
 @click.command()

@@ -1,4 +1,4 @@
-"""``swarm client-cert``."""
+"""The ``swarm client-cert`` commands, which create, list and revoke client certificates."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ _COLUMNS: Final = columns(
 def client_cert() -> None:
     """Manage client certificates, for schedulers and other programs.
 
-    A client certificate grants the right to place the tasks of services, and to read nodes, services and networks. With
+    A client certificate grants the right to place the tasks of services, and to read nodes,
+        services and networks. With
     --docker, it grants remote access to the Docker API instead.
     """
 

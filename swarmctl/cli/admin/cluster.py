@@ -1,4 +1,4 @@
-"""``swarm init``, ``join``, ``leave``, ``unlock`` and ``info``."""
+"""The commands ``swarm init``, ``join``, ``leave``, ``unlock`` and ``info``."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ NODE_OPTIONS: Final = (
     option("--availability", "Availability of the node", type=AVAILABILITY, default="active"),
     option("--advertise-addr", "Advertised address", metavar=_ADDRESS),
 )
-"""Options of ``init``, ``join`` and ``restore``."""
+"""Address and availability options shared by ``init``, ``join`` and ``restore``."""
 
 LOG_OPTIONS: Final = (
     LOG_CERT,
@@ -63,7 +63,7 @@ LOG_OPTIONS: Final = (
         metavar="etcd://HOST:PORT,.../PREFIX",
     ),
 )
-"""Options of ``init`` and ``restore``."""
+"""Options of ``init`` and ``restore`` that store the managers' state in etcd."""
 
 
 def availability_value(text: str) -> types_pb2.NodeAvailability.ValueType:
@@ -107,7 +107,8 @@ def init(client: Client, availability: str, data_path_port: int, **flags: Any) -
         dispatcher_heartbeat_ns=flags.pop("dispatcher_heartbeat"),
         **flags,
     )
-    request.spec.orchestration.task_history_retention_limit = request.task_history_limit  # also 0
+    # Set the limit in the spec too, where 0 can be distinguished from "unset".
+    request.spec.orchestration.task_history_retention_limit = request.task_history_limit
     if encrypt_networks:
         request.spec.annotations.labels[ENCRYPT_NETWORKS_LABEL] = "true"
     with spinner("Initializing the swarm"):
@@ -154,7 +155,10 @@ def join(client: Client, remote: tuple[str, ...], availability: str, **flags: An
 
 
 def print_address_notes(node: local_pb2.InfoResponse) -> None:
-    """Say if this node gets no tasks, or else which NAT it assumes, so that a mistyped address is noticed."""
+    """Warn if the node cannot run tasks, or else report any NAT that it assumes.
+
+    This helps users notice a mistyped address.
+    """
     if node.problem:
         click.echo(
             f"Warning: no tasks are assigned to this node, because {node.problem}.", err=True

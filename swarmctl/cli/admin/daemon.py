@@ -1,4 +1,4 @@
-"""``swarm daemon``, which replaces this process with the node's agent, and ``swarm docker-socket``."""
+"""The ``swarm daemon`` command, which execs the agent, and ``swarm docker-socket``."""
 
 from __future__ import annotations
 
@@ -60,8 +60,9 @@ _UNIT: Final = "swarm.service"
 def daemon(ctx: click.Context, /, **flags: Any) -> None:
     """Run the node on this host until SIGTERM.
 
-    The packages run it as swarm.service. Every option is also a key in the configuration file; flags take precedence. Containers and their network traffic
-    continue while the daemon is restarted.
+    The packages run it as swarm.service. Every option is also a key in the configuration file;
+    flags take precedence. Containers and their network traffic continue while the daemon is
+    restarted.
     """
     words = []
     for name, value in flags.items():
@@ -72,7 +73,8 @@ def daemon(ctx: click.Context, /, **flags: Any) -> None:
             words.append(f"--{key}" if value else f"--no-{key}")
         elif isinstance(value, tuple):
             words += [f"--{key}={each}" for each in value]
-        elif value or key.endswith("-addr"):  # an empty address turns off the file's
+        # An empty address overrides the one in the configuration file.
+        elif value or key.endswith("-addr"):
             words += [f"--{key}", value]
     os.execv(sys.executable, [*_AGENT, *words])  # noqa: S606
 
@@ -83,8 +85,9 @@ def daemon(ctx: click.Context, /, **flags: Any) -> None:
 def docker_socket(state: str, config: str) -> None:
     """Serve the swarm on /var/run/docker.sock, or stop doing so.
 
-    With 'on', plain 'docker' and containers that mount that socket see the swarm. Docker is not restarted. The command
-    sets replace-docker-socket in the daemon's configuration file and restarts the daemon.
+    With 'on', plain 'docker' and containers that mount that socket see the swarm. Docker is not
+    restarted. The command sets replace-docker-socket in the daemon's configuration file and
+    restarts the daemon.
     """
     path = Path(config)
     _set_switch(path.resolve(), _REPLACE, value=state == "on")
@@ -98,7 +101,7 @@ def docker_socket(state: str, config: str) -> None:
 
 
 def _systemctl(*verbs: str) -> bool:
-    """Return whether systemd runs this host and one of the commands succeeds for our unit."""
+    """Return whether any of the ``systemctl`` commands succeeds for the daemon's unit."""
     return Path("/run/systemd/system").is_dir() and any(
         subprocess.run(["systemctl", verb, _UNIT], capture_output=True, check=False).returncode == 0
         for verb in verbs
@@ -106,7 +109,7 @@ def _systemctl(*verbs: str) -> bool:
 
 
 def _set_switch(path: Path, key: str, *, value: bool) -> None:
-    """Set a key in the configuration file, and keep everything else in it."""
+    """Set a Boolean key in the configuration file, preserving the rest of the file."""
     try:
         public_directory(path.parent)
         path.touch(mode=0o644)
@@ -114,7 +117,7 @@ def _set_switch(path: Path, key: str, *, value: bool) -> None:
     except OSError as error:
         hint = ": use sudo" if isinstance(error, PermissionError) else ""
         raise HostError(f"cannot change {path} ({error.strerror}){hint}") from error
-    # The daemon would not come back with a broken file.
+    # Validate first, because the daemon cannot restart with an invalid file.
     command = [*_AGENT, "--validate", "--config", str(path)]
     checked = subprocess.run(command, capture_output=True, text=True, check=False)
     if checked.returncode:

@@ -1,4 +1,4 @@
-"""``swarm migrate``, with ``check``, ``status`` and ``undo``."""
+"""The ``swarm migrate`` command and its subcommands ``check``, ``status`` and ``undo``."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ from swarmctl.migrate.undo import undo as undo_migration
 from swarmctl.migrate.verify import DiffersError
 
 NOT_READY: Final = 2
-"""Exit status if the check has found errors; 1 means that it could not be made."""
+"""Exit status when the migration check finds errors. Status 1 means that it could not run."""
 
 RESTART_DOCKER: Final = 3
-"""Exit status of an undo that continues after a restart of Docker."""
+"""Exit status when Docker must be restarted before ``swarm migrate undo`` can finish."""
 
 DIFFERS: Final = 4
-"""Exit status if all steps were taken, but not everything runs as before."""
+"""Exit status when all steps have completed, but containers or services differ from before."""
 
 SHOWN_STEPS: Final = 12
 
@@ -83,8 +83,9 @@ _TIMEOUT: Final = option(
 def migrate(ctx: click.Context, /, drain: bool, force: bool, accept: bool, **flags: Any) -> int:
     """Take over a running Docker swarm.
 
-    Run this on one of Docker's managers first: the swarm continues with an Overswarm manager on that host. Then run it on
-    the other hosts whenever it suits you, to move them from Docker's swarm mode to the Swarm daemon. Containers keep running.
+    Run this on one of Docker's managers first: the swarm continues with an Overswarm manager on
+    that host. Then run it on the other hosts whenever it suits you, to move them from Docker's
+    swarm mode to the Swarm daemon. Containers keep running.
 
     The exit status is 0 only if containers, services and ports are as before; otherwise it is 4.
 
@@ -141,9 +142,10 @@ def check(
     docker_dir: Path | None,
     form: str,
 ) -> int:
-    """Find out whether this host can be migrated, and what that interrupts. Nothing is changed.
+    """Check whether this host can be migrated, and what would be interrupted. Nothing is changed.
 
-    The exit status is 0 if it can, 2 if there are errors to resolve, and 1 if the check could not be made.
+    The exit status is 0 if it can, 2 if there are errors to resolve, and 1 if the check could not
+    be made.
     """
     ask_key = _key_source(key_file)
     if docker_dir is not None:
@@ -176,7 +178,7 @@ def check(
 @add_options((_ENGINE, _DRAIN, _FORMAT))
 @click.pass_obj
 def status(daemon: str | None, engine: str, drain: bool, form: str) -> int:
-    """Show how far this host's migration is, and what would stop it. Nothing is changed.
+    """Show this host's migration progress and any obstacles. Nothing is changed.
 
     Unlike 'check', this works on every node before the takeover, and after a migration.
     The exit status is 2 if there are errors to resolve.
@@ -200,7 +202,8 @@ def status(daemon: str | None, engine: str, drain: bool, form: str) -> int:
 def undo(daemon: str | None, /, yes: bool, force: bool, accept: bool, **flags: Any) -> int:
     """Give this host back to Docker, and the swarm too if this host took it over.
 
-    It first lists the changes that will be lost. Docker must then be restarted (exit status 3), and a second run finishes.
+    It first lists the changes that will be lost. Docker must then be restarted (exit status 3), and
+    a second run finishes.
     """
 
     def confirm(losses: list[str]) -> None:
@@ -292,14 +295,15 @@ def _engine_of(daemon: str | None) -> str:
     try:
         with connect(daemon) as client:
             return str(client.info().engine)
-    except DaemonUnreachableError:  # a check needs none
+    except DaemonUnreachableError:  # the check also works without a daemon
         return ""
 
 
 def _key_source(file: BinaryIO | None) -> Callable[[], str]:
     """Return a function that gets the unlock key from the user.
 
-    A migration does not fetch it from Docker: whoever does not have it could not continue after an interruption.
+    The key is deliberately not fetched from Docker. A user who does not have it would be unable to
+    resume an interrupted migration.
     """
 
     @functools.cache
@@ -333,7 +337,7 @@ def _print_report(report: Report, *, drain: bool) -> None:
 
 
 def _print_swarm(report: Report) -> list[str]:
-    """Return the names of the other managers."""
+    """Print a summary of the swarm, and return the hostnames of the other managers."""
     names = {"RunningTasks": "running task"}
     counts = [
         f"{count} {names.get(kind, kind.lower()[:-1])}{'s' * (count != 1)}"

@@ -1,4 +1,4 @@
-"""``swarm node``."""
+"""The ``swarm node`` commands."""
 
 from __future__ import annotations
 
@@ -130,10 +130,10 @@ def _edit(
 def set_address(client: Client, **flags: str) -> None:
     """Change the addresses of this node.
 
-    Its containers keep running. Addresses that you do not give stay as they are, but a listen or data path address that
-    equals the advertised one changes with it. 'auto' restores the default.
+    Its containers keep running. Addresses that you do not give stay as they are, but a listen or
+    data path address that equals the advertised one changes with it. 'auto' restores the default.
     """
-    from swarm.api.overswarm.v1 import local_pb2  # other commands do without protobuf
+    from swarm.api.overswarm.v1 import local_pb2  # slow to import
     from swarmctl.cli.admin.cluster import JOIN_TIMEOUT, print_address_notes
 
     with spinner("Changing the addresses"):
@@ -155,7 +155,8 @@ def set_address(client: Client, **flags: str) -> None:
 def reconnect(client: Client, managers: tuple[str, ...]) -> None:
     """Tell this node where the managers are.
 
-    This is needed only if all of them got new addresses while the node was off, or if it has lost its list of managers.
+    This is needed only if all of them got new addresses while the node was off, or if it has lost
+    its list of managers.
     """
     from swarm.api.overswarm.v1 import local_pb2
     from swarmctl.cli.admin.cluster import JOIN_TIMEOUT
@@ -168,7 +169,7 @@ def reconnect(client: Client, managers: tuple[str, ...]) -> None:
 
 
 def _update(api: Api, node: Row, **changes: str | None) -> None:
-    """Send a node's spec back with changes; None keeps a value."""
+    """Update fields of a node's spec. Fields given as None are left unchanged."""
     spec = {**node["Spec"], **{key: value for key, value in changes.items() if value is not None}}
     api.call("POST", path("nodes", node["ID"], "update", version=node["Version"]["Index"]), spec)
 

@@ -1,4 +1,4 @@
-"""What ``swarm node update --availability drain`` says before it acts."""
+"""Warnings and dry-run output for ``swarm node update --availability drain``."""
 
 from __future__ import annotations
 
@@ -14,13 +14,16 @@ from swarmctl.cli.printing.output import print_list, print_warning
 from swarmctl.cli.views import hostname
 
 PAUSE_SECONDS: Final = 10
-"""In which a user can cancel. A question would block scripts that run in a terminal."""
+"""How long the user has to cancel a drain after a warning.
+
+A confirmation prompt would block scripts that run in a terminal.
+"""
 
 _COLUMNS: Final = {"Name": "NAME", "Action": "WOULD", "Node": "TO", "Detail": "NOTE"}
 
 
 def warn(api: Api, node_id: str, *, pauses: bool) -> None:
-    """Print the warnings about the node's data; in a terminal, leave time to cancel."""
+    """Warn about service data on the node. On a terminal, pause so that the user can cancel."""
     warnings = api.get(path("nodes", node_id, warnings=1)).get("DrainWarnings", ())
     for warning in warnings:
         print_warning(warning)
@@ -30,8 +33,8 @@ def warn(api: Api, node_id: str, *, pauses: bool) -> None:
 
 
 def print_effects(api: Api, host: str | None, node_id: str) -> None:
-    """List what would move, stop or wait."""
-    from swarm.api.overswarm.v1 import slots_pb2  # other commands do without protobuf
+    """List the tasks that draining the node would move, stop or leave pending."""
+    from swarm.api.overswarm.v1 import slots_pb2  # slow to import
     from swarm.client import connect
 
     try:

@@ -1,4 +1,4 @@
-"""``swarm node wait``: the step between two nodes of a rolling change."""
+"""The ``swarm node wait`` command, which waits for a healthy node during rolling maintenance."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def wait(client: Client, role: str | None, timeout: int, key_file: BinaryIO | No
 
 
 def absent_managers(nodes: Iterable[Node]) -> list[str]:
-    """Name the nodes that should be working managers, but are not."""
+    """Return the sorted names of the manager nodes that are not ready or not reachable."""
     return sorted(
         node.description.hostname if node.description else node.id
         for node in nodes
@@ -84,6 +84,7 @@ def _unlock(client: Client, key_file: BinaryIO | None) -> None:
 
 
 def _problem(client: Client, info: local_pb2.InfoResponse, role: str | None) -> str:
+    """Return the reason why the node is not healthy, or "" if it is."""
     if info.error:
         return info.error
     if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:

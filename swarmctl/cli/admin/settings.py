@@ -1,4 +1,4 @@
-"""``swarm join-token``, ``unlock-key`` and ``update``."""
+"""The commands ``swarm join-token``, ``unlock-key`` and ``update``."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SETTINGS: Final = (
     ("--dispatcher-heartbeat", "Dispatcher heartbeat period", DURATION, "5s"),
     ("--cert-expiry", "Validity period for node certificates", DURATION, "2160h"),
 )
-"""Options of ``init`` and ``update``, with the defaults of ``init``."""
+"""Options shared by ``init`` and ``update``, as (name, help, type, default for ``init``)."""
 
 _FIELDS: Final = (
     ("autolock", "EncryptionConfig", "AutoLockManagers"),
@@ -42,11 +42,11 @@ _FIELDS: Final = (
     ("snapshot_interval", "Raft", "SnapshotInterval"),
     ("task_history_limit", "Orchestration", "TaskHistoryRetentionLimit"),
 )
-"""Where the cluster's spec has them."""
+"""The location of each option's value in the cluster spec, as (option, section, field)."""
 
 
 def check_log_options(log: str | None, log_cert: str | None) -> None:
-    """Refuse certificates for an etcd cluster that nobody has named."""
+    """Reject ``--log-cert`` unless ``--log`` specifies an etcd cluster."""
     if log_cert and not (log or "").startswith("etcd://"):
         raise click.UsageError("--log-cert needs --log etcd://...")
 
@@ -156,7 +156,7 @@ def update(ctx: click.Context, /, log: str | None, log_cert: str | None, **flags
 @pass_api
 @retry_if_changed
 def _change(api: Api, flags: dict[str, Any]) -> str:
-    """Return the unlock key if managers are now locked after a restart."""
+    """Update the cluster's settings. Return the unlock key if this has enabled autolock."""
     cluster = api.get("/swarm")
     was_locked = cluster["Spec"]["EncryptionConfig"]["AutoLockManagers"]
     for name, part, field in _FIELDS:
@@ -179,13 +179,13 @@ def _update(api: Api, cluster: dict[str, Any], **rotate: int) -> None:
 
 @retry_if_changed
 def _rotate(api: Api, key: str) -> None:
-    """Replace a token or key."""
+    """Rotate a join token or the unlock key, as selected by the query parameter ``key``."""
     _update(api, api.get("/swarm"), **{key: 1})
 
 
 @pass_client
 def _move_log(client: Any, log: str, directory: str | None) -> None:
-    """Move the managers to another log, and wait until they use it."""
+    """Move the managers' state between Raft and etcd, and wait until the move is complete."""
     from swarm.api.overswarm.v1 import log_pb2
     from swarm.util.files import read_texts
 
@@ -198,7 +198,7 @@ def _move_log(client: Any, log: str, directory: str | None) -> None:
             if client.log.Move(request).done:
                 return
             started = True
-        except SwarmError as error:  # they are opening the next log
+        except SwarmError as error:  # the managers are unavailable while they switch
             if not started or not error.retryable or time.monotonic() > deadline:
                 raise
         time.sleep(0.2)

@@ -1,4 +1,4 @@
-"""``swarm run``, ``exec``, ``ps``, ``logs``, ``stop`` and ``rm``."""
+"""The commands ``swarm run``, ``exec``, ``ps``, ``logs``, ``stop`` and ``rm``."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ _containers_argument = click.argument("containers", metavar="CONTAINER...", narg
 
 
 class _DaemonError(SwarmError):
-    """``run`` and ``exec`` exit with 125 if the daemon fails, to distinguish it from the command."""
+    """A daemon failure in ``run`` or ``exec``, as opposed to a failure of the user's command."""
 
     exit_code = 125
 
@@ -111,8 +111,8 @@ def exit_code_125() -> Iterator[None]:
 def run(client: Client, argv: tuple[str, ...], **flags: Any) -> int:
     """Create and run a new container.
 
-    The container runs a program of this host, with its own writable files, network and hostname. To run an image, use
-    'docker run --network NAME IMAGE'.
+    The container runs a program of this host, with its own writable files, network and hostname. To
+    run an image, use 'docker run --network NAME IMAGE'.
 
     \b
     Example:

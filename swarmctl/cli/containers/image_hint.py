@@ -1,4 +1,4 @@
-"""Helps users of Docker who name an image where ``swarm`` expects a program of the host."""
+"""Detects an image name given where ``swarm`` expects a program on the host."""
 
 from __future__ import annotations
 
@@ -10,5 +10,5 @@ _REFERENCE: Final = re.compile(r"[a-z0-9][\w.:/@-]{0,400}", re.ASCII)
 
 
 def looks_like_image(word: str) -> bool:
-    """Return whether a word could be an image reference, and is no program of this host."""
+    """Return whether ``word`` resembles an image reference and is not a program on this host."""
     return _REFERENCE.fullmatch(word) is not None and shutil.which(word) is None

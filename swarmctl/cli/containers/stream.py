@@ -29,7 +29,7 @@ _Requests: TypeAlias = "queue.SimpleQueue[local_pb2.StreamRequest | None]"
 
 
 def terminal_size() -> tuple[int, int]:
-    """Return rows and columns."""
+    """Return the size of the terminal as (rows, columns)."""
     size = shutil.get_terminal_size()
     return size.lines, size.columns
 
@@ -47,7 +47,8 @@ def run_stream(
         call: ``AttachContainer``, ``ExecContainer`` or ``Exec.Run``.
         first: the first message of the stream.
         on_attached: called when output will no longer be lost.
-        remote: the call acknowledges input. Signals end this process and are not forwarded, because the other node may be silent.
+        remote: whether the command runs through ``Exec.Run``, which acknowledges input. Signals
+            then end this process instead of being forwarded, since the node may be unresponsive.
 
     Raises:
         UnavailableError: the daemon closed the stream before the command has ended.
@@ -87,7 +88,7 @@ def run_stream(
 
 
 def _write(stream: TextIO, data: bytes) -> None:
-    """Write all of the data, unbuffered, also to a pipe that its reader has made non-blocking."""
+    """Write all of ``data`` without buffering, even if the stream is a non-blocking pipe."""
     stream.flush()
     output = getattr(stream.buffer, "raw", stream.buffer)
     while data:
@@ -114,7 +115,7 @@ def _forward_stdin(requests: _Requests, stop: threading.Event, window: threading
 def _forwarded_signals(
     requests: _Requests, first: local_pb2.StreamOpen, *, remote: bool
 ) -> Iterator[None]:
-    """Forward signals to the command, and with a terminal also all keys and changes of its size."""
+    """Forward signals to the command and, on a terminal, raw keystrokes and size changes."""
     has_terminal = first.tty and sys.stdin.isatty()
     raw_terminal = has_terminal and first.stdin_open  # else nothing would read Ctrl-C
 
@@ -131,7 +132,7 @@ def _forwarded_signals(
 
     def restore_terminal(when: int) -> None:
         if raw_terminal:
-            with suppress(termios.error):  # it has hung up
+            with suppress(termios.error):  # the terminal has hung up
                 termios.tcsetattr(sys.stdin, when, settings)
 
     settings = termios.tcgetattr(sys.stdin) if raw_terminal else []

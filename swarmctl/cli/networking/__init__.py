@@ -1,1 +1,4 @@
-"""Commands for networks, endpoints, gossip and policies."""
+"""Commands for networks, endpoints, gossip and policies.
+
+Start at ``network``. ``flows`` and ``policy_check`` implement ``swarm flows`` and ``swarm policy``.
+"""

@@ -1,4 +1,4 @@
-"""``swarm endpoints``, ``attach`` and ``detach``, and ``swarm network connect``, ``disconnect`` and ``update``."""
+"""Commands that list, attach and detach network endpoints, and ``swarm network update``."""
 
 from __future__ import annotations
 
@@ -103,8 +103,8 @@ def attach(
 ) -> None:
     """Attach an existing network namespace to a network, and print the endpoint ID.
 
-    Something else must keep the namespace alive: a process in it, or a mount. Use 'swarm detach' with the
-    endpoint ID to detach it.
+    Something else must keep the namespace alive: a process in it, or a mount. Use 'swarm detach'
+    with the endpoint ID to detach it.
     """
     if bool(netns) == bool(pid):
         raise click.UsageError("specify either --netns or --pid")
@@ -212,7 +212,7 @@ def update_network(client: Client, name: str, **flags: Any) -> None:
 
 
 def _targets(added: Sequence[str], removed: Sequence[str]) -> dict[str, str]:
-    """Return the rules by target; those of one target in several options add up."""
+    """Map each target to its new rules, joining repeated targets. Removed targets map to ""."""
     targets = dict.fromkeys(removed, "")
     for text in added:
         target, _, rules = text.partition("=")

@@ -1,4 +1,4 @@
-"""``swarm flows`` and ``swarm policy``."""
+"""The ``swarm flows`` and ``swarm policy`` commands."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 FOLLOW_INTERVAL: Final = 1.0
 FOLLOW_TIMEOUT: Final = 4.0
-"""Seconds between two polls, and that a node has for its answer."""
+"""How long ``--follow`` waits for each node's response, in seconds."""
 
 _FILTERS: Final = ("client", "server", "name", "port", "verdict")
 _VERDICTS: Final = (ALLOWED, AUDITED, REFUSED)
@@ -68,8 +68,9 @@ def flows(
 ) -> None:
     """Show who connects to whom, on which port, how often, and whether the policy allowed it.
 
-    Connections are recorded on networks in audit or enforce mode, and for containers with outbound rules. The verdict
-    'audited' means that enforcing would have refused them. Run this on a manager to see all nodes.
+    Connections are recorded on networks in audit or enforce mode, and for containers with outbound
+    rules. The verdict 'audited' means that enforcing would have refused them. Run this on a manager
+    to see all nodes.
     """
     from swarmctl.flows.collect import Collector
 
@@ -132,10 +133,11 @@ def suggest(
 ) -> int:
     """Print the narrowest labels that allow the connections that were observed on NETWORK.
 
-    To adopt a policy, put the network into audit mode, let your services run for a while, add these labels to the stack
-    file, and switch to enforce mode.
+    To adopt a policy, put the network into audit mode, let your services run for a while, add these
+    labels to the stack file, and switch to enforce mode.
 
-    The exit status is 1 if flows are missing, or a rule cannot be written. The output then says why.
+    The exit status is 1 if flows are missing, or a rule cannot be written. The output then says
+    why.
     """
     from swarm.settings.policy import STACK_LABEL, Mode, mode_of
     from swarmctl.flows import stack_file
@@ -239,7 +241,7 @@ def _audit(network: str) -> str:
 
 
 def _why_nothing(observed: Observed, network_ids: Sequence[str] | None) -> str:
-    """Return a hint if none of the networks is recorded."""
+    """Return a hint to enable audit mode if all selected networks are open, otherwise ""."""
     from swarm.settings.policy import Mode, mode_of
 
     networks = [
@@ -254,7 +256,7 @@ def _why_nothing(observed: Observed, network_ids: Sequence[str] | None) -> str:
 
 
 def _warn(observed: Observed, warned: set[str]) -> set[str]:
-    """Print the gaps that are new, and return what identifies all of them."""
+    """Warn about gaps in the flow data that are not in ``warned``. Return the keys of all gaps."""
     # The text of a loss changes with each lost connection.
     gaps = {
         gap.text if gap.until is None else f"lost {gap.text.split()[0]} {gap.network_id}": gap
@@ -272,7 +274,7 @@ def _rows(
     filters: Mapping[str, list[str]],
     form: str,
 ) -> list[Row]:
-    """The table has one row for all addresses of a host name; other formats have the addresses, too."""
+    """Filter flows and convert them to rows. The table merges all addresses of a hostname."""
     from swarmctl.flows.collect import by_name
 
     found = [each for each in found if _passes(_row(each, names[each.key.network_id]), filters)]
@@ -318,7 +320,7 @@ def _row(flow: FlowFacts, network: str) -> Row:
 
 
 def _selector(kind: str, name: str) -> str:
-    """Return a name as rules write it."""
+    """Format the name of a client or server in the syntax of policy rules."""
     return f"{kind}:{name}" if kind == CONTAINER else name
 
 

@@ -1,4 +1,4 @@
-"""``swarm gossip`` and ``swarm rotate-keys``."""
+"""The ``swarm gossip`` and ``swarm rotate-keys`` commands."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ _QUEUE_PREFIX: Final = "queue."
 def gossip(client: Client, form: str) -> None:
     """Display the state of the gossip protocol on this node.
 
-    COMPARED is the time since this node's entries were compared with those of a member. LACKING is the number of
-    entries that the member did not have; they were sent again.
+    COMPARED is the time since this node's entries were compared with those of a member. LACKING is
+    the number of entries that the member did not have; they were sent again.
     """
     status = client.local.GossipStatus(local_pb2.GossipStatusRequest())
     members = [_member(each) for each in status.members]
@@ -75,7 +75,7 @@ def gossip(client: Client, form: str) -> None:
 
 
 def _fields(message: Message) -> dict[str, Any]:
-    """Return the fields of a message, with names in docker's spelling."""
+    """Convert a protobuf message to a dictionary with Docker-style CamelCase keys."""
     names = [field.name for field in message.DESCRIPTOR.fields]
     return {name.title().replace("_", ""): getattr(message, name) for name in names}
 

@@ -11,7 +11,7 @@ from swarmctl.cli.printing.output import natural
 
 
 def all_networks(client: Client) -> list[Network]:
-    """Return the networks that users see; on a worker, those in use on this host."""
+    """Return the user-visible networks, sorted by name. A worker returns only those it uses."""
     return sorted(
         (
             each

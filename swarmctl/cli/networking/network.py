@@ -1,4 +1,4 @@
-"""``swarm network``."""
+"""The ``swarm network`` commands."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def create(api: Api, name: str, **flags: Any) -> None:
 
 
 def _driver_options(flags: dict[str, Any]) -> dict[str, str]:
-    """Return the options of ``--opt``, and those that have a flag of their own."""
+    """Merge ``--opt`` with the driver options that have dedicated flags."""
     options = dict(flags["opt"])
     for key, name, value in (
         ("overswarm.multicast", "--multicast", flags["multicast"]),
@@ -271,7 +271,7 @@ def _remove_unused(api: Api, network_id: str) -> bool:
 
 
 def _parse_time(texts: list[str]) -> int | None:
-    """Return the time in ``until``, a timestamp or a duration before now, in nanoseconds."""
+    """Parse the ``until`` filter, a timestamp or an age, into nanoseconds since the epoch."""
     if not texts:
         return None
     if len(texts) > 1:

@@ -28,13 +28,13 @@ if TYPE_CHECKING:
 @option("--format, form", "Format output as 'json' or with a Go template")
 @click.pass_obj
 def check(host: str | None, stack: str, files: Sequence[str], strict: bool, form: str) -> int:
-    """Find policy settings that do not do what they seem to, in the cluster or in one STACK.
+    """Find ineffective or misleading policy settings, in the cluster or in one STACK.
 
-    Problems are mistyped labels, rules that match nobody, and rules that an open network or a published port makes
-    useless. Notes are settings that may be intended, such as audit mode.
+    Problems are mistyped labels, rules that match nobody, and rules that an open network or a
+    published port makes useless. Notes are settings that may be intended, such as audit mode.
 
-    With --compose-file, this checks the stack as it would be after a deployment, and changes nothing. That needs
-    Docker's client, but no cluster.
+    With --compose-file, this checks the stack as it would be after a deployment, and changes
+    nothing. That needs Docker's client, but no cluster.
 
     The exit status is 1 if there is a problem.
     """
@@ -53,7 +53,7 @@ def check(host: str | None, stack: str, files: Sequence[str], strict: bool, form
 
 
 def warn_before_deploying(host: str | None, arguments: Sequence[str], stdin: bytes) -> None:
-    """Print the warnings of ``docker stack deploy ARGUMENTS`` that the docker command does not print."""
+    """Print the warnings about a stack that ``docker stack deploy`` would not show."""
     from swarm.api import codec
     from swarm.model import ServiceSpec
     from swarm.reports.writers import sticky_warnings
@@ -62,7 +62,7 @@ def warn_before_deploying(host: str | None, arguments: Sequence[str], stdin: byt
 
     try:
         cluster = _cluster(host)
-    except SwarmError:  # the docker command says why
+    except SwarmError:  # the docker command will report the error
         return
     try:
         stack = read_stack(find_docker(), arguments, docker_environment(), stdin)
@@ -70,7 +70,8 @@ def warn_before_deploying(host: str | None, arguments: Sequence[str], stdin: byt
         print_warning(f"the stack's policy was not checked: {error}")
         return
     for finding in cluster.of_stack(stack):
-        if finding.kind != SERVICE or finding.name not in cluster.services:  # else it is updated
+        # The docker command itself prints the warnings for services that it updates.
+        if finding.kind != SERVICE or finding.name not in cluster.services:
             print_warning(str(finding))
     for name in sorted(stack.services.keys() - cluster.services.keys()):
         for warning in sticky_warnings(codec.decode(ServiceSpec, stack.services[name])):

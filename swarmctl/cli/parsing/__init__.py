@@ -1,1 +1,4 @@
-"""Options, their values, help texts and shell completion."""
+"""Parsing of command-line options, help layout and shell completion.
+
+Start at ``options``, which has the decorators and value types that all commands use.
+"""

@@ -18,7 +18,10 @@ Completer = Callable[[click.Context, click.Parameter, str], "list[CompletionItem
 
 
 def _completer(target: str, describe: Callable[[Any], tuple[str, str]]) -> Completer:
-    """Complete the names of the objects at ``target``; ``describe`` returns the name and a description of one."""
+    """Return a shell completer for the objects listed at the API path ``target``.
+
+    ``describe`` returns an object's name and description.
+    """
 
     def complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[CompletionItem]:
         from click.shell_completion import CompletionItem

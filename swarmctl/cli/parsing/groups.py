@@ -20,11 +20,14 @@ _ALIASES: Final = {"list": "ls", "remove": "rm"}
 
 
 class Group(click.Group):
-    """A group in which ``list`` stands for ``ls`` and ``remove`` for ``rm``, and flags accept ``=true`` and ``=false``.
+    """A command group with lazy loading and Docker's conventions.
+
+    ``list`` and ``remove`` are aliases of ``ls`` and ``rm``, and flags accept ``=true`` and
+    ``=false``.
 
     Args:
-        lazy: names of additional commands and where they are, such as ``swarmctl.cli.admin.node:node``. They are imported
-            only when they are used, so that the others start fast.
+        lazy: maps command names to import paths, such as ``swarmctl.cli.admin.node:node``. These
+            commands are imported on first use, to keep start-up fast.
         headings: the sections in which the help lists the commands.
         settings: as :class:`click.Group`.
     """
@@ -68,7 +71,10 @@ class Group(click.Group):
 
 
 def _without_flag_values(ctx: click.Context, command: click.Command, words: list[str]) -> list[str]:
-    """Rewrite ``--flag=true`` as ``--flag``, and drop ``--flag=false``: Docker accepts both, but click does not."""
+    """Rewrite ``--flag=true`` as ``--flag``, and drop ``--flag=false``.
+
+    Docker accepts both forms, but click does not.
+    """
     options = {
         name: param
         for param in command.params

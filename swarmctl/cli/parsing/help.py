@@ -9,13 +9,16 @@ from typing import Any
 import click
 
 Headings = Mapping[str, str]
-"""Each heading's names or patterns such as ``dns*``, separated by spaces. The first match counts."""
+"""Maps each help heading to space-separated names or patterns, such as ``dns*``.
+
+An entry appears under the first heading that matches it.
+"""
 
 
 def write_sections(
     formatter: click.HelpFormatter, rows: Iterable[tuple[str, tuple[str, str]]], headings: Headings
 ) -> None:
-    """Write named rows, each a term with its description, in the order of the patterns."""
+    """Write help entries under their headings. Each row is (name, (term, description))."""
     remaining = dict(rows)
     for heading, patterns in headings.items():
         section = [
@@ -30,7 +33,7 @@ def write_sections(
 
 
 class SectionedCommand(click.Command):
-    """A command whose help groups the options, by their long names without the dashes."""
+    """A command whose help groups the options under headings, matched by their long names."""
 
     def __init__(self, *, headings: Headings, **settings: Any) -> None:
         super().__init__(**settings)

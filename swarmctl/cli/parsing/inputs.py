@@ -1,4 +1,4 @@
-"""Environment variables from the command line and from files, as editors on any system save them."""
+"""Parses ``--env`` and ``--env-file``, accepting the common encodings and line endings."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ _SURPRISES: Final = (
     (r"\s$", "the spaces at its end"),
     (r"\s#", "the text after '#'"),
 )
-"""What Docker keeps in a value, but shells and Compose do not."""
+"""Patterns for text that Docker keeps in a variable's value, but shells and Compose strip."""
 
 
 def variable(text: str) -> str:
-    """Parse ``NAME=VALUE``, or ``NAME``, which takes its value from this process and stays bare if it has none.
+    """Parse an ``--env`` argument of the form ``NAME=VALUE`` or ``NAME``.
+
+    A bare name takes its value from our environment. If it is not set there, it is returned
+    unchanged.
 
     Raises:
         click.BadParameter: the name is empty.
@@ -35,16 +38,17 @@ def variable(text: str) -> str:
 
 
 def environment(files: Iterable[str], variables: Iterable[str]) -> list[str]:
-    """Return ``NAME=VALUE`` for the values of ``--env-file`` and ``--env``; the last value of a name wins."""
+    """Merge ``--env-file`` and ``--env`` into ``NAME=VALUE`` strings. The last value wins."""
     entries = [*(entry for file in files for entry in env_file(file)), *map(variable, variables)]
     return list({entry.partition("=")[0]: entry for entry in entries if "=" in entry}.values())
 
 
 def env_file(path: str) -> Iterator[str]:
-    """Yield the variables of a file in Docker's format, where quotes and trailing spaces are part of a value.
+    """Yield the variables in an env file. As in Docker, values keep quotes and trailing spaces.
 
     Raises:
-        click.BadParameter: the file is unreadable or malformed. The message names the line, but never a value.
+        click.BadParameter: the file is unreadable or malformed. The message names the line, but
+            never a value.
     """
     for number, raw in enumerate(re.split(r"\r\n|\r|\n", _read(path)), 1):
         line = raw.lstrip("\ufeff").lstrip()  # concatenated files have a byte order mark each

@@ -1,4 +1,4 @@
-"""Options that several commands share, and the values of options."""
+"""Shared option decorators, and parameter types such as durations and sizes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FORMAT_HELP: Final = (
 )
 
 BOOLEANS: Final = {"true": True, "t": True, "1": True, "false": False, "f": False, "0": False}
-"""Go's spellings, in lower case."""
+"""The Boolean literals that Go accepts, in lower case."""
 TURNED_OFF: Final = "swarm.turned_off"
 """Key in click's ``Context.meta``: the parameters that were given as ``--NAME=false``."""
 
@@ -39,7 +39,7 @@ _DURATION_PART: Final = re.compile(r"(\d{1,19}(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m
 
 
 def option(names: str, help_text: str, **settings: Any) -> Callable[[FunctionT], FunctionT]:
-    """Like :func:`click.option`, with ``names`` separated by commas; the default text is empty."""
+    """Declare a click option with comma-separated ``names``. Untyped options default to ""."""
     if settings.keys().isdisjoint({"type", "default", "multiple", "is_flag"}):
         settings |= {"default": "", "show_default": False}
     return click.option(*names.split(", "), help=help_text, **settings)
@@ -48,7 +48,7 @@ def option(names: str, help_text: str, **settings: Any) -> Callable[[FunctionT],
 def repeatable(
     names: str, help_text: str, metavar: str | None = None, **settings: Any
 ) -> Callable[[FunctionT], FunctionT]:
-    """Like :func:`option`, for one that can be given several times."""
+    """Declare an option that can be given several times."""
     return option(names, help_text, multiple=True, metavar=metavar, **settings)
 
 
@@ -57,7 +57,7 @@ def flag(names: str, help_text: str, **settings: Any) -> Callable[[FunctionT], F
 
 
 def switch(names: str, help_text: str) -> Callable[[FunctionT], FunctionT]:
-    """Like :func:`flag`, but the value is False only for ``--NAME=false``, and None if the flag is absent."""
+    """Declare a three-state flag: True if given, False for ``--NAME=false``, None if absent."""
     return flag(
         names,
         help_text,
@@ -66,7 +66,7 @@ def switch(names: str, help_text: str) -> Callable[[FunctionT], FunctionT]:
 
 
 def is_turned_off(ctx: click.Context, param: click.Parameter) -> bool:
-    """Return whether a flag was given as ``--NAME=false``; :class:`swarmctl.cli.parsing.groups.Group` notes this."""
+    """Return whether a flag was given as ``--NAME=false``, as recorded by its command group."""
     return param in ctx.meta.get(TURNED_OFF, ())
 
 
@@ -144,7 +144,7 @@ class _Duration(click.ParamType[int]):
 
 
 DURATION: Final = _Duration()
-"""A duration as in Go (``2160h0m0s``, ``1m30s``), in nanoseconds."""
+"""Parameter type that converts a Go duration, such as ``1m30s``, to nanoseconds."""
 
 
 class _Size(click.ParamType[int]):
@@ -160,7 +160,7 @@ class _Size(click.ParamType[int]):
 
 
 SIZE: Final = _Size()
-"""A number of bytes, such as ``512m`` or ``1.5g``."""
+"""Parameter type that converts a size, such as ``512m`` or ``1.5g``, to bytes."""
 
 
 class _Cpus(click.ParamType[int]):
@@ -175,7 +175,7 @@ class _Cpus(click.ParamType[int]):
 
 
 CPUS: Final = _Cpus()
-"""A number of CPUs, such as ``0.5``, in billionths."""
+"""Parameter type that converts a CPU count, such as ``0.5``, to billionths of a CPU."""
 
 
 class _Count(click.ParamType[int]):
@@ -207,7 +207,7 @@ class _KeyValue(click.ParamType[tuple[str, str]]):
 
 
 KEY_VALUE: Final = _KeyValue()
-"""``KEY=VALUE`` as a pair; ``KEY`` alone has an empty value."""
+"""Parameter type that splits ``KEY=VALUE`` into a pair. A bare ``KEY`` has an empty value."""
 
 
 def csv_fields(text: str) -> list[tuple[str, str]]:
@@ -230,7 +230,10 @@ def put(target: dict[str, Any], keys: Sequence[str], value: object) -> None:
 
 
 def parse_time(text: str) -> int:
-    """Return nanoseconds since the epoch for a Unix time, an ISO 8601 time (local unless it has a zone), or a duration before now."""
+    """Parse a point in time into nanoseconds since the epoch.
+
+    It may be a Unix time, an ISO 8601 time (local unless it has a zone), or a duration before now.
+    """
     from datetime import datetime
 
     if found := re.fullmatch(r"(\d{1,12})(?:\.(\d{1,9}))?", text, re.ASCII):
@@ -265,7 +268,10 @@ def parse_filters(texts: Iterable[str], *, known: Iterable[str]) -> dict[str, li
 def list_options(
     *filters: str, no_trunc: bool = False, quiet: str = "Only display IDs"
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Add ``--format``, ``--quiet``, ``--no-trunc`` and ``--filter``, passed as one argument ``options``."""
+    """Add ``--format``, ``--quiet``, ``--no-trunc`` and ``--filter`` to a list command.
+
+    The command receives them in a single ``options`` argument.
+    """
 
     def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(command)

@@ -1,4 +1,4 @@
-"""Published ports in docker's syntax."""
+"""Parses and formats published ports in Docker's syntax."""
 
 from __future__ import annotations
 
@@ -11,7 +11,11 @@ import click
 from swarm.errors import InvalidArgumentError
 
 Port = dict[str, Any]
-"""A ``PortConfig`` of the Docker API. If it is restricted, it also has ``Addresses``, which belong into a label."""
+"""A ``PortConfig`` of the Docker API.
+
+A port that is restricted to certain host addresses has an extra ``Addresses`` key, which must be
+moved to a label.
+"""
 
 MAX_SERVICE_PORTS: Final = 1024
 
@@ -25,7 +29,9 @@ _LONG_FORM_KEYS: Final = frozenset({"target", "published", "protocol", "mode", "
 
 
 def container_ports(text: str) -> list[str]:
-    """Parse ``[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]``, with single ports or ranges; ADDRESS may be a prefix.
+    """Parse a container's ``--publish`` value: ``[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]``.
+
+    The ports may be ranges, and the address may be a prefix.
 
     Returns:
         ``[ADDRESS:]PUBLISHED:TARGET/PROTOCOL`` for each port.
@@ -47,7 +53,11 @@ def show_container_port(text: str) -> str:
 
 
 def service_ports(texts: Iterable[str]) -> tuple[Port, ...]:
-    """Parse ``[[PREFIX:]PUBLISHED:]TARGET[/PROTOCOL]`` or ``published=PORT,target=PORT,protocol=,mode=,address=``."""
+    """Parse a service's ``--publish`` values, in the short or the long syntax.
+
+    The short one is ``[[PREFIX:]PUBLISHED:]TARGET[/PROTOCOL]``. The long one is
+    ``published=PORT,target=PORT,protocol=,mode=,address=``.
+    """
     ports: list[Port] = []
     for text in texts:
         if "=" in text:
@@ -121,7 +131,7 @@ def _config(protocol: str, target: int, published: int, mode: str) -> Port:
 
 
 def matches_target(port: Mapping[str, Any], text: str) -> bool:
-    """Return whether a value of ``--publish-rm`` selects a port. It has the syntax of ``--publish``."""
+    """Return whether a port matches a ``--publish-rm`` value, written as for ``--publish``."""
     return any(
         (port["TargetPort"], port["Protocol"]) == (wanted["TargetPort"], wanted["Protocol"])
         and wanted["PublishedPort"] in {0, port.get("PublishedPort")}

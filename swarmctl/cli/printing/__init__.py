@@ -1,1 +1,4 @@
-"""Tables, JSON, templates and progress indicators."""
+"""Command output: tables, JSON, Go templates and progress indicators.
+
+Start at ``output``. The ``compat_*`` modules reproduce the output of release 0.2.
+"""

@@ -17,7 +17,7 @@ _PROTOCOLS: Final = ("tcp", "udp", "sctp")
 
 
 def is_selected() -> bool:
-    """Return whether the environment asks for this output; an unknown value is an error."""
+    """Return whether ``SWARM_OUTPUT`` selects the 0.2 format. Raise if its value is unknown."""
     release = os.environ.get(VARIABLE, "")
     if release != "0.2" and release not in _CURRENT:
         raise InvalidArgumentError(
@@ -28,7 +28,7 @@ def is_selected() -> bool:
 
 
 def port_ranges(ports: Iterable[Mapping[str, Any]]) -> Iterator[tuple[str, list[int], list[int]]]:
-    """Yield the protocol, published ports and targets of each run in which both are consecutive."""
+    """Group consecutive port mappings, yielding (protocol, published ports, target ports)."""
     ports = sorted(ports, key=lambda port: (port.get("PublishedPort", 0), port["TargetPort"]))
     for protocol in _PROTOCOLS:
         numbers: list[int] = []

@@ -1,4 +1,7 @@
-"""``--format`` in release 0.2: maps keep their order, and strings are counted in characters."""
+"""The ``--format`` template behaviour of release 0.2.
+
+Maps keep their order, and string lengths are counted in characters.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ class _Map(Stringer, dict[str, Any]):
 
 
 def untyped(value: Any) -> Any:
-    """Return a JSON value for templates."""
+    """Prepare a JSON value for a 0.2 template, without applying Docker's Go types."""
     if isinstance(value, Mapping):
         return _Map({key: untyped(item) for key, item in value.items()})
     return list(map(untyped, value)) if isinstance(value, list | tuple) else value
@@ -56,4 +59,4 @@ FUNCTIONS: Final[Mapping[str, Callable[..., Any]]] = {
     "join": lambda items, separator: str(separator).join(map(_text, items)),
     "printf": _printf,
 }
-"""The functions whose results have changed since."""
+"""The 0.2 versions of the template functions that behave differently in later releases."""

@@ -1,6 +1,7 @@
-"""Gives an object of the API the Go types that ``docker inspect --format`` sees.
+"""Emulates the Go types that templates operate on in ``docker inspect --format``.
 
-JSON omits empty fields and has no times or durations, so a template would otherwise fail or print other values.
+JSON omits empty fields and has no times or durations, so a template would otherwise fail or print
+other values.
 """
 
 from __future__ import annotations
@@ -18,12 +19,12 @@ from swarmctl.text import go_time
 
 _UNITS: Final = ((10**9, "s"), (10**6, "ms"), (10**3, "µs"), (1, "ns"))
 _OPTIONAL_DURATIONS: Final = frozenset({"ContainerSpec", "RestartPolicy"})
-"""Forms whose durations are pointers."""
+"""Docker types whose duration fields are pointers, and therefore nil when unset."""
 _OTHER_ZEROS: Final[Mapping[str, dict[str, Any]]] = {
     "Service": {"ServiceStatus": NIL},
     "TaskSpec": {"Runtime": "", "PluginSpec": NIL},
 }
-"""Fields of Docker's types that SwarmKit's messages lack."""
+"""Zero values for the fields that Docker's types have but SwarmKit's messages lack."""
 
 
 class _Time(Stringer, str):
@@ -50,7 +51,7 @@ class _Version(Stringer, Struct):
 
 class _Map(dict[str, Any]):
     def __missing__(self, key: str) -> None:
-        """Go prints ``<no value>`` for it."""
+        """Return None for a missing key, which templates print as ``<no value>``."""
 
 
 class _NilMap(Nil, _Map):
@@ -63,12 +64,15 @@ class _NilSlice(Nil, list[Any]):
 
 class _Network(dict[str, Any]):
     def __missing__(self, key: str) -> Any:
-        """Its JSON and its Go type spell the id differently, and JSON may omit the others."""
+        """Provide Go's spelling ``ID`` for ``Id``, and nil for fields that the JSON may omit."""
         return {"ID": self["Id"], "Peers": _NilSlice(), "Services": _NilMap()}[key]
 
 
 def typed(kind: str, value: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return an object for templates; ``kind`` is ``Node``, ``Service``, ``Network``, ``Secret`` or ``Config``."""
+    """Wrap an API object in Go-like types for use in templates.
+
+    ``kind`` is ``Node``, ``Service``, ``Network``, ``Secret`` or ``Config``.
+    """
     if kind != "Network":
         return _struct(kind, "", value)
     ipam = value.get("IPAM") or {}
@@ -87,7 +91,10 @@ def _map(value: Mapping[str, Any] | None) -> _Map:
 
 
 def _fields(form: str, message: str = "") -> Iterator[tuple[str, FieldDescriptor | None, str]]:
-    """Yield the keys of a form with their fields and entries; for a group of fields, with None and its form."""
+    """Yield (JSON key, protobuf field, ``FORMS`` entry) for each field of a Docker type.
+
+    A nested group of fields is yielded as (JSON key, None, name of the group's type).
+    """
     pool = objects_pb2.DESCRIPTOR.pool
     descriptor = pool.FindMessageTypeByName(f"docker.swarmkit.v1.{message or form}")
     by_name = {field.name.replace("_", ""): field for field in descriptor.fields}
@@ -105,7 +112,7 @@ def _fields(form: str, message: str = "") -> Iterator[tuple[str, FieldDescriptor
 
 
 def _struct(form: str, message: str, value: Mapping[str, Any]) -> Struct:
-    """Convert the keys that Docker has; ours stay as they are."""
+    """Convert a JSON object to a Go-like struct, leaving Overswarm's extra keys unchanged."""
     result = _Version(value) if form == "Version" else Struct(value)
     result.zeros = dict(_zeros(form, message)) | _OTHER_ZEROS.get(form, {})
     for key, field, entry in _fields(form, message):

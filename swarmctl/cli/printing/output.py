@@ -24,28 +24,28 @@ _NANOSECONDS: Final = 1_000_000_000
 _NOT_IN_HEADINGS: Final = ("json", "split", "join", "title", "lower", "upper", "truncate")
 
 _CONTROL: Final = rb"\x1b(?!\[[\d;]*m)|[\x00-\x08\x0b\x0c\x0e-\x1a\x1c-\x1f\x7f]|\xc2[\x80-\x9f]"
-"""Control characters in UTF-8, except for tabs, line breaks and the beginning of a colour."""
+"""Pattern for control characters in UTF-8, other than tabs, line breaks and colour codes."""
 
 
 def go_time(text: str) -> str:
-    """Return a time of the API as lists and properties show it."""
+    """Format an API timestamp for display, as Go prints times."""
     return text if legacy.is_selected() else swarmctl.text.go_time(text)
 
 
 def natural(name: str) -> list[Any]:
-    """Return the key by which lists are sorted."""
+    """Return a key for natural sorting, in which ``w2`` precedes ``w10``."""
     return swarmctl.text.natural(name.lower() if legacy.is_selected() else name)
 
 
 def columns(*names: str, **headings: str) -> dict[str, str]:
-    """Return headings for the fields of a table: those given, or the name as words in capitals."""
+    """Map field names to column headings. The default heading is the name in upper case."""
     return {name: headings.get(name, _heading(name)) for name in names}
 
 
 def print_list(
     rows: Sequence[Row], columns: Mapping[str, str], *, form: str, quiet: str = ""
 ) -> None:
-    """Print a list.
+    """Print rows as a table, as JSON lines or with a Go template.
 
     Args:
         rows: mappings of field names to values.
@@ -68,7 +68,7 @@ def print_list(
 
 
 def _print_with_template(rows: Sequence[Row], columns: Mapping[str, str], form: str) -> None:
-    from swarm.docker import template  # only here, because it takes long to load
+    from swarm.docker import template  # slow to import
 
     pattern = form.replace("\\t", "\t").replace("\\n", "\n")
     if not is_table(form):
@@ -90,7 +90,7 @@ def is_table(form: str) -> bool:
 
 
 class Labels(str):
-    """The labels in a row, as ``a=1,b=2``. Templates get one of them with ``.Label "a"``."""
+    """Labels formatted as ``a=1,b=2``. Templates can look up a single one with ``.Label "a"``."""
 
     __slots__ = ("by_key",)
     by_key: Mapping[str, str]
@@ -102,7 +102,7 @@ class Labels(str):
 
 
 class _Listed(dict[str, Any]):
-    """A row, as templates see it."""
+    """A row that also provides the ``.Label`` function to templates."""
 
     def __missing__(self, key: str) -> Callable[[str], str]:
         labels = self.get("Labels")
@@ -116,7 +116,10 @@ def _label_heading(key: str) -> str:
 
 
 def print_objects(objects: Sequence[Row], *, form: str, kind: str = "") -> None:
-    """Print objects as a JSON array, or each of them with a template; ``kind`` is for those of Docker's API."""
+    """Print objects as a JSON array, or render each one with a template.
+
+    For Docker API objects, ``kind`` names the Go type that the template sees.
+    """
     if form in {"", "json"}:
         print(json.dumps(list(objects), indent=None if form else 4))
         return
@@ -139,7 +142,7 @@ def _render(pattern: str, value: Row) -> str:
 
 
 def print_properties(properties: Iterable[tuple[str, str]]) -> None:
-    """Print names and values below each other, without those that are empty."""
+    """Print aligned ``name: value`` lines, skipping empty values."""
     shown = [(f"{name}:", value) for name, value in properties if value]
     width = max(len(name) for name, _ in shown) + 1
     for name, value in shown:
@@ -148,12 +151,12 @@ def print_properties(properties: Iterable[tuple[str, str]]) -> None:
 
 
 def harmless(data: bytes) -> bytes:
-    """Return output of a container or another node in which colours are the only commands to the terminal."""
+    """Replace the terminal control codes in untrusted output with ``?``, except for colours."""
     return re.sub(_CONTROL, b"?", data)
 
 
 def print_error(text: str) -> None:
-    """Print an error, perhaps with the words of another node."""
+    """Print an error to stderr, sanitising it because it may quote another node."""
     print(harmless(f"Error: {text}".encode()).decode(), file=sys.stderr)
 
 
@@ -162,7 +165,7 @@ def print_warning(text: str) -> None:
 
 
 def _echo(text: str) -> None:
-    """Print a text as it is, unless it could change the terminal."""
+    """Print a string, neutralising control codes if stdout is a terminal."""
     text = text.encode(errors="replace").decode()  # a template may cut a character in two
     print(harmless(text.encode()).decode() if sys.stdout.isatty() else text)
 
@@ -187,7 +190,7 @@ def _print_table(rows: Iterable[Iterable[str]]) -> None:
 
 
 def timestamp(text: str) -> int:
-    """Parse what :func:`rfc3339` returns, up to microseconds; times before 1970 are negative."""
+    """Parse an RFC 3339 time into nanoseconds since the epoch, with microsecond precision."""
     since_epoch = datetime.fromisoformat(text) - datetime.fromtimestamp(0, UTC)
     return since_epoch // timedelta(microseconds=1) * 1000
 
@@ -220,14 +223,15 @@ def ago(seconds: float) -> str:
 
 
 def since(nanoseconds: int) -> str:
-    """Return the time since then, as docker does."""
+    """Format the time elapsed since a timestamp in Docker's style, such as ``3 hours``."""
     return ago(max(0.0, time.time() - nanoseconds / _NANOSECONDS))
 
 
 def show_ports(ports: Iterable[Row], mode: str) -> str:
-    """Return a service's ports in one mode (``ingress`` or ``host``), in docker's form ``*:8080->80/tcp``.
+    """Format a service's ``ingress`` or ``host`` ports in Docker's style: ``*:8080->80/tcp``.
 
-    Consecutive ports are shown as ranges. A port with ``Addresses`` has these in place of the asterisk.
+    Consecutive ports are shown as ranges. A port with ``Addresses`` has these in place of the
+    asterisk.
     """
     by_address: dict[str, list[Row]] = {}
     for port in ports:
@@ -242,7 +246,7 @@ def show_ports(ports: Iterable[Row], mode: str) -> str:
 
 
 def show_task_ports(ports: Iterable[Row]) -> str:
-    """Return the ports of a task on its host, for which docker has no ranges."""
+    """Format the host ports of a task. As in Docker, they are not merged into ranges."""
     if legacy.is_selected():
         return show_ports(ports, "host")
     return ",".join(
@@ -257,7 +261,7 @@ def _addresses(port: Row) -> list[str]:
 
 
 def _ranges(ports: Iterable[Row]) -> Iterator[tuple[str, list[int], list[int]]]:
-    """Join consecutive published ports whose targets are consecutive too, or the same."""
+    """Group consecutive published ports whose target ports are consecutive or identical."""
     groups: list[tuple[str, list[int], list[int]]] = []
     for protocol, published, target in sorted(
         (port["Protocol"], port.get("PublishedPort", 0), port.get("TargetPort", 0))
@@ -278,7 +282,7 @@ def _range(numbers: Sequence[int]) -> str:
 
 
 def short_image(image: str) -> str:
-    """Return an image as docker's lists show it: with a tag, it loses its digest and the default registry."""
+    """Strip the digest and default registry from a tagged image, as Docker does in lists."""
     name = image.partition("@")[0]
     if legacy.is_selected() or name.startswith("/") or ":" not in name.rpartition("/")[2]:
         return image
@@ -286,9 +290,9 @@ def short_image(image: str) -> str:
 
 
 def matches(filters: Mapping[str, Sequence[str]], tests: Mapping[str, FilterTest]) -> bool:
-    """Return whether an object passes the filters, each of which has a test.
+    """Return whether an object passes all filters, given a test function for each filter name.
 
-    Of several values for one filter, one must pass the test; for labels, all of them.
+    If a filter has several values, one must match. For label filters, all must match.
     """
     return all(
         (all if "label" in name else any)(map(tests[name], values))
@@ -297,7 +301,7 @@ def matches(filters: Mapping[str, Sequence[str]], tests: Mapping[str, FilterTest
 
 
 def has_label(labels: Mapping[str, str]) -> FilterTest:
-    """Return a test for ``KEY`` or ``KEY=VALUE``."""
+    """Return a function that tests ``labels`` against a ``KEY`` or ``KEY=VALUE`` filter."""
 
     def test(text: str) -> bool:
         key, separator, value = text.partition("=")
@@ -323,5 +327,5 @@ class ListOptions(NamedTuple):
         return text if self.no_trunc else text[:ID_LENGTH]
 
     def print(self, rows: Sequence[Row], columns: Mapping[str, str], *, key: str = "ID") -> None:
-        """Print the rows; with ``--quiet`` only the field ``key``."""
+        """Print the rows, or only their ``key`` field if ``--quiet`` was given."""
         print_list(rows, columns, form=self.form, quiet=key if self.quiet else "")

@@ -11,7 +11,7 @@ from swarmctl.cli.printing.output import print_warning
 
 
 class ProgressLine:
-    """Shows the current step of a long operation on standard error: with a spinner on a terminal, otherwise as a line."""
+    """Shows an operation's current step on stderr, with a spinner if that is a terminal."""
 
     def __init__(self) -> None:
         from rich.console import Console

@@ -25,7 +25,7 @@ _COLUMNS: Final = columns(
     "ID", "Name", "Image", "Node", "DesiredState", "CurrentState", "Error", "Ports"
 )
 ENDED: Final = frozenset({"shutdown", "failed", "rejected", "remove", "orphaned"})
-"""Desired states of tasks that do not run any more, or shall end."""
+"""Desired states of tasks that have stopped or are being stopped."""
 
 
 def print_tasks(
@@ -35,7 +35,7 @@ def print_tasks(
     *,
     resolve: bool = True,
 ) -> None:
-    """Print tasks, the newest of each slot first and the previous ones below it. Without ``resolve``, IDs replace names."""
+    """Print tasks grouped by slot, newest first. If ``resolve`` is false, show IDs for names."""
     rows, seen = [], set()
     indents = options.form == "table" if legacy.is_selected() else is_table(options.form)
     for task in sorted(tasks, key=lambda task: _order(task, _name(task, resolve=resolve))):

@@ -1,4 +1,7 @@
-"""The options of ``swarm service create`` and ``update`` that set the labels of :mod:`swarm.settings.addressing`."""
+"""Service options for fixed addresses, DNS records and published ports.
+
+The settings are stored in the labels described in :mod:`swarm.settings.addressing`.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from swarmctl.cli.services.values import Json
 
 
 def addressing_options(*, for_update: bool) -> Iterator[Any]:
-    """Yield the options, for :func:`~swarmctl.cli.parsing.options.add_options`."""
+    """Yield the decorators for ``--vip``, ``--slot-address``, ``--srv`` and ``--discovery``."""
     change = " (replaces all; '' for none)" if for_update else ""
     yield repeatable("--vip", f"Fix the virtual address on one network{change}", "ADDRESS")
     for name, noun, metavar, removed_by in (
@@ -36,7 +39,7 @@ def addressing_options(*, for_update: bool) -> Iterator[Any]:
 
 
 def apply_addressing(spec: Json, flags: Mapping[str, Any], suffix: str) -> None:
-    """Change the labels of a spec; ``suffix`` ends the names of the options that add something."""
+    """Store the addressing options in a spec's labels. ``suffix`` is ``-add`` for an update."""
     changes = {f"{ADDRESS}.{slot}": "" for slot in flags.get("--slot-address-rm", ())}
     for name in flags.get("--srv-rm", ()):
         changes |= dict.fromkeys(_srv_keys(name), "")
@@ -55,7 +58,7 @@ def apply_addressing(spec: Json, flags: Mapping[str, Any], suffix: str) -> None:
     if flags["--discovery"]:
         changes[DISCOVERY] = "early" if flags["--discovery"] == "early" else ""
     for key, value in changes.items():
-        if value:  # managers would only warn of a label that is no setting
+        if value:  # the managers would only warn about an invalid label
             addressing.check_setting(key, value)
     _change_labels(spec, changes)
 
@@ -93,7 +96,10 @@ def edit_ports(spec: Json, added: Sequence[str], removed: Sequence[str]) -> None
 
 
 def _stays(spec: Json, port: Port, text: str) -> bool:
-    """Return whether a port stays after ``--publish-rm``. With addresses, that removes only these."""
+    """Apply a ``--publish-rm`` value to a port, and return whether it remains published.
+
+    If the value includes addresses, only those addresses are removed.
+    """
     if not matches_target(port, text):
         return True
     if not (given := service_ports([text])[0].get("Addresses")):
@@ -114,9 +120,10 @@ def _drop_unused_labels(spec: Json, ports: Sequence[Port]) -> None:
 
 
 def _drop_unused_lists(spec: Json, ports: Sequence[Port], new: Sequence[Port]) -> None:
-    """Remove the client lists of removed ports, unless a new port may have been meant to get them.
+    """Remove the allowlists of removed ports, unless a port is being added without one.
 
-    The managers then refuse the update, instead of opening a port that has only been renumbered.
+    That port may be the old one with a new number. Keeping the unused allowlist makes the managers
+    reject the update, instead of opening the port to everyone.
     """
     labels = spec.get("Labels") or {}
     if all(allowlists.key_of(labels, *number_and_protocol(port)) for port in new):
@@ -149,7 +156,7 @@ def _label(port: Port) -> str:
 
 
 def _srv_keys(name: str) -> tuple[str, ...]:
-    """Return the labels that mean a named port; TCP may be left out."""
+    """Return the possible label keys of an SRV port name. The ``/tcp`` suffix is optional."""
     short = name.removesuffix("/tcp")
     return (f"{SRV}.{name}",) if "/" in short else (f"{SRV}.{short}", f"{SRV}.{short}/tcp")
 
@@ -162,7 +169,7 @@ def _pair(text: str, form: str, name: str) -> tuple[str, str]:
 
 
 def _change_labels(spec: Json, changes: Mapping[str, str]) -> None:
-    """Set labels; an empty value removes one."""
+    """Apply label changes to a spec. An empty value removes the label."""
     if changes:
         kept = {
             key: value for key, value in (spec.get("Labels") or {}).items() if key not in changes

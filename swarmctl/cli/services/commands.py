@@ -1,4 +1,4 @@
-"""``swarm service``."""
+"""The ``swarm service`` command group and its simpler commands."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def set_replicas(spec: Row, replicas: int) -> None:
 def send_update(
     api: Api, service: Row, headers: Mapping[str, str] | None = None, **query: str
 ) -> None:
-    """Store the spec of a service that was read from the API, and print the API's warnings."""
+    """Send a service's modified spec back to the API, and print any warnings."""
     version = service["Version"]["Index"]
     target = path("services", service["ID"], "update", version=version, **query)
     print_warnings(api.call("POST", target, service["Spec"], headers) or {})

@@ -1,4 +1,4 @@
-"""The options of ``swarm service create`` and ``update`` for devices and privileges, which are labels."""
+"""Service options for devices and privileged mode, which are stored as labels."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from swarmctl.cli.parsing.options import repeatable, switch
 
 
 def device_options(*, for_update: bool) -> list[Any]:
-    """Return the options for :func:`swarmctl.cli.parsing.options.add_options`."""
+    """Return the option decorators for ``--device`` and ``--privileged``."""
     name = "--device-add" if for_update else "--device"
     return [
         repeatable(name, "Add a device of the node", "PATH[:TARGET][:rwm]"),
@@ -22,7 +22,7 @@ def device_options(*, for_update: bool) -> list[Any]:
 
 
 def edit_devices(spec: dict[str, Any], flags: Mapping[str, Any], suffix: str) -> None:
-    """Apply the options to a spec; ``suffix`` ends the name of the one that adds."""
+    """Store the device options in a spec's labels. ``suffix`` is ``-add`` for an update."""
     added, removed = flags.get(f"--device{suffix}", ()), flags.get("--device-rm", ())
     if not added and not removed and flags["--privileged"] is None:
         return

@@ -1,4 +1,4 @@
-"""``swarm service create`` and ``update``."""
+"""The ``swarm service create`` and ``swarm service update`` commands."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ _HEADINGS: Final = {
 
 
 def _options(*, for_update: bool) -> list[Any]:
-    """Return the options that both commands have, for :func:`add_options`."""
+    """Return the option decorators that ``create`` and ``update`` share."""
     options = [
         option(
             "--replicas", "Number of tasks" + ("" if for_update else " (default 1)"), type=COUNT
@@ -111,8 +111,8 @@ def _collection_options(*, for_update: bool) -> Iterator[Any]:
 def create(api: Api, command: tuple[str, ...], wait: bool, quiet: bool, **values: Any) -> None:
     """Create a new service.
 
-    With --image, tasks are containers of Docker or Podman, and COMMAND replaces the command of the image. Without it,
-    tasks run COMMAND from the files of their node.
+    With --image, tasks are containers of Docker or Podman, and COMMAND replaces the command of the
+    image. Without it, tasks run COMMAND from the files of their node.
 
     \b
     Examples:
@@ -188,7 +188,7 @@ def _resolve(api: Api, kind: str, name: str) -> str:
     try:
         found = api.get(path(f"{kind}s", name, scope="swarm"))
     except NotFoundError:
-        if kind == "network" and name in _LOCAL_NETWORKS:  # the API knows them by name
+        if kind == "network" and name in _LOCAL_NETWORKS:  # the API resolves these names
             return name
         raise
     return str(found.get("ID") or found["Id"])

@@ -1,4 +1,4 @@
-"""``swarm service exec``."""
+"""The ``swarm service exec`` command, which runs a command in a task on any node."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ def exec_(
 ) -> int:
     """Execute a command in a task on any node.
 
-    TASK is SERVICE.SLOT, SERVICE.NODE, the ID of a task, or the name of a service with one task. If this command is
-    interrupted, the command in the task and its children get SIGHUP.
+    TASK is SERVICE.SLOT, SERVICE.NODE, the ID of a task, or the name of a service with one task. If
+    this command is interrupted, the command in the task and its children get SIGHUP.
     """
     if tty and interactive and not sys.stdin.isatty():
         raise InvalidArgumentError("the input is not a terminal: omit -t")

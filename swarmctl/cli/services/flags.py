@@ -1,7 +1,8 @@
-"""The options of ``swarm service create`` and ``update``, and the fields of the service spec that they set.
+"""Tables that map the options of ``service create`` and ``update`` to service spec fields.
 
-Both commands are generated from these tables. Paths are those of the Docker API, with two abbreviations: ``Task`` is
-``TaskTemplate``, and ``Container`` is its ``ContainerSpec``, or its ``ProcessSpec`` if the service has no image.
+Both commands are generated from these tables. Paths are those of the Docker API, with two
+abbreviations: ``Task`` is ``TaskTemplate``, and ``Container`` is its ``ContainerSpec``, or its
+``ProcessSpec`` if the service has no image.
 """
 
 from __future__ import annotations
@@ -19,14 +20,17 @@ from swarmctl.cli.services import values
 from swarmctl.cli.services.mounts import mount
 
 PROCESS_FIELDS: Final = frozenset({"Args", "Env", "Dir", "Hostname", "User", "ReadOnly", "Mounts"})
-"""The fields of ``Container`` that services without an image have."""
+"""The container fields that also apply to services without an image."""
 
 PORTS: Final = "EndpointSpec.Ports"
-"""Published ports have labels too, so :mod:`swarmctl.cli.services.addressing` edits them."""
+"""Path of the published ports in a service spec.
+
+:mod:`swarmctl.cli.services.addressing` edits them, together with their labels.
+"""
 
 
 class Setting(NamedTuple):
-    """An option with one value, which has the same name in both commands. The type ``bool`` makes it a flag."""
+    """A service option that sets a single spec field. The type ``bool`` makes it a flag."""
 
     names: str
     path: str
@@ -39,13 +43,16 @@ def _same(value: Any) -> Any:
 
 
 class Collection(NamedTuple):
-    """A list or map: ``--NAME`` in ``create``, and ``--NAME-add`` and ``--NAME-rm`` in ``update``.
+    """A service option that edits a list or map in the spec.
+
+    It is ``--NAME`` in ``create``, and ``--NAME-add`` and ``--NAME-rm`` in ``update``.
 
     Attributes:
         noun: what the help calls an entry.
         parse: returns the entry for a value, or a list of entries. The entries of a map are pairs.
         key: an added entry replaces those with the same key.
-        removes: whether the value of ``--NAME-rm`` selects an entry. By default, it is compared with the key.
+        removes: whether the value of ``--NAME-rm`` selects an entry. By default, it is compared
+            with the key.
         removed_by: the metavar of ``--NAME-rm``, if it differs.
     """
 

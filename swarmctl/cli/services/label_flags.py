@@ -1,4 +1,4 @@
-"""The options of ``swarm service create`` and ``update`` that each set one label for the scheduler."""
+"""Service options for sticky slots and job schedules, each of which sets one label."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _LABELS: Final = {
 
 
 def label_options() -> list[Any]:
-    """Return the options for :func:`swarmctl.cli.parsing.options.add_options`."""
+    """Return the option decorators for ``--sticky`` and the ``--schedule`` options."""
     return [
         switch("--sticky", "Keep each replica on the node that has its volumes"),
         option(
@@ -36,7 +36,7 @@ def label_options() -> list[Any]:
 
 
 def edit_labels(spec: dict[str, Any], flags: Mapping[str, Any]) -> None:
-    """Apply the options to a spec."""
+    """Store ``--sticky`` and the ``--schedule`` options in a spec's labels."""
     for name, key in _LABELS.items():
         if (value := flags.get(name)) is not None:
             text = str(value).lower() if isinstance(value, bool) else value

@@ -1,4 +1,4 @@
-"""``swarm service logs``."""
+"""The ``swarm service logs`` command."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from swarmctl.cli.printing.output import ID_LENGTH, harmless
 from swarmctl.cli.views import hostname
 
 _FRAME: Final = struct.Struct(">BxxxL")
-"""Stream and length of what follows, see :mod:`swarm.docker.frames`."""
+"""Header of a log frame: stream number and payload length. See :mod:`swarm.docker.frames`."""
 
 _STDERR: Final = 2
 _TASK: Final = b"com.docker.swarm.task.id"
@@ -76,7 +76,7 @@ def logs(
 
 
 def _selected(api: Api, name: str) -> tuple[str, Any]:
-    """Return what a user means: a service or a task, and the word for it in paths."""
+    """Look up a service or task. Return its collection (``services`` or ``tasks``) and JSON."""
     for kind in ("services", "tasks"):
         try:
             return kind, api.get(path(kind, name))
@@ -96,7 +96,7 @@ def _lines(answer: BinaryIO, *, tty: bool) -> Iterator[tuple[int, bytes]]:
 
 
 class _Prefixes:
-    """Replaces the ids before each line by the names of task and node."""
+    """Replaces the IDs at the start of each log line with the task and node names."""
 
     def __init__(self, api: Api, length: int | None) -> None:
         self._api = api
@@ -105,7 +105,7 @@ class _Prefixes:
 
     def replace(self, line: bytes, *, timestamps: bool) -> bytes:
         *moment, details, text = line.split(b" ", 1 + timestamps)
-        if _TASK not in details:  # an error of the server
+        if _TASK not in details:  # an error message from the server
             return line
         # With a terminal, the parts of a long line arrive together, each with the prefix.
         text = text.replace(b" ".join((*moment, details, b"")), b"")
@@ -132,7 +132,7 @@ def _tail(text: str) -> str:
 
 
 def _since(text: str) -> str:
-    """Return a time in seconds since the epoch."""
+    """Convert the value of ``--since`` to seconds since the epoch."""
     if not text:
         return "0"
     seconds, fraction = divmod(max(parse_time(text), 0), 10**9)

@@ -1,4 +1,4 @@
-"""The value of ``--mount``, such as ``type=bind,source=/srv,target=/data,readonly``.
+"""Parses ``--mount`` values, such as ``type=bind,source=/srv,target=/data,readonly``.
 
 Source: docker/cli ``opts/mount.go``.
 """
@@ -44,7 +44,7 @@ _MAPS: Final = {
 
 
 def mount(text: str) -> dict[str, Any]:
-    """Return a mount as the Docker API describes it.
+    """Parse a ``--mount`` value into a Docker API mount object.
 
     Raises:
         click.BadParameter: it is invalid.

@@ -1,4 +1,4 @@
-"""The options of ``swarm service create`` and ``update`` that edit the rules in a service's labels."""
+"""Service options that edit the network policy rules in a service's labels."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _OUTBOUND: Final = _Label("--outbound", "a rule for connections to the outside",
 
 
 def policy_options(*, for_update: bool) -> list[Any]:
-    """Return the options for :func:`swarmctl.cli.parsing.options.add_options`."""
+    """Return the option decorators for ``--allow`` and ``--outbound``."""
     options = []
     for name, noun, example in (_ALLOW, _OUTBOUND):
         text = f"Add {noun}, such as '{example}'"
@@ -32,7 +32,7 @@ def policy_options(*, for_update: bool) -> list[Any]:
 
 
 def edit_rules(spec: dict[str, Any], flags: Mapping[str, Any], suffix: str) -> None:
-    """Apply the options to a spec; ``suffix`` ends the names of those that add.
+    """Store the policy options in a spec's labels. ``suffix`` is ``-add`` for an update.
 
     Removing the last rule leaves ``none``: a service must not get more rights by losing a rule.
 

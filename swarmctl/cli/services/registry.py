@@ -21,7 +21,7 @@ _HUB_HOSTS: Final = frozenset({"docker.io", "index.docker.io", "registry-1.docke
 
 
 def registry_auth(image: str) -> str:
-    """Return the login for an image's registry as the Engine API takes it; empty if there is none.
+    """Return the ``X-Registry-Auth`` value for an image, or "" if there are no credentials.
 
     Raises:
         HostError: the file or the helper program cannot be read.
@@ -66,7 +66,7 @@ def _normalized(key: str) -> str:
 
 
 def _keys(entries: dict[str, Any] | None, registry: str) -> list[str]:
-    """Return the keys that mean a registry, an exact match first."""
+    """Return the ``config.json`` keys that refer to a registry, with any exact match first."""
     found = [key for key in entries or {} if _normalized(key) == registry]
     return sorted(found, key=lambda key: key != registry)
 
@@ -100,7 +100,7 @@ def _from_helper(helper: str, registry: str) -> dict[str, str]:
         timeout=HELPER_SECONDS,
         check=False,
     )
-    if result.returncode != 0:  # it has no login for this registry
+    if result.returncode != 0:  # the helper has no credentials for this registry
         return {}
     found = json.loads(result.stdout)
     if found["Username"] == "<token>":

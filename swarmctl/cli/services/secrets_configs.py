@@ -1,4 +1,4 @@
-"""``swarm secret`` and ``swarm config``, which differ only in their names."""
+"""The ``swarm secret`` and ``swarm config`` commands, which share one implementation."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from swarmctl.cli.printing.output import (
 )
 
 MAX_FILE: Final = 1 << 20
-"""Bytes that are read at most. The managers enforce the exact limit for each kind."""
+"""Maximum number of bytes read for a secret or config. The managers enforce the exact limits."""
 
 _UPDATABLE: Final = {UPDATABLE_LABEL: "true"}
 

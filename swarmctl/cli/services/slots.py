@@ -1,4 +1,4 @@
-"""The commands of ``swarm service`` that show and change the nodes of slots."""
+"""The ``swarm service`` commands for replica placement: ``homes``, ``release``, ``rebalance``."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def _parse_slot(target: str) -> tuple[str, int]:
 
 
 def _find_node(client: Client, name: str) -> str:
-    """Return a node's id. A host that has joined again shares its name with its former node."""
+    """Resolve a node's name or ID, preferring a live node if a rejoined host appears twice."""
     hostnames = _hostnames(client)
     present = [
         node.id

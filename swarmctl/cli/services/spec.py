@@ -1,6 +1,7 @@
-"""Builds and changes service specs, in the form of the Docker API, from the options in :mod:`swarmctl.cli.services.flags`.
+"""Builds and updates Docker API service specs from command-line options.
 
-An option that was not given is None, or an empty tuple if it is repeatable. Zero, False and the empty string are values.
+An option that was not given is None, or an empty tuple if it is repeatable. Zero, False and the
+empty string are values.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ from swarmctl.cli.services.policy_flags import edit_rules
 from swarmctl.cli.services.values import Json
 
 Flags = Mapping[str, Any]
-"""Values by the long name of their option, such as ``--replicas``."""
+"""Option values, keyed by the option's long name, such as ``--replicas``."""
 Resolver = Callable[[str, str], str]
-"""Returns the ID for a kind (``network``, ``secret`` or ``config``) and a name."""
+"""A function that resolves a kind (``network``, ``secret`` or ``config``) and a name to an ID."""
 
 MODES: Final = {
     "replicated": "Replicated",
@@ -73,7 +74,7 @@ def new_spec(command: Sequence[str], flags: Flags, resolve: Resolver) -> Json:
 
 
 def update_spec(spec: Json, flags: Flags, resolve: Resolver) -> None:
-    """Apply the options of ``update`` to a spec. Raises as :func:`new_spec`."""
+    """Apply the options of ``update`` to a spec. Raises the same errors as :func:`new_spec`."""
     task = spec["TaskTemplate"]
     if "ProcessSpec" in task:
         task.pop("ContainerSpec", None)  # a copy for clients that expect an image
@@ -94,7 +95,7 @@ class _Editor:
         self._has_image = "ContainerSpec" in spec["TaskTemplate"]
 
     def apply(self, suffix: str) -> None:
-        """Change the spec; ``suffix`` ends the names of the options that add to a collection."""
+        """Apply the options to the spec. ``suffix`` is ``-add`` for an update, otherwise empty."""
         self._set_mode()
         self._set_health_check()
         self._set_log_options()
@@ -139,7 +140,7 @@ class _Editor:
         return value
 
     def _needs_image(self, path: str) -> bool:
-        """Return whether a field is only for services with an image, and this service has none."""
+        """Return whether the field at ``path`` requires an image and the service has none."""
         first, *rest = path.split(".")
         return not self._has_image and (
             rest[:1] == ["LogDriver"] or (first == "Container" and rest[0] not in PROCESS_FIELDS)
@@ -220,7 +221,7 @@ class _Editor:
         if not (self._has_image or driver or options):
             return
         if driver is not None and driver != self._get("--log-driver", "Task.LogDriver.Name"):
-            self.set("--log-driver", "Task.LogDriver", {})  # another driver has other options
+            self.set("--log-driver", "Task.LogDriver", {})  # discard the old driver's options
         if options:
             current = self._get("--log-opt", "Task.LogDriver.Options") or {}
             self.set("--log-opt", "Task.LogDriver.Options", current | options)

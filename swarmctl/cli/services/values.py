@@ -1,4 +1,7 @@
-"""Parsers for the options of services. Each returns a value of the Docker API, or raises :class:`click.BadParameter`."""
+"""Parsers that convert service options to Docker API values.
+
+They raise :class:`click.BadParameter` for invalid input.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +103,10 @@ def network(text: str) -> Json:
 
 
 def file_reference(kind: str, text: str) -> Json:
-    """Parse ``NAME`` or ``source=NAME,target=PATH,uid=N,gid=N,mode=OCTAL``; ``kind`` is ``Secret`` or ``Config``."""
+    """Parse a ``--secret`` or ``--config`` value, where ``kind`` is ``Secret`` or ``Config``.
+
+    The syntax is ``NAME`` or ``source=NAME,target=PATH,uid=N,gid=N,mode=OCTAL``.
+    """
     fields = dict(csv_fields(text)) if "=" in text else {"source": text}
     if unknown := fields.keys() - _FILE_FIELDS:
         raise click.BadParameter(f"{min(unknown)!r} is not source=, target=, uid=, gid= or mode=")

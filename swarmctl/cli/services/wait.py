@@ -15,7 +15,10 @@ from swarmctl.cli.printing.output import Row, printable
 
 POLL_INTERVAL: Final = 0.2
 MONITOR: Final = 5 * 10**9
-"""Nanoseconds for which the tasks must keep running, unless the service sets ``--update-monitor``."""
+"""How long tasks must keep running for a service to count as converged, in nanoseconds.
+
+``--update-monitor`` overrides it.
+"""
 
 
 def wait_options(command: FunctionT) -> FunctionT:
@@ -37,7 +40,7 @@ class Progress(NamedTuple):
 
 
 def wait_until_converged(api: Api, name: str, *, quiet: bool, is_rollback: bool = False) -> None:
-    """Wait until a service's tasks run with its current spec, or until its job has completed. Ctrl-C ends the wait.
+    """Wait until a service's tasks run with its current spec, or its job has completed.
 
     Raises:
         PreconditionError: the update was paused or rolled back, a scheduled job has failed,
@@ -64,7 +67,10 @@ def wait_until_converged(api: Api, name: str, *, quiet: bool, is_rollback: bool 
 
 
 def progress(service: Row, tasks: Sequence[Row], *, is_rollback: bool = False) -> Progress:
-    """Return the progress of a service, given the tasks that have its current spec. Raises as :func:`wait_until_converged`."""
+    """Return the progress of a service, given the tasks that have its current spec.
+
+    Raises as :func:`wait_until_converged`.
+    """
     update, status = service.get("UpdateStatus") or {}, service["ServiceStatus"]
     state = update.get("State", "completed")
     if state.endswith("paused") or (state == "rollback_completed" and not is_rollback):

@@ -1,4 +1,4 @@
-"""``swarm trace``, ``swarm doctor`` and ``swarm connectivity``."""
+"""The commands ``swarm trace``, ``swarm doctor`` and ``swarm connectivity``."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ _FORMAT: Final = option("-f, --format, form", "Format output as 'json' or with a
 @_FORMAT
 @pass_client
 def trace(client: Client, source: str, target: str, port: int, form: str) -> int:
-    """Follow the path from a container to another one, hop by hop, and say where it breaks.
+    """Trace the path between two containers, hop by hop, and show where it breaks.
 
-    All nodes along the path compare their actual state with the desired state, and send packets to each other. Run this
-    on a manager; a worker can test only its own end.
+    All nodes along the path compare their actual state with the desired state, and send packets to
+    each other. Run this on a manager; a worker can test only its own end.
 
     With the address of an outside client in place of CONTAINER, this checks the allowlists of the
     ports that a service or node publishes.
@@ -73,9 +73,9 @@ def trace(client: Client, source: str, target: str, port: int, form: str) -> int
 def connectivity(client: Client, outbound: str, form: str) -> int:
     """Test whether all nodes can reach each other, with a container on each of them.
 
-    Every container connects to every other one by name and by address, with TCP, UDP and packets of full size. It
-    also connects to a service, to a published port, and out of the overlay. Everything is removed at the end, also after
-    Ctrl-C.
+    Every container connects to every other one by name and by address, with TCP, UDP and packets of
+    full size. It also connects to a service, to a published port, and out of the overlay.
+    Everything is removed at the end, also after Ctrl-C.
 
     The exit status is 1 if something does not work.
     """
@@ -119,10 +119,10 @@ def connectivity(client: Client, outbound: str, form: str) -> int:
 @_FORMAT
 @click.pass_obj
 def doctor(host: str | None, bundle: Path | None, state_dir: Path, form: str) -> int:
-    """Check this host and its cluster, and say how to repair what is wrong.
+    """Check this host and its cluster, and suggest how to fix any problems.
 
-    Run it on a manager to check all nodes. It also works while the daemon is down, and on a host that is not
-    part of a swarm yet.
+    Run it on a manager to check all nodes. It also works while the daemon is down, and on a host
+    that is not part of a swarm yet.
 
     The exit status is 1 if something does not work. Warnings do not count.
     """

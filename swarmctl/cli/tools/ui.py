@@ -1,4 +1,4 @@
-"""``swarm ui``."""
+"""The ``swarm ui`` command, which serves the web UI on a loopback address."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ _LISTEN: Final = "127.0.0.1:8377"
 def ui(host: str | None, listen: str) -> None:
     """Show the cluster in a web browser, until Ctrl-C.
 
-    The page shows what runs where, which paths and services fail, and traces the path between two containers. Run this on
-    a manager. It listens on loopback only; to open the page from another host, forward the port:
+    The page shows what runs where, which paths and services fail, and traces the path between two
+    containers. Run this on a manager. It listens on loopback only; to open the page from another
+    host, forward the port:
 
     \b
       ssh -L 8377:127.0.0.1:8377 MANAGER swarm ui
