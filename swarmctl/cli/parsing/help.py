@@ -21,12 +21,10 @@ def write_sections(
     """Write help entries under their headings. Each row is (name, (term, description))."""
     remaining = dict(rows)
     for heading, patterns in headings.items():
-        section = [
-            remaining.pop(name)
-            for pattern in patterns.split()
-            for name in sorted(remaining)
-            if fnmatchcase(name, pattern)
-        ]
+        section = []
+        for pattern in patterns.split():
+            matching = [name for name in sorted(remaining) if fnmatchcase(name, pattern)]
+            section += [remaining.pop(name) for name in matching]
         if section:
             with formatter.section(heading):
                 formatter.write_dl(section)
@@ -40,9 +38,10 @@ class SectionedCommand(click.Command):
         self._headings = {**headings, "Other options": "*"}
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        rows = (
-            (max(param.opts, key=len).lstrip("-"), record)
-            for param in self.get_params(ctx)
-            if (record := param.get_help_record(ctx))
-        )
+        rows = []
+        for param in self.get_params(ctx):
+            record = param.get_help_record(ctx)
+            if record and isinstance(param, click.Option):
+                long_name = max(param.opts, key=len).lstrip("-")
+                rows.append((long_name, record))
         write_sections(formatter, rows, self._headings)
