@@ -59,9 +59,9 @@ class Api:
 
         Several paths are fetched concurrently and give a list.
         """
-        answers = [self._ask("GET", each, None) for each in targets]
-        found = [_json(each) for each in answers]
-        return found if len(targets) > 1 else found[0]
+        responses = [self._send("GET", target, None) for target in targets]
+        documents = [_json(response) for response in responses]
+        return documents if len(targets) > 1 else documents[0]
 
     def call(
         self,
@@ -71,13 +71,13 @@ class Api:
         headers: Mapping[str, str] | None = None,
     ) -> Any:
         """Send a request and return the JSON response, or None if the body is empty."""
-        return _json(self._ask(method, target, body, headers=headers))
+        return _json(self._send(method, target, body, headers=headers))
 
     def stream(self, target: str) -> BinaryIO:
         """GET a path without a timeout, and return the response body as a stream."""
-        return _content(self._ask("GET", target, None, timeout=None))
+        return _content(self._send("GET", target, None, timeout=None))
 
-    def _ask(
+    def _send(
         self,
         method: str,
         target: str,
@@ -110,27 +110,27 @@ def path(*parts: str, **query: object) -> str:
     return f"{text}?{urlencode(values, errors='surrogateescape')}" if values else text
 
 
-def _json(answer: BinaryIO) -> Any:
+def _json(response: BinaryIO) -> Any:
     try:
-        with answer:
-            data = _content(answer).read()
+        with response:
+            data = _content(response).read()
     except TimeoutError as error:
         raise UnavailableError("the daemon is not responding") from error
     return json.loads(data) if data.strip() else None
 
 
-def _content(answer: BinaryIO) -> BinaryIO:
+def _content(response: BinaryIO) -> BinaryIO:
     """Consume a response's headers and return its body stream. Raise if it reports an error."""
-    status = answer.readline().split(b" ", 2)
-    while answer.readline().strip():
+    status = response.readline().split(b" ", 2)
+    while response.readline().strip():
         pass
     if len(status) < 2:
         raise UnavailableError("the daemon closed the connection without responding")
     code = int(status[1])
     if code < 400:
-        return answer
-    with answer:
-        body = answer.read()
+        return response
+    with response:
+        body = response.read()
     raise _error(code, body)
 
 
@@ -140,8 +140,11 @@ def _error(status: int, body: bytes) -> SwarmError:
         refusal = json.loads(body)
         text = refusal.get("detail") or refusal["message"]
     except (ValueError, KeyError, AttributeError):
-        refusal, text = {}, body.decode(errors="replace").strip() or f"HTTP status {status}"
+        refusal = {}
+        text = body.decode(errors="replace").strip() or f"HTTP status {status}"
     if refusal.get("code") == "STALE_VERSION":
         return StaleError(text)
     error = error_of(refusal.get("code", ""), text)
-    return _ERRORS.get(status, SwarmError)(text) if type(error) is SwarmError else error
+    if type(error) is SwarmError:  # the code is missing or unknown
+        return _ERRORS.get(status, SwarmError)(text)
+    return error

@@ -21,7 +21,8 @@ def find_docker() -> str:
     docker = shutil.which("docker")
     if docker is None:
         raise HostError(
-            "stacks need the docker command: install Docker's client (no engine is needed on this host)"
+            "stacks need the docker command: install Docker's client (no engine is needed on this"
+            " host)"
         )
     return docker
 

@@ -10,7 +10,7 @@ import sys
 from swarm.errors import SwarmError
 from swarm.process.footprint import GC_THRESHOLDS
 from swarmctl.cli.api import Api
-from swarmctl.cli.printing import compat_output as legacy
+from swarmctl.cli.printing import compat_output
 from swarmctl.cli.printing.output import print_error
 from swarmctl.cli.views import VIEWS, VIEWS_OF
 
@@ -29,8 +29,8 @@ def main() -> None:
 def invoke(arguments: list[str]) -> int:
     """Run a command and return its exit code; errors are printed as one line on standard error."""
     try:
-        legacy.is_selected()  # refuses an unknown value before the command has any effect
-        status = 0 if _show(*arguments) else _call(arguments)
+        compat_output.is_selected()  # refuses an unknown value before the command has any effect
+        status = 0 if _run_view(*arguments) else _call(arguments)
         print(end="", flush=True)  # a closed pipe is noticed here, and not at exit
     except KeyboardInterrupt:
         return 130
@@ -48,9 +48,10 @@ def invoke(arguments: list[str]) -> int:
     return status
 
 
-def _show(*words: str) -> bool:
+def _run_view(*words: str) -> bool:
     """Run a simple read-only command without importing click. Return False if it needs click."""
-    command, names = words[:2], words[2:]
+    command = words[:2]
+    names = words[2:]
     if names and command in VIEWS_OF and not any(name.startswith("-") for name in names):
         VIEWS_OF[command](Api(), names)
         return True

@@ -84,8 +84,6 @@ _DOCKER_COMMANDS: Final = frozenset(
         "kill",
         "login",
         "logout",
-    }
-    | {
         "plugin",
         "pull",
         "push",
@@ -109,8 +107,6 @@ _DOCKER_OPTIONS: Final = frozenset(
         "--credential-spec",
         "--details",
         "--device",
-    }
-    | {
         "--driver",
         "--entrypoint",
         "--gpus",
@@ -119,8 +115,10 @@ _DOCKER_OPTIONS: Final = frozenset(
         "--mount",
         "--no-resolve",
         "--no-task-ids",
+        "--privileged",
+        "--restart",
+        "--scope",
     }
-    | {"--privileged", "--restart", "--scope"}
 )
 
 
@@ -202,7 +200,9 @@ def _docker_hint(error: click.UsageError) -> str:
             return " Use 'docker run --network NAME' for this option."
     elif not isinstance(error, DockerCommandError):
         return ""
-    return f" Use Docker's client: docker -H {Api(error.ctx.obj).address} {' '.join([*command, '...'])}"
+    address = Api(error.ctx.obj).address
+    arguments = " ".join([*command, "..."])
+    return f" Use Docker's client: docker -H {address} {arguments}"
 
 
 def _usage_hint(error: click.UsageError) -> str:
@@ -222,14 +222,15 @@ def call(arguments: list[str]) -> int:
         return stop.exit_code
     except click.UsageError as error:
         message = error.format_message()
-        print_error(
-            (message if message.endswith((".", "?", "?)")) else f"{message}.")
-            + (_docker_hint(error) or _usage_hint(error))
-        )
-        invalid_flag = isinstance(
-            error, click.NoSuchOption | click.BadOptionUsage | click.BadParameter
-        ) and not isinstance(error, click.MissingParameter)
-        return INVALID_FLAG if invalid_flag else 1
+        if not message.endswith((".", "?", "?)")):
+            message += "."
+        hint = _docker_hint(error) or _usage_hint(error)
+        print_error(message + hint)
+        if isinstance(error, click.MissingParameter):
+            return 1
+        if isinstance(error, click.NoSuchOption | click.BadOptionUsage | click.BadParameter):
+            return INVALID_FLAG
+        return 1
     except click.ClickException as error:
         print_error(error.format_message())
         return error.exit_code

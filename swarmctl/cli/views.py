@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from swarm.contract import AGENT_VERSION_LABEL, CLONE_PREFIX, REFUSED_PREFIX
 from swarmctl.cli.api import NODE_INFO, SWARM_INFO, Api, path
-from swarmctl.cli.printing import compat_output as legacy
+from swarmctl.cli.printing import compat_output
 from swarmctl.cli.printing.output import (
     Labels,
     ListOptions,
@@ -42,21 +42,22 @@ _DEFAULT: Final = ListOptions()
 def list_nodes(api: Api, options: ListOptions = _DEFAULT) -> None:
     info = NODE_INFO if options.form == "table" else SWARM_INFO  # only TLSStatus needs the cluster
     nodes, about = api.get(path("nodes", filters=options.filters), info)
-    own_id, cluster = about["Swarm"]["NodeID"], about["Swarm"].get("Cluster", {})
+    own_id = about["Swarm"]["NodeID"]
+    cluster = about["Swarm"].get("Cluster", {})
     rows = [
         {
-            "ID": f"{each['ID']} *" if each["ID"] == own_id and options.is_table else each["ID"],
-            "Self": each["ID"] == own_id,
-            "Hostname": hostname(each),
-            "Status": each["Status"]["State"].capitalize(),
-            "Availability": each["Spec"]["Availability"].capitalize(),
-            "ManagerStatus": _manager_status(each),
-            "TLSStatus": _tls_status(each, cluster),
-            "EngineVersion": _engine_version(each),
-            "OverswarmVersion": _overswarm_version(each),
-            "Message": each["Status"].get("Message", ""),
+            "ID": f"{node['ID']} *" if node["ID"] == own_id and options.is_table else node["ID"],
+            "Self": node["ID"] == own_id,
+            "Hostname": hostname(node),
+            "Status": node["Status"]["State"].capitalize(),
+            "Availability": node["Spec"]["Availability"].capitalize(),
+            "ManagerStatus": _manager_status(node),
+            "TLSStatus": _tls_status(node, cluster),
+            "EngineVersion": _engine_version(node),
+            "OverswarmVersion": _overswarm_version(node),
+            "Message": node["Status"].get("Message", ""),
         }
-        for each in sorted(nodes, key=lambda each: natural(hostname(each)))
+        for node in sorted(nodes, key=lambda node: natural(hostname(node)))
     ]
     explain = any(
         row["Status"] == "Disconnected" or row["Message"].startswith((REFUSED_PREFIX, CLONE_PREFIX))
@@ -69,24 +70,24 @@ def show_nodes(api: Api, names: Sequence[str], *, form: str = "", pretty: bool =
     if not pretty:
         print_objects([find_node(api, name) for name in names], form=form, kind="Node")
         return
-    for each in [find_node(api, name, networks=1) for name in names]:
+    for node in [find_node(api, name, networks=1) for name in names]:
         print_properties(
             [
-                ("ID", each["ID"]),
-                ("Hostname", hostname(each)),
-                ("Joined at", go_time(each["CreatedAt"])),
-                ("State", each["Status"]["State"].capitalize()),
-                ("Message", each["Status"].get("Message", "")),
-                ("Availability", each["Spec"]["Availability"].capitalize()),
-                ("Address", each["Status"].get("Addr", "")),
-                ("Role", each["Spec"]["Role"]),
-                ("Manager status", _manager_status(each)),
-                ("Engine version", _engine_version(each)),
-                ("Overswarm", _overswarm_version(each)),
-                *(("Label", f"{key}={value}") for key, value in each["Spec"]["Labels"].items()),
+                ("ID", node["ID"]),
+                ("Hostname", hostname(node)),
+                ("Joined at", go_time(node["CreatedAt"])),
+                ("State", node["Status"]["State"].capitalize()),
+                ("Message", node["Status"].get("Message", "")),
+                ("Availability", node["Spec"]["Availability"].capitalize()),
+                ("Address", node["Status"].get("Addr", "")),
+                ("Role", node["Spec"]["Role"]),
+                ("Manager status", _manager_status(node)),
+                ("Engine version", _engine_version(node)),
+                ("Overswarm", _overswarm_version(node)),
+                *(("Label", f"{key}={value}") for key, value in node["Spec"]["Labels"].items()),
                 *(
                     (f"Address on {name}", ", ".join(addresses))
-                    for name, addresses in each["NetworkAddresses"].items()
+                    for name, addresses in node["NetworkAddresses"].items()
                 ),
             ]
         )
@@ -124,7 +125,8 @@ def _overswarm_version(node: Row) -> str:
 
 def _tls_status(node: Row, cluster: Row) -> str:
     """Return the TLS STATUS column, which shows whether a node uses the current root CA."""
-    info, expected = node["Description"].get("TLSInfo", {}), cluster.get("TLSInfo", {})
+    info = node["Description"].get("TLSInfo", {})
+    expected = cluster.get("TLSInfo", {})
     if not info.get("TrustRoot"):
         return "Unknown"
     compared = _ISSUER if cluster.get("RootRotationInProgress") else (*_ISSUER, "TrustRoot")
@@ -138,17 +140,17 @@ def _tls_status(node: Row, cluster: Row) -> str:
 def list_networks(api: Api, options: ListOptions = _DEFAULT) -> None:
     rows = [
         {
-            "ID": options.id(each["Id"]),
-            "Name": each["Name"],
-            "Driver": each["Driver"],
+            "ID": options.id(network["Id"]),
+            "Name": network["Name"],
+            "Driver": network["Driver"],
             "Scope": "swarm",
             "IPv4": "true",
-            "IPv6": str(each["EnableIPv6"]).lower(),
-            "Internal": str(each["Internal"]).lower(),
-            "Labels": Labels(each["Labels"]),
-            "CreatedAt": go_time(each["Created"]),
+            "IPv6": str(network["EnableIPv6"]).lower(),
+            "Internal": str(network["Internal"]).lower(),
+            "Labels": Labels(network["Labels"]),
+            "CreatedAt": go_time(network["Created"]),
         }
-        for each in swarm_networks(api, options.filters)
+        for network in swarm_networks(api, options.filters)
     ]
     options.print(rows, _NETWORK_COLUMNS)
 
@@ -161,9 +163,9 @@ def show_networks(api: Api, names: Sequence[str], *, form: str = "", verbose: bo
 
 def swarm_networks(api: Api, filters: Mapping[str, Sequence[str]]) -> list[Row]:
     """Return the swarm-scoped networks, sorted by name. A worker returns only those it uses."""
-    found = api.get(path("networks", filters={"scope": ["swarm"], **filters}))
-    ours = (each for each in found if each["Scope"] == "swarm")
-    return sorted(ours, key=lambda each: natural(each["Name"]))
+    networks = api.get(path("networks", filters={"scope": ["swarm"], **filters}))
+    ours = (network for network in networks if network["Scope"] == "swarm")
+    return sorted(ours, key=lambda network: natural(network["Name"]))
 
 
 # Services
@@ -173,16 +175,16 @@ def list_services(api: Api, options: ListOptions = _DEFAULT) -> None:
     services = api.get(path("services", status=1, filters=options.filters))
     rows = [
         {
-            "ID": options.id(each["ID"]),
-            "Name": each["Spec"]["Name"],
-            "Mode": _mode(each),
-            "Replicas": _replicas(each),
-            "Image": short_image(_image(each)),
+            "ID": options.id(service["ID"]),
+            "Name": service["Spec"]["Name"],
+            "Mode": _mode(service),
+            "Replicas": _replicas(service),
+            "Image": short_image(_image(service)),
             "Ports": show_ports(
-                _with_addresses(each, each["Endpoint"].get("Ports", ())), "ingress"
+                _with_addresses(service, service["Endpoint"].get("Ports", ())), "ingress"
             ),
         }
-        for each in sorted(services, key=lambda each: natural(each["Spec"]["Name"]))
+        for service in sorted(services, key=lambda service: natural(service["Spec"]["Name"]))
     ]
     options.print(rows, _SERVICE_COLUMNS)
 
@@ -192,56 +194,60 @@ def list_tasks(
 ) -> None:
     """Print the tasks of services."""
     tasks, nodes = api.get(path("tasks", filters={"service": names}), "/nodes")
-    publishing = [each for each in tasks if each["Status"].get("PortStatus", {}).get("Ports")]
+    publishing = [task for task in tasks if task["Status"].get("PortStatus", {}).get("Ports")]
     if publishing:
-        ids = sorted({each["ServiceID"] for each in publishing})
-        services = {each["ID"]: each for each in api.get(path("services", filters={"id": ids}))}
-        for each in (task for task in publishing if task["ServiceID"] in services):
-            _with_addresses(services[each["ServiceID"]], each["Status"]["PortStatus"]["Ports"])
-    if options.quiet and not legacy.is_selected():  # docker then prints whole ids
+        ids = sorted({task["ServiceID"] for task in publishing})
+        listed = api.get(path("services", filters={"id": ids}))
+        services = {service["ID"]: service for service in listed}
+        for task in publishing:
+            if task["ServiceID"] in services:
+                _with_addresses(services[task["ServiceID"]], task["Status"]["PortStatus"]["Ports"])
+    if options.quiet and not compat_output.is_selected():  # docker then prints full IDs
         options = ListOptions(options.filters, options.form, no_trunc=True, quiet=True)
-    print_tasks(tasks, {each["ID"]: hostname(each) for each in nodes}, options, resolve=resolve)
+    print_tasks(tasks, {node["ID"]: hostname(node) for node in nodes}, options, resolve=resolve)
 
 
 def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: bool = False) -> None:
-    defaults = int(not legacy.is_selected())
+    defaults = int(not compat_output.is_selected())
     services = [api.get(path("services", name, insertDefaults=defaults)) for name in names]
-    ids = [each["ID"] for each in services]
+    ids = [service["ID"] for service in services]
     tasks, nodes = api.get(path("tasks", filters={"service": ids}), "/nodes")
-    for each in services:
-        own_tasks = [task for task in tasks if task["ServiceID"] == each["ID"]]
+    for service in services:
+        own_tasks = [task for task in tasks if task["ServiceID"] == service["ID"]]
         # Docker does not have this field.
-        each["Endpoint"]["SourceAddress"] = source_address(each, own_tasks, nodes)
-        _with_addresses(each, each["Endpoint"].get("Ports", ()))
-        if placement := each["Spec"]["TaskTemplate"].get("Placement"):
+        service["Endpoint"]["SourceAddress"] = source_address(service, own_tasks, nodes)
+        _with_addresses(service, service["Endpoint"].get("Ports", ()))
+        if placement := service["Spec"]["TaskTemplate"].get("Placement"):
             # The API omits a zero, but scripts expect this command to print it.
             placement.setdefault("MaxReplicas", 0)
-        if legacy.is_selected():
-            legacy.add_zero_durations(each["Spec"])
+        if compat_output.is_selected():
+            compat_output.add_zero_durations(service["Spec"])
     if not pretty:
         print_objects(services, form=form, kind="Service")
         return
-    networks = {each["Id"]: each["Name"] for each in swarm_networks(api, {})}
-    for each in services:
-        _print_pretty(each, lambda network_id: networks.get(network_id, network_id))
+    networks = {network["Id"]: network["Name"] for network in swarm_networks(api, {})}
+    for service in services:
+        _print_pretty(service, lambda network_id: networks.get(network_id, network_id))
 
 
 def _with_addresses(service: Row, ports: Sequence[dict[str, Any]]) -> Sequence[Row]:
     """Add ``Addresses`` and ``Clients`` to the ports that the service's labels restrict."""
-    spec, families = service["Spec"], ("overswarm.publish", "overswarm.clients")
-    if any(key.startswith(families) for key in spec.get("Labels") or ()):
+    spec = service["Spec"]
+    prefixes = ("overswarm.publish", "overswarm.clients")
+    if any(key.startswith(prefixes) for key in spec.get("Labels") or ()):
         from swarmctl.cli.port_labels import clients_of, published_on  # slow to import
 
         chosen = {
-            (each["Protocol"], each.get("PublishedPort"))
-            for each in spec.get("EndpointSpec", {}).get("Ports") or ()
+            (config["Protocol"], config.get("PublishedPort"))
+            for config in spec.get("EndpointSpec", {}).get("Ports") or ()
         }
         for port in ports:
             is_chosen = (port["Protocol"], port.get("PublishedPort")) in chosen
             in_spec = port if is_chosen else {**port, "PublishedPort": 0}
             if addresses := published_on(spec["Labels"], in_spec):
                 port["Addresses"] = addresses
-            if (clients := clients_of(spec["Labels"], in_spec)) is not None:
+            clients = clients_of(spec["Labels"], in_spec)
+            if clients is not None:
                 port["Clients"] = clients
     return ports
 
@@ -271,12 +277,13 @@ def _runs(job: Row) -> Iterable[tuple[str, str]]:
 
 
 def _replicas(service: Row) -> str:
-    status, mode = service["ServiceStatus"], service["Spec"]["Mode"]
+    status = service["ServiceStatus"]
+    mode = service["Spec"]["Mode"]
     text = f"{status['RunningTasks']}/{status['DesiredTasks']}"
     if not _mode(service).endswith("job"):
-        most = service["Spec"]["TaskTemplate"].get("Placement", {}).get("MaxReplicas")
-        shows_limit = most and "Replicated" in mode and not legacy.is_selected()
-        return f"{text} (max {most} per node)" if shows_limit else text
+        limit = service["Spec"]["TaskTemplate"].get("Placement", {}).get("MaxReplicas")
+        shows_limit = limit and "Replicated" in mode and not compat_output.is_selected()
+        return f"{text} (max {limit} per node)" if shows_limit else text
     total = status["DesiredTasks"] + status["CompletedTasks"]
     total = mode.get("ReplicatedJob", {}).get("TotalCompletions", total)
     return f"{text} ({status['CompletedTasks']}/{total} completed)"
@@ -285,7 +292,7 @@ def _replicas(service: Row) -> str:
 def _mode(service: Row) -> str:
     """Return the service's mode as ``docker service ls`` shows it, such as ``replicated job``."""
     name = next(iter(service["Spec"]["Mode"]), "")
-    return re.sub("(?<=[a-z])(?=[A-Z])", "-" if legacy.is_selected() else " ", name).lower()
+    return re.sub("(?<=[a-z])(?=[A-Z])", "-" if compat_output.is_selected() else " ", name).lower()
 
 
 def _image(service: Row) -> str:
@@ -295,46 +302,35 @@ def _image(service: Row) -> str:
 
 
 def _print_pretty(service: Row, network_name: Callable[[str], str]) -> None:
-    spec, endpoint = service["Spec"], service["Endpoint"]
+    spec = service["Spec"]
+    endpoint = service["Endpoint"]
     ports = endpoint.get("Ports", ())
-    print_properties(
-        [
-            ("ID", service["ID"]),
-            ("Name", spec["Name"]),
-            *(
-                ("Label", f"{key}={'; '.join(value.splitlines())}")
-                for key, value in sorted(spec["Labels"].items())
-            ),
-            ("Service mode", _mode(service)),
-            ("Replicas", str(spec["Mode"].get("Replicated", {}).get("Replicas", ""))),
-            ("Runs", _image(service)),
-            *_runs(service.get("JobStatus", {})),
-            (
-                "Networks",
-                ", ".join(
-                    network_name(each["Target"])
-                    for each in spec["TaskTemplate"].get("Networks", ())
-                ),
-            ),
-            ("Endpoint mode", spec.get("EndpointSpec", {}).get("Mode", "vip")),
-            *(
-                ("Virtual address", f"{each['Addr']} on {network_name(each['NetworkID'])}")
-                for each in endpoint.get("VirtualIPs", ())
-            ),
-            *_addressing(spec["Labels"]),
-            ("Published", show_ports(ports, "ingress")),
-            ("Client address", show_source_address(endpoint["SourceAddress"])),
-            ("Published on hosts", show_ports(ports, "host")),
-            *(
-                (
-                    f"Clients of {port.get('PublishedPort', 0)}/{port['Protocol']}",
-                    ", ".join(port["Clients"]) or "none",
-                )
-                for port in ports
-                if "Clients" in port
-            ),
-        ]
-    )
+    properties = [("ID", service["ID"]), ("Name", spec["Name"])]
+    for key, value in sorted(spec["Labels"].items()):
+        properties.append(("Label", f"{key}={'; '.join(value.splitlines())}"))
+    attachments = spec["TaskTemplate"].get("Networks", ())
+    properties += [
+        ("Service mode", _mode(service)),
+        ("Replicas", str(spec["Mode"].get("Replicated", {}).get("Replicas", ""))),
+        ("Runs", _image(service)),
+        *_runs(service.get("JobStatus", {})),
+        ("Networks", ", ".join(network_name(attachment["Target"]) for attachment in attachments)),
+        ("Endpoint mode", spec.get("EndpointSpec", {}).get("Mode", "vip")),
+    ]
+    for vip in endpoint.get("VirtualIPs", ()):
+        network = network_name(vip["NetworkID"])
+        properties.append(("Virtual address", f"{vip['Addr']} on {network}"))
+    properties += [
+        *_addressing(spec["Labels"]),
+        ("Published", show_ports(ports, "ingress")),
+        ("Client address", show_source_address(endpoint["SourceAddress"])),
+        ("Published on hosts", show_ports(ports, "host")),
+    ]
+    for port in ports:
+        if "Clients" in port:
+            name = f"Clients of {port.get('PublishedPort', 0)}/{port['Protocol']}"
+            properties.append((name, ", ".join(port["Clients"]) or "none"))
+    print_properties(properties)
 
 
 def source_address(service: Row, tasks: Iterable[Row], nodes: Iterable[Row]) -> dict[str, Any]:
@@ -350,10 +346,10 @@ def source_address(service: Row, tasks: Iterable[Row], nodes: Iterable[Row]) -> 
     ports = service["Endpoint"].get("Ports", ())
     if not any(port["PublishMode"] == "ingress" for port in ports):
         return {}
-    engines = {each["ID"]: hostname(each) or each["ID"] for each in nodes if _is_engine(each)}
+    engines = {node["ID"]: hostname(node) or node["ID"] for node in nodes if _is_engine(node)}
     if not engines:
         return {"Client": "kept"}
-    task_nodes = {each.get("NodeID") for each in tasks if each["DesiredState"] not in ENDED}
+    task_nodes = {task.get("NodeID") for task in tasks if task["DesiredState"] not in ENDED}
     return {
         "Client": "partly",
         "TasksOnEngines": sorted(engines[node_id] for node_id in task_nodes & engines.keys()),

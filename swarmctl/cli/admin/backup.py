@@ -89,11 +89,14 @@ def restore(
     )
     with spinner("Restoring the swarm"):
         answer = client.local.Restore(request, timeout=JOIN_TIMEOUT)
-        networks, services, nodes = client.networks(), client.services(), client.nodes()
+        networks = client.networks()
+        services = client.services()
+        nodes = client.nodes()
     click.echo(
         f"Swarm restored: current node ({answer.node_id}) is now its manager.\n\n"
-        f"It has {len(networks)} networks, {len(services)} services and {len(nodes)} nodes. The nodes reconnect within "
-        "a minute: see 'swarm node ls'.\nTo add a manager, run 'swarm node promote NODE'."
+        f"It has {len(networks)} networks, {len(services)} services and {len(nodes)} nodes. The"
+        " nodes reconnect within a minute: see 'swarm node ls'.\nTo add a manager, run 'swarm"
+        " node promote NODE'."
     )
 
 

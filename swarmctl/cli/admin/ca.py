@@ -42,11 +42,14 @@ def ca(client: Client, detach: bool, quiet: bool, rotate: bool, **flags: Any) ->
         for name, value in flags.items():
             if value is not None:
                 raise click.UsageError(
-                    f"`--{name.replace('_', '-')}` flag requires the `--rotate` flag to update the CA"
+                    f"`--{name.replace('_', '-')}` flag requires the `--rotate` flag to update the"
+                    " CA"
                 )
         _print_root(client)
         return
-    cert, key, expiry = flags["ca_cert"], flags["ca_key"], flags["cert_expiry"]
+    cert = flags["ca_cert"]
+    key = flags["ca_key"]
+    expiry = flags["cert_expiry"]
     if flags["external_ca"] is not None:
         raise click.UsageError(
             "external certificate authorities are not supported: the managers sign certificates"
@@ -86,7 +89,7 @@ def _rotate(client: Client, changes: dict[str, Any]) -> None:
         scheduler_pb2.ListClientCertificatesRequest()
     ).clients
     if issued:
-        names = ", ".join(sorted(each.name for each in issued))
+        names = ", ".join(sorted(certificate.name for certificate in issued))
         click.echo(
             f"These client certificates will stop working and must be created again: {names}",
             err=True,
@@ -97,11 +100,16 @@ def rotation_progress(cluster: Cluster, nodes: Sequence[Node]) -> tuple[tuple[st
     """Return lines that describe the progress of a root rotation, and whether it is done."""
     rotation = cluster.root_ca.root_rotation
     root = cluster.root_ca.ca_cert if rotation is None else rotation.ca_cert
-    infos = [each.description.tls_info for each in nodes if each.description]
-    issuers = [(each.cert_issuer_subject, each.cert_issuer_public_key) for each in infos if each]
-    certificates, roots = issuers.count(issuer_id(root)), 0
+    infos = [
+        node.description.tls_info
+        for node in nodes
+        if node.description and node.description.tls_info
+    ]
+    issuers = [(info.cert_issuer_subject, info.cert_issuer_public_key) for info in infos]
+    certificates = issuers.count(issuer_id(root))
+    roots = 0
     if rotation is None and certificates == len(nodes):  # the new root is distributed last
-        roots = sum(each is not None and each.trust_root == root for each in infos)
+        roots = sum(info.trust_root == root for info in infos)
     lines = (
         f"desired root digest: sha256:{hashlib.sha256(root).hexdigest()}",
         f"  rotated TLS certificates:  {certificates}/{len(nodes)} nodes",

@@ -42,11 +42,13 @@ def client_cert() -> None:
 @client_cert.command()
 @click.argument("name")
 @option("-o, --out", "Directory for the certificate and its key (default: ./NAME)", type=DIRECTORY)
-@option("--expiry", "Validity period (default: 90 days)", type=DURATION, default=0)
+@option(
+    "--expiry", "Validity period (default: 90 days)", type=DURATION, default=0, show_default=False
+)
 @flag("--deploy", "Also allow creating services, and thus running any command on any node")
 @option(
     "--docker",
-    "Grant access to the Docker API instead (see 'swarm daemon --api-addr')",
+    "Grant access to the Docker API instead (needs api-addr in the daemon's configuration)",
     type=click.Choice(["read-only", "full"]),
 )
 @pass_client
@@ -67,7 +69,7 @@ def create(
         ("key.pem", key, 0o600),
         ("cert.pem", answer.certificate, 0o644),
         ("ca.pem", answer.root, 0o644),
-        ("managers", "".join(f"{each}\n" for each in answer.managers).encode(), 0o644),
+        ("managers", "".join(f"{address}\n" for address in answer.managers).encode(), 0o644),
     ):
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
         with os.fdopen(os.open(directory / file, flags, mode), "wb") as output:
@@ -85,14 +87,14 @@ def ls(client: Client, options: ListOptions) -> None:
     answer = client.client_certificates.ListClientCertificates(request)
     rows = [
         {
-            "Name": each.name,
-            "ID": each.cn,
-            "Created": f"{since(each.issued_at.ToNanoseconds())} ago",
-            "Expires": rfc3339(each.expiry.ToNanoseconds()),
-            "Deploy": "yes" if each.deploy else "no",
-            "Docker": each.docker or "no",
+            "Name": certificate.name,
+            "ID": certificate.cn,
+            "Created": f"{since(certificate.issued_at.ToNanoseconds())} ago",
+            "Expires": rfc3339(certificate.expiry.ToNanoseconds()),
+            "Deploy": "yes" if certificate.deploy else "no",
+            "Docker": certificate.docker or "no",
         }
-        for each in sorted(answer.clients, key=lambda each: each.name)
+        for certificate in sorted(answer.clients, key=lambda certificate: certificate.name)
     ]
     options.print(rows, _COLUMNS, key="Name")
 

@@ -113,11 +113,13 @@ def init(client: Client, availability: str, data_path_port: int, **flags: Any) -
         request.spec.annotations.labels[ENCRYPT_NETWORKS_LABEL] = "true"
     with spinner("Initializing the swarm"):
         answer = client.local.Init(request, timeout=JOIN_TIMEOUT)
-        cluster, address = client.cluster(), _manager_address(client)
+        cluster = client.cluster()
+        address = _manager_address(client)
     click.echo(f"Swarm initialized: current node ({answer.node_id}) is now a manager.\n")
     print_join_command("worker", cluster.root_ca.join_tokens.worker, address)
     click.echo(
-        "To add a manager to this swarm, run 'swarm join-token manager' and follow the instructions."
+        "To add a manager to this swarm, run 'swarm join-token manager' and follow the"
+        " instructions."
     )
     if answer.unlock_key:
         click.echo()
@@ -247,4 +249,5 @@ def info(client: Client, form: str) -> None:
         if name == "Managers":
             click.echo("Managers:" + "".join(f" {peer.addr}" for peer in answer.managers))
         elif value != "" and not (name == "DataPathPort" and not value):
-            click.echo(f"{name}: {str(value).lower() if isinstance(value, bool) else value}")
+            text = str(value).lower() if isinstance(value, bool) else value
+            click.echo(f"{name}: {text}")

@@ -64,19 +64,19 @@ def daemon(ctx: click.Context, /, **flags: Any) -> None:
     flags take precedence. Containers and their network traffic continue while the daemon is
     restarted.
     """
-    words = []
+    arguments = []
     for name, value in flags.items():
         if ctx.get_parameter_source(name) is ParameterSource.DEFAULT:
             continue
         key = name.replace("_", "-")
         if isinstance(value, bool):
-            words.append(f"--{key}" if value else f"--no-{key}")
+            arguments.append(f"--{key}" if value else f"--no-{key}")
         elif isinstance(value, tuple):
-            words += [f"--{key}={each}" for each in value]
+            arguments += [f"--{key}={item}" for item in value]
         # An empty address overrides the one in the configuration file.
         elif value or key.endswith("-addr"):
-            words += [f"--{key}", value]
-    os.execv(sys.executable, [*_AGENT, *words])  # noqa: S606
+            arguments += [f"--{key}", value]
+    os.execv(sys.executable, [*_AGENT, *arguments])  # noqa: S606
 
 
 @click.command("docker-socket")
@@ -102,10 +102,13 @@ def docker_socket(state: str, config: str) -> None:
 
 def _systemctl(*verbs: str) -> bool:
     """Return whether any of the ``systemctl`` commands succeeds for the daemon's unit."""
-    return Path("/run/systemd/system").is_dir() and any(
-        subprocess.run(["systemctl", verb, _UNIT], capture_output=True, check=False).returncode == 0
-        for verb in verbs
-    )
+    if not Path("/run/systemd/system").is_dir():
+        return False
+    for verb in verbs:
+        result = subprocess.run(["systemctl", verb, _UNIT], capture_output=True, check=False)
+        if result.returncode == 0:
+            return True
+    return False
 
 
 def _set_switch(path: Path, key: str, *, value: bool) -> None:
@@ -113,7 +116,8 @@ def _set_switch(path: Path, key: str, *, value: bool) -> None:
     try:
         public_directory(path.parent)
         path.touch(mode=0o644)
-        data, mode = path.read_bytes(), path.stat().st_mode & 0o777
+        data = path.read_bytes()
+        mode = path.stat().st_mode & 0o777
     except OSError as error:
         hint = ": use sudo" if isinstance(error, PermissionError) else ""
         raise HostError(f"cannot change {path} ({error.strerror}){hint}") from error
@@ -124,7 +128,7 @@ def _set_switch(path: Path, key: str, *, value: bool) -> None:
         raise HostError(checked.stderr.strip().removeprefix("swarm daemon: "))
     text = re.sub(r"\r\n?", "\n", data.decode(json.detect_encoding(data)))
     pattern = rf"""(?m)^(\s*["']?{key}["']?\s*=\s*)(true|false)"""
-    text, found = re.subn(pattern, rf"\g<1>{json.dumps(value)}", text)
-    if not found:
+    text, replacements = re.subn(pattern, rf"\g<1>{json.dumps(value)}", text)
+    if not replacements:
         text = f"{text.rstrip()}\n{key} = {json.dumps(value)}\n".lstrip("\n")
     replace_file(path, text.encode(), durable=True, mode=mode)

@@ -108,7 +108,8 @@ def migrate(ctx: click.Context, /, drain: bool, force: bool, accept: bool, **fla
         if not record.manager or not host.daemon.info().manager:
             click.echo(
                 f"This node ({record.node_id}) now runs on the Swarm daemon.\n"
-                "To see which steps are left, run 'swarm migrate' on the host that took the swarm over."
+                "To see which steps are left, run 'swarm migrate' on the host that took the swarm"
+                " over."
             )
             if host.journal.load_plan().awaits_promotion:
                 click.echo(
@@ -153,7 +154,8 @@ def check(
     else:
         _require_root()
         docker = Docker(engine or _engine_of(daemon))
-        journal, swarm = Journal(docker.root()), docker.swarm()
+        journal = Journal(docker.root())
+        swarm = docker.swarm()
         record = journal.load()
         if record and not record.is_obsolete(swarm) and (record.undoing or journal.aside.exists()):
             raise PreconditionError(_progress_of(record))
@@ -251,8 +253,9 @@ def _host(
     _require_root()
     configure(level="error")
     with connect(daemon) as client:
-        found = client.info().engine
-        docker = Docker(engine or found) if engine or found else None
+        detected_engine = client.info().engine
+        socket = engine or detected_engine
+        docker = Docker(socket) if socket else None
         if docker is None or not docker.answers():
             raise HostError(
                 "Docker does not answer on this host: start it, and run 'swarm migrate' again"
@@ -279,9 +282,9 @@ def _progress_of(record: Record) -> str:
 
 
 def _exit_with_differences(failed: DiffersError) -> NoReturn:
-    for each in failed.differences:
-        click.echo(printable(f"differs: {each.problem}"))
-        click.echo(f"  What to do: {printable(each.repair)}\n")
+    for difference in failed.differences:
+        click.echo(printable(f"differs: {difference.problem}"))
+        click.echo(f"  What to do: {printable(difference.repair)}\n")
     click.echo(f"Error: {failed}", err=True)
     click.get_current_context().exit(DIFFERS)
 
@@ -326,7 +329,8 @@ def _print_report(report: Report, *, drain: bool) -> None:
     if not report["Ready"]:
         click.echo("The swarm cannot be taken over until these errors are resolved.")
         return
-    click.echo(f"Ready. Next, on this host: swarm migrate{' --drain' * drain}")
+    command = "swarm migrate --drain" if drain else "swarm migrate"
+    click.echo(f"Ready. Next, on this host: {command}")
     if others:
         click.echo(printable(f"It demotes {', '.join(others)}; their containers keep running."))
         click.echo(
@@ -339,10 +343,11 @@ def _print_report(report: Report, *, drain: bool) -> None:
 def _print_swarm(report: Report) -> list[str]:
     """Print a summary of the swarm, and return the hostnames of the other managers."""
     names = {"RunningTasks": "running task"}
-    counts = [
-        f"{count} {names.get(kind, kind.lower()[:-1])}{'s' * (count != 1)}"
-        for kind, count in report["Counts"].items()
-    ]
+    counts = []
+    for kind, count in report["Counts"].items():
+        singular = names.get(kind, kind.lower()[:-1])
+        noun = singular if count == 1 else f"{singular}s"
+        counts.append(f"{count} {noun}")
     managers = [node for node in report["Nodes"] if node["Role"] == "manager"]
     others = sorted(node["Hostname"] for node in managers if node["ID"] != report["NodeID"])
     click.echo(f"Swarm {printable(report['ClusterID'])}: {', '.join(counts)}")

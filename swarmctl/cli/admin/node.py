@@ -58,7 +58,7 @@ def ps(api: Api, names: tuple[str, ...], options: ListOptions, no_resolve: bool)
     """List tasks running on one or more nodes, defaults to current node."""
     ids = [find_node(api, name)["ID"] for name in names or ("self",)]
     tasks, nodes = api.get(path("tasks", filters={"node": ids}), "/nodes")
-    hostnames = {each["ID"]: hostname(each) for each in nodes}
+    hostnames = {member["ID"]: hostname(member) for member in nodes}
     print_tasks(tasks, hostnames, options, resolve=not no_resolve)
 
 
@@ -112,14 +112,14 @@ def _edit(
     label_add: tuple[tuple[str, str], ...],
     label_rm: tuple[str, ...],
 ) -> None:
-    found = find_node(api, name)
-    labels = found["Spec"]["Labels"]
+    target = find_node(api, name)
+    labels = target["Spec"]["Labels"]
     for key in label_rm:
         if key not in labels:
             raise NotFoundError(f"key {key} doesn't exist in node's labels")
         del labels[key]
     labels.update(label_add)
-    _update(api, found, Role=role, Availability=availability)
+    _update(api, target, Role=role, Availability=availability)
 
 
 @node.command("set-address")
@@ -140,7 +140,8 @@ def set_address(client: Client, **flags: str) -> None:
         client.local.SetAddresses(local_pb2.SetAddressesRequest(**flags), timeout=JOIN_TIMEOUT)
         info = client.info()
     click.echo(
-        f"This node advertises {info.advertise_addr}; its data path address is {info.data_path_addr}."
+        f"This node advertises {info.advertise_addr}; its data path address is"
+        f" {info.data_path_addr}."
     )
     print_address_notes(info)
     if info.lifecycle != local_pb2.NODE_LIFECYCLE_ACTIVE:
@@ -170,17 +171,18 @@ def reconnect(client: Client, managers: tuple[str, ...]) -> None:
 
 def _update(api: Api, node: Row, **changes: str | None) -> None:
     """Update fields of a node's spec. Fields given as None are left unchanged."""
-    spec = {**node["Spec"], **{key: value for key, value in changes.items() if value is not None}}
+    spec = dict(node["Spec"])
+    spec.update({key: value for key, value in changes.items() if value is not None})
     api.call("POST", path("nodes", node["ID"], "update", version=node["Version"]["Index"]), spec)
 
 
 def _change_role(api: Api, names: tuple[str, ...], role: str, message: str) -> int:
     @retry_if_changed
     def change(name: str) -> str:
-        found = find_node(api, name)
-        if found["Spec"]["Role"] == role:
-            return f"Node {found['ID']} is already a {role}."
-        _update(api, found, Role=role)
+        target = find_node(api, name)
+        if target["Spec"]["Role"] == role:
+            return f"Node {target['ID']} is already a {role}."
+        _update(api, target, Role=role)
         return f"Node {name} {message} in the swarm."
 
     return for_each(names, change)
@@ -208,9 +210,9 @@ def demote(api: Api, names: tuple[str, ...]) -> int:
 @pass_api
 def rm(api: Api, names: tuple[str, ...], force: bool) -> int:
     """Remove one or more nodes from the swarm."""
-    return for_each(
-        names,
-        lambda name: api.call(
-            "DELETE", path("nodes", find_node(api, name)["ID"], force=int(force))
-        ),
-    )
+
+    def remove(name: str) -> None:
+        node_id = find_node(api, name)["ID"]
+        api.call("DELETE", path("nodes", node_id, force=int(force)))
+
+    return for_each(names, remove)

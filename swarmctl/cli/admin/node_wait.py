@@ -64,16 +64,15 @@ def wait(client: Client, role: str | None, timeout: int, key_file: BinaryIO | No
 
 def absent_managers(nodes: Iterable[Node]) -> list[str]:
     """Return the sorted names of the manager nodes that are not ready or not reachable."""
-    return sorted(
-        node.description.hostname if node.description else node.id
-        for node in nodes
-        if node.spec.desired_role is NodeRole.MANAGER
-        and (
-            node.status.state is not NodeState.READY
-            or node.manager_status is None
-            or node.manager_status.reachability is not Reachability.REACHABLE
-        )
-    )
+    names = []
+    for node in nodes:
+        if node.spec.desired_role is not NodeRole.MANAGER:
+            continue
+        manager = node.manager_status
+        is_reachable = manager is not None and manager.reachability is Reachability.REACHABLE
+        if node.status.state is not NodeState.READY or not is_reachable:
+            names.append(node.description.hostname if node.description else node.id)
+    return sorted(names)
 
 
 def _unlock(client: Client, key_file: BinaryIO | None) -> None:

@@ -169,7 +169,9 @@ def _change(api: Api, flags: dict[str, Any]) -> str:
         if not flags["scheduler"]:
             cluster["Spec"]["Labels"][SCHEDULER_LABEL] = "external"
     _update(api, cluster)
-    return api.get("/swarm/unlockkey")["UnlockKey"] if flags["autolock"] and not was_locked else ""
+    if flags["autolock"] and not was_locked:
+        return str(api.get("/swarm/unlockkey")["UnlockKey"])
+    return ""
 
 
 def _update(api: Api, cluster: dict[str, Any], **rotate: int) -> None:

@@ -201,7 +201,8 @@ def _networks(flags: dict[str, Any]) -> list[local_pb2.EndpointSettings]:
         for name in flags["networks"]
     ]
     if networks:
-        networks[0].ipv4, networks[0].ipv6 = flags["ip"], flags["ip6"]
+        networks[0].ipv4 = flags["ip"]
+        networks[0].ipv6 = flags["ip6"]
     elif flags["ip"] or flags["ip6"] or flags["aliases"]:
         raise click.BadParameter("addresses and aliases require --network", param_hint="--ip")
     return networks
@@ -257,16 +258,16 @@ def exec_(
 @click.command()
 @flag("-a, --all, show_all", "Show all containers (default shows just running)")
 @list_options(
-    *("id", "label", "name", "network", "status"), no_trunc=True, quiet="Only display container IDs"
+    "id", "label", "name", "network", "status", no_trunc=True, quiet="Only display container IDs"
 )
 @pass_client
 def ps(client: Client, show_all: bool, options: ListOptions) -> None:
     """List the containers without an image; 'docker ps' lists the others."""
     request = local_pb2.ListContainersRequest(all=show_all or "status" in options.filters)
     rows = [
-        _row(each, options)
-        for each in client.local.ListContainers(request).containers
-        if matches(options.filters, _filter_tests(each))
+        _row(container, options)
+        for container in client.local.ListContainers(request).containers
+        if matches(options.filters, _filter_tests(container))
     ]
     options.print(rows, _COLUMNS)
 
@@ -276,9 +277,8 @@ def _state(container: local_pb2.Container) -> str:
 
 
 def _filter_tests(container: local_pb2.Container) -> dict[str, Any]:
-    networks = {
-        text for each in container.endpoints for text in (each.network_name, each.network_id)
-    }
+    networks = {endpoint.network_name for endpoint in container.endpoints}
+    networks |= {endpoint.network_id for endpoint in container.endpoints}
     return {
         "id": container.id.startswith,
         "label": has_label(container.labels),
@@ -293,6 +293,10 @@ def _row(container: local_pb2.Container, options: ListOptions) -> dict[str, Any]
     if not options.no_trunc and len(command) > MAX_COMMAND:
         command = command[: MAX_COMMAND - 1] + "…"
     created = container.created_at.ToNanoseconds()
+    networks = []
+    for endpoint in container.endpoints:
+        addresses = ", ".join(address.split("/")[0] for address in endpoint.addresses)
+        networks.append(f"{endpoint.network_name} ({addresses})")
     return {
         "ID": options.id(container.id),
         "Command": f'"{command}"',
@@ -301,10 +305,7 @@ def _row(container: local_pb2.Container, options: ListOptions) -> dict[str, Any]
         "Status": _status(container),
         "State": _state(container),
         "Ports": ", ".join(sorted(map(show_container_port, container.published))),
-        "Networks": ", ".join(
-            f"{each.network_name} ({', '.join(text.split('/')[0] for text in each.addresses)})"
-            for each in container.endpoints
-        ),
+        "Networks": ", ".join(networks),
         "Names": container.name,
         "Labels": Labels(container.labels),
     }

@@ -46,7 +46,7 @@ def run_stream(
     Args:
         call: ``AttachContainer``, ``ExecContainer`` or ``Exec.Run``.
         first: the first message of the stream.
-        on_attached: called when output will no longer be lost.
+        on_attached: called once the stream is ready to receive the container's output.
         remote: whether the command runs through ``Exec.Run``, which acknowledges input. Signals
             then end this process instead of being forwarded, since the node may be unresponsive.
 
@@ -136,11 +136,11 @@ def _forwarded_signals(
                 termios.tcsetattr(sys.stdin, when, settings)
 
     settings = termios.tcgetattr(sys.stdin) if raw_terminal else []
-    previous: list[tuple[int, Any]] = [
-        (number, signal.signal(number, forward))
-        for number in _FORWARDED_SIGNALS
-        if not remote or signal.getsignal(number) is not signal.SIG_IGN  # as under nohup
-    ]
+    previous: list[tuple[int, Any]] = []
+    for number in _FORWARDED_SIGNALS:
+        if remote and signal.getsignal(number) is signal.SIG_IGN:  # for example, under nohup
+            continue
+        previous.append((number, signal.signal(number, forward)))
     if raw_terminal:
         tty.setraw(sys.stdin)
     if has_terminal:
@@ -148,6 +148,6 @@ def _forwarded_signals(
     try:
         yield
     finally:
-        for number, handler in previous:
-            signal.signal(number, handler)
+        for signal_number, handler in previous:
+            signal.signal(signal_number, handler)
         restore_terminal(termios.TCSADRAIN)

@@ -37,33 +37,34 @@ _COLUMNS: Final = columns("Network", "Name", "Address", "Mac", "Host", "ID", ID=
 @pass_client
 def endpoints(client: Client, name: str, options: ListOptions, show_all: bool) -> None:
     """List the local and remote endpoints known to this node."""
-    found = client.local.ListEndpoints(local_pb2.ListEndpointsRequest())
+    known = client.local.ListEndpoints(local_pb2.ListEndpointsRequest())
     if name:
-        found = endpoints_on(found, find_network(client, name).id)
-    networks = {each.id: each.spec.annotations.name for each in all_networks(client)}
+        known = endpoints_on(known, find_network(client, name).id)
+    networks = {network.id: network.spec.annotations.name for network in all_networks(client)}
     own_address = client.info().data_path_addr
     rows = [
         {
-            "Network": each.network_name,
-            "Name": each.container_name,
-            "Address": ", ".join(each.addresses),
-            "Mac": each.mac,
+            "Network": endpoint.network_name,
+            "Name": endpoint.container_name,
+            "Address": ", ".join(endpoint.addresses),
+            "Mac": endpoint.mac,
             "Host": own_address,
             "Local": True,
-            "ID": options.id(each.endpoint_id),
+            "ID": options.id(endpoint.endpoint_id),
         }
-        for each in found.local
-    ] + [
+        for endpoint in known.local
+    ]
+    rows += [
         {
-            "Network": networks.get(each.network_id, options.id(each.network_id)),
-            "Name": each.name,
-            "Address": each.address,
-            "Mac": each.mac,
-            "Host": each.vtep,
+            "Network": networks.get(endpoint.network_id, options.id(endpoint.network_id)),
+            "Name": endpoint.name,
+            "Address": endpoint.address,
+            "Mac": endpoint.mac,
+            "Host": endpoint.vtep,
             "Local": False,
-            "ID": options.id(each.endpoint_id),
+            "ID": options.id(endpoint.endpoint_id),
         }
-        for each in found.remote
+        for endpoint in known.remote
     ]
     rows = [row for row in rows if row["Name"] or show_all]
     rows.sort(key=lambda row: (natural(str(row["Network"])), natural(str(row["Address"]))))
@@ -75,8 +76,8 @@ def endpoints_on(
 ) -> local_pb2.ListEndpointsResponse:
     """Return the endpoints on one network."""
     return local_pb2.ListEndpointsResponse(
-        local=[each for each in endpoints.local if each.network_id == network_id],
-        remote=[each for each in endpoints.remote if each.network_id == network_id],
+        local=[endpoint for endpoint in endpoints.local if endpoint.network_id == network_id],
+        remote=[endpoint for endpoint in endpoints.remote if endpoint.network_id == network_id],
     )
 
 
@@ -170,7 +171,7 @@ def disconnect_network(client: Client, name: str, container: str, force: bool) -
 @repeatable("--aux-address", "Address to exclude from allocation", type=KEY_VALUE)
 @option(
     "--policy",
-    "Connections that no rule allows: pass (open), are recorded (audit) or are refused (enforce)",
+    "Whether connections without a rule pass (open), are recorded (audit) or are refused (enforce)",
     type=click.Choice(["open", "audit", "enforce"]),
 )
 @repeatable(
@@ -184,12 +185,12 @@ def update_network(client: Client, name: str, **flags: Any) -> None:
     """Add subnets to a network or change its policy, even while it is in use."""
     subnets = [
         types_pb2.IPAMConfig(
-            subnet=each["Subnet"],
-            range=each.get("IPRange", ""),
-            gateway=each.get("Gateway", ""),
-            reserved=each.get("AuxiliaryAddresses", {}),
+            subnet=config["Subnet"],
+            range=config.get("IPRange", ""),
+            gateway=config.get("Gateway", ""),
+            reserved=config.get("AuxiliaryAddresses", {}),
         )
-        for each in ipam_configs(
+        for config in ipam_configs(
             flags["subnet"], flags["ip_range"], flags["gateway"], flags["aux_address"]
         )
     ]
@@ -234,11 +235,13 @@ def _set_policy(client: Client, request: networks_pb2.SetPolicyRequest) -> None:
         raise PreconditionError(
             "the leader runs a release without network policies: upgrade all managers first"
         ) from error
-    specs, name = read_specs(client, network), network.spec.annotations.name
+    specs = read_specs(client, network)
+    name = network.spec.annotations.name
     findings = list(specs.rules_of_network(name))
-    for service in sorted(specs.services) if request.mode else ():
-        if name in specs.networks_of(service):
-            findings += specs.rules_of_service(service)
+    if request.mode:
+        for service in sorted(specs.services):
+            if name in specs.networks_of(service):
+                findings += specs.rules_of_service(service)
     for finding in findings:
         if finding.fault is not Fault.AUDIT:
             print_warning(str(finding))

@@ -51,7 +51,8 @@ _COLUMNS: Final = columns(
 )  # fmt: skip
 _SINCE: Final = option(
     "--since, start",
-    "Only flows with a connection since a time (e.g. 2026-01-02T13:23:37Z) or for a duration (e.g. 42m)",
+    "Only flows with a connection since a time (e.g. 2026-01-02T13:23:37Z) or for a duration"
+    " (e.g. 42m)",
     metavar="TIME",
 )
 
@@ -86,8 +87,10 @@ def flows(
     observed = observed.only(network_ids, first)
     warned = _warn(observed, set())
     rows = _rows(observed.flows, observed.names, filters, form)
-    if not observed.flows and (hint := _why_nothing(observed, network_ids)):
-        click.echo(hint, err=True)
+    if not observed.flows:
+        hint = _open_network_hint(observed, network_ids)
+        if hint:
+            click.echo(hint, err=True)
     if not follow:
         print_list(rows, _COLUMNS, form=form)
         return
@@ -142,7 +145,7 @@ def suggest(
     from swarm.settings.policy import STACK_LABEL, Mode, mode_of
     from swarmctl.flows import stack_file
     from swarmctl.flows.collect import Collector
-    from swarmctl.flows.suggest import suggest as derive
+    from swarmctl.flows.suggest import suggest as suggest_rules
 
     if file_version and not re.fullmatch(r"3(\.\d+)?", file_version, re.ASCII):
         raise click.BadParameter(
@@ -151,28 +154,30 @@ def suggest(
     first = _time(start)
     services = client.services()
     observed = Collector().poll(client)
-    found = _network(observed.networks or client.networks(), network)
-    name = found.spec.annotations.name
-    if found.spec.ingress:
+    selected = _network(observed.networks or client.networks(), network)
+    name = selected.spec.annotations.name
+    if selected.spec.ingress:
         raise PreconditionError(f"{name} carries published ports, and cannot have a policy")
-    if not observed.only([found.id], first).flows:
-        if mode_of(found.spec.annotations.labels) is Mode.OPEN:
+    if not observed.only([selected.id], first).flows:
+        if mode_of(selected.spec.annotations.labels) is Mode.OPEN:
             raise PreconditionError(
                 f"{name} is open, so its connections are not recorded: {_audit(name)}"
             )
-        _warn(observed.only([found.id], first), set())
+        _warn(observed.only([selected.id], first), set())
         raise PreconditionError(
             f"no connections were recorded on {name}{f' since {start}' if start else ' yet'}:"
             " use its services, and try again"
         )
-    result = derive(found, services, observed, include_refused=include_refused, since=first)
+    result = suggest_rules(
+        selected, services, observed, include_refused=include_refused, since=first
+    )
     if stack:
-        if not any(each.spec.annotations.labels.get(STACK_LABEL) == stack for each in services):
+        if not any(
+            service.spec.annotations.labels.get(STACK_LABEL) == stack for service in services
+        ):
             raise NotFoundError(f"stack {stack} not found")
-        result.services, result.targets = (
-            [each for each in result.services if each.stack == stack],
-            {},
-        )
+        result.services = [service for service in result.services if service.stack == stack]
+        result.targets = {}
     if form:
         fields = {
             "Network": name,
@@ -182,8 +187,8 @@ def suggest(
             "Earlier": result.earlier,
             "Widened": result.widened,
             "Services": [
-                {"Name": each.service, "Stack": each.stack, "Labels": dict(each.labels)}
-                for each in result.services
+                {"Name": service.service, "Stack": service.stack, "Labels": dict(service.labels)}
+                for service in result.services
             ],
             "Targets": result.targets,
         }
@@ -219,37 +224,39 @@ def _filters(conditions: Iterable[str]) -> dict[str, list[str]]:
 
 
 def _network(networks: Iterable[Network], reference: str) -> Network:
-    found = lookup(
-        "network", reference, networks, lambda each: (each.id, each.spec.annotations.name)
+    match = lookup(
+        "network", reference, networks, lambda network: (network.id, network.spec.annotations.name)
     )
-    if found is None:
+    if match is None:
         raise NotFoundError(f"network {reference} not found")
-    return found
+    return match
 
 
 def _network_id(observed: Observed, reference: str) -> str:
     if observed.networks is not None:
         return _network(observed.networks, reference).id
-    found = lookup("network", reference, observed.names.items(), lambda each: each)
-    if found is None:
+    match = lookup("network", reference, observed.names.items(), lambda id_and_name: id_and_name)
+    if match is None:
         raise NotFoundError(f"this node has no flows of network {reference}: run this on a manager")
-    return found[0]
+    return match[0]
 
 
 def _audit(network: str) -> str:
     return f"run 'swarm network update --policy audit {network}', which refuses nothing"
 
 
-def _why_nothing(observed: Observed, network_ids: Sequence[str] | None) -> str:
+def _open_network_hint(observed: Observed, network_ids: Sequence[str] | None) -> str:
     """Return a hint to enable audit mode if all selected networks are open, otherwise ""."""
     from swarm.settings.policy import Mode, mode_of
 
     networks = [
-        each
-        for each in observed.networks or ()
-        if not each.spec.ingress and (not network_ids or each.id in network_ids)
+        network
+        for network in observed.networks or ()
+        if not network.spec.ingress and (not network_ids or network.id in network_ids)
     ]
-    if not networks or any(mode_of(each.spec.annotations.labels) != Mode.OPEN for each in networks):
+    if not networks or any(
+        mode_of(network.spec.annotations.labels) != Mode.OPEN for network in networks
+    ):
         return ""
     name = networks[0].spec.annotations.name if network_ids else "NETWORK"
     return f"Connections on open networks are not recorded: {_audit(name)}."
@@ -257,11 +264,15 @@ def _why_nothing(observed: Observed, network_ids: Sequence[str] | None) -> str:
 
 def _warn(observed: Observed, warned: set[str]) -> set[str]:
     """Warn about gaps in the flow data that are not in ``warned``. Return the keys of all gaps."""
-    # The text of a loss changes with each lost connection.
-    gaps = {
-        gap.text if gap.until is None else f"lost {gap.text.split()[0]} {gap.network_id}": gap
-        for gap in observed.gaps
-    }
+    gaps = {}
+    for gap in observed.gaps:
+        if gap.until is None:
+            key = gap.text
+        else:
+            # The message contains a growing count of lost connections, so it cannot be the key.
+            node = gap.text.split()[0]
+            key = f"lost {node} {gap.network_id}"
+        gaps[key] = gap
     for key, gap in gaps.items():
         if key not in warned:
             click.echo(f"Warning: {gap.text}", err=True)
@@ -269,7 +280,7 @@ def _warn(observed: Observed, warned: set[str]) -> set[str]:
 
 
 def _rows(
-    found: Iterable[FlowFacts],
+    recorded: Iterable[FlowFacts],
     names: Mapping[str, str],
     filters: Mapping[str, list[str]],
     form: str,
@@ -277,8 +288,10 @@ def _rows(
     """Filter flows and convert them to rows. The table merges all addresses of a hostname."""
     from swarmctl.flows.collect import by_name
 
-    found = [each for each in found if _passes(_row(each, names[each.key.network_id]), filters)]
-    shown = by_name(found, names) if form in {"", "table"} else found
+    recorded = [
+        facts for facts in recorded if _passes(_row(facts, names[facts.key.network_id]), filters)
+    ]
+    shown = by_name(recorded, names) if form in {"", "table"} else recorded
     return [_row(flow, names[flow.key.network_id]) for flow in shown]
 
 

@@ -30,9 +30,9 @@ def gossip(client: Client, form: str) -> None:
     the number of entries that the member did not have; they were sent again.
     """
     status = client.local.GossipStatus(local_pb2.GossipStatusRequest())
-    members = [_member(each) for each in status.members]
-    networks = [_fields(each) for each in status.network_states]
-    tables = [_fields(each) for each in status.tables]
+    members = [_member(member) for member in status.members]
+    networks = [_fields(state) for state in status.network_states]
+    tables = [_fields(table) for table in status.tables]
     if form not in {"", "table"}:
         result = {
             "Self": status.self_name,
@@ -63,7 +63,7 @@ def gossip(client: Client, form: str) -> None:
         rows = queues if name.startswith(_QUEUE_PREFIX) else counters
         rows.append({"Name": name.removeprefix(_QUEUE_PREFIX), "Count": count})
     for table, headings in (
-        ([_member_row(each, status.self_name) for each in members], _MEMBERS),
+        ([_member_row(member, status.self_name) for member in members], _MEMBERS),
         (networks, _NETWORKS),
         (tables, _TABLES),
         (queues, _QUEUES),
@@ -95,9 +95,12 @@ def _member(member: local_pb2.GossipMember) -> dict[str, Any]:
 
 
 def _member_row(member: dict[str, Any], self_name: str) -> dict[str, Any]:
-    age, name, lacking = member["ComparedSeconds"], member["Name"], "-"
+    age = member["ComparedSeconds"]
+    name = member["Name"]
+    lacking = "-"
     if name == self_name:
-        name, compared = f"{self_name} (this node)", "-"
+        name = f"{self_name} (this node)"
+        compared = "-"
     elif age is None:
         compared = "never"
     else:

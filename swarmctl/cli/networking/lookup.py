@@ -12,14 +12,12 @@ from swarmctl.cli.printing.output import natural
 
 def all_networks(client: Client) -> list[Network]:
     """Return the user-visible networks, sorted by name. A worker returns only those it uses."""
-    return sorted(
-        (
-            each
-            for each in client.networks()
-            if PREDEFINED_LABEL not in each.spec.annotations.labels
-        ),
-        key=lambda each: natural(each.spec.annotations.name),
-    )
+    visible = [
+        network
+        for network in client.networks()
+        if PREDEFINED_LABEL not in network.spec.annotations.labels
+    ]
+    return sorted(visible, key=lambda network: natural(network.spec.annotations.name))
 
 
 def find_network(client: Client, text: str) -> Network:
@@ -29,12 +27,12 @@ def find_network(client: Client, text: str) -> Network:
         NotFoundError: there is none.
         InvalidArgumentError: there are several.
     """
-    found = lookup(
+    match = lookup(
         "network",
         text,
         all_networks(client),
         lambda network: (network.id, network.spec.annotations.name),
     )
-    if found is None:
+    if match is None:
         raise NotFoundError(f"network {text} not found")
-    return found
+    return match

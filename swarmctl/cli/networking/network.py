@@ -59,7 +59,7 @@ def network() -> None:
 @flag("--ipv6", "Enable IPv6 address assignment")
 @option(
     "--policy",
-    "Connections that no rule allows: open, audit or enforce",
+    "How to treat connections that no rule allows: open, audit or enforce",
     type=click.Choice(["open", "audit", "enforce"]),
 )
 @option("--ipam-driver", "IP address management driver", default="default")
@@ -74,7 +74,7 @@ def network() -> None:
     type=click.Choice(["local", "swarm", "off"]),
     default=None,
 )
-@option("--multicast-rate", "Such packets that a container may send per second", metavar="N")
+@option("--multicast-rate", "Multicast and broadcast packets per second per container", metavar="N")
 @repeatable("--floating", "Address that containers can move between them", "'ADDRESS [on NAME]'")
 @repeatable("--route", "Route a prefix through a container or service", "'PREFIX via NAME'")
 @pass_api
@@ -182,7 +182,13 @@ def _parse_address(kind: Any, text: str, option: str) -> Any:
 
 @network.command()
 @list_options(
-    *("dangling", "driver", "id", "label", "name", "scope", "type"),
+    "dangling",
+    "driver",
+    "id",
+    "label",
+    "name",
+    "scope",
+    "type",
     no_trunc=True,
     quiet="Only display network IDs",
 )
@@ -247,16 +253,15 @@ def prune(api: Api, filters: tuple[str, ...], force: bool) -> None:
             return
     _require_manager(api)
     removed = []
-    for each in swarm_networks(api, {}):
-        has = has_label(each["Labels"])
-        if (
-            not each["Ingress"]
-            and (until is None or timestamp(each["Created"]) < until)
-            and all(map(has, chosen.get("label", ())))
-            and not any(map(has, chosen.get("label!", ())))
-            and _remove_unused(api, each["Id"])
-        ):
-            removed.append(each["Name"])
+    for candidate in swarm_networks(api, {}):
+        is_too_new = until is not None and timestamp(candidate["Created"]) >= until
+        if candidate["Ingress"] or is_too_new:
+            continue
+        matches_label = has_label(candidate["Labels"])
+        is_included = all(map(matches_label, chosen.get("label", ())))
+        is_excluded = any(map(matches_label, chosen.get("label!", ())))
+        if is_included and not is_excluded and _remove_unused(api, candidate["Id"]):
+            removed.append(candidate["Name"])
     if removed:
         click.echo("\n".join(("Deleted Networks:", *removed, "")))
 

@@ -40,15 +40,15 @@ def check(host: str | None, stack: str, files: Sequence[str], strict: bool, form
     """
     if stack.endswith((".yml", ".yaml")) and not files:
         raise click.UsageError(f"{stack} is not a stack's name: use --compose-file {stack}")
-    found = _of_files(host, files, stack) if files else _of_cluster(host, stack)
-    passes = not any(strict or each.is_problem for each in found)
+    findings = _of_files(host, files, stack) if files else _of_cluster(host, stack)
+    passes = not any(strict or finding.is_problem for finding in findings)
     if form:
-        print_objects([{"Passes": passes, "Findings": list(map(_as_json, found))}], form=form)
+        print_objects([{"Passes": passes, "Findings": list(map(_as_json, findings))}], form=form)
     else:
         from swarmctl.diagnose.output import print_checks
         from swarmctl.diagnose.policy_findings import as_checks
 
-        print_checks(as_checks(found), fixes=True)
+        print_checks(as_checks(findings), fixes=True)
     return int(not passes)
 
 
@@ -100,7 +100,7 @@ def _of_files(host: str | None, files: Iterable[str], name: str) -> list[Finding
     from swarmctl.policy.dry_run import read_stack
     from swarmctl.policy.findings import Specs
 
-    arguments = [*(f"--compose-file={each}" for each in files), name or "stack"]
+    arguments = [*(f"--compose-file={file}" for file in files), name or "stack"]
     stdin = sys.stdin.buffer.read() if "-" in files else b""
     stack = read_stack(find_docker(), arguments, docker_environment(), stdin)
     try:

@@ -26,26 +26,27 @@ def _completer(target: str, describe: Callable[[Any], tuple[str, str]]) -> Compl
     def complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[CompletionItem]:
         from click.shell_completion import CompletionItem
 
-        given = {
-            text for value in ctx.params.values() if isinstance(value, tuple) for text in value
-        }
+        given: set[str] = set()
+        for value in ctx.params.values():
+            if isinstance(value, tuple):
+                given.update(value)
         try:
-            found = Api(ctx.find_root().params.get("host")).get(target)
+            objects = Api(ctx.find_root().params.get("host")).get(target)
         except SwarmError:
             return []
-        return [
-            CompletionItem(name, help=description)
-            for name, description in sorted(map(describe, found), key=lambda each: natural(each[0]))
-            if name.startswith(incomplete) and name not in given
-        ]
+        items = []
+        for name, description in map(describe, objects):
+            if name.startswith(incomplete) and name not in given:
+                items.append(CompletionItem(name, help=description))
+        return sorted(items, key=lambda item: natural(item.value))
 
     return complete
 
 
 complete_nodes = _completer(
-    "/nodes", lambda each: (each["Description"].get("Hostname", ""), each["Spec"]["Role"])
+    "/nodes", lambda node: (node["Description"].get("Hostname", ""), node["Spec"]["Role"])
 )
 complete_networks = _completer(
     path("networks", filters={"scope": ["swarm"]}),
-    lambda each: (each["Name"], each["Driver"]),
+    lambda network: (network["Name"], network["Driver"]),
 )

@@ -6,7 +6,6 @@ import importlib
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from itertools import chain
 from typing import Any, Final
 
 import click
@@ -45,11 +44,12 @@ class Group(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands with their whole summaries, which click would cut short."""
-        rows = (
-            (name, (name, command.get_short_help_str(sys.maxsize)))
-            for name in self.list_commands(ctx)
-            if (command := self.get_command(ctx, name)) and not command.hidden
-        )
+        rows = []
+        for name in self.list_commands(ctx):
+            command = self.get_command(ctx, name)
+            if command and not command.hidden:
+                summary = command.get_short_help_str(sys.maxsize)
+                rows.append((name, (name, summary)))
         write_sections(formatter, rows, self._headings)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -67,7 +67,9 @@ class Group(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name, command, rest = super().resolve_command(ctx, args)
-        return name, command, rest if command is None else _without_flag_values(ctx, command, rest)
+        if command is not None:
+            rest = _without_flag_values(ctx, command, rest)
+        return name, command, rest
 
 
 def _without_flag_values(ctx: click.Context, command: click.Command, words: list[str]) -> list[str]:
@@ -75,12 +77,10 @@ def _without_flag_values(ctx: click.Context, command: click.Command, words: list
 
     Docker accepts both forms, but click does not.
     """
-    options = {
-        name: param
-        for param in command.params
-        if isinstance(param, click.Option)
-        for name in param.opts
-    }
+    options: dict[str, click.Option] = {}
+    for param in command.params:
+        if isinstance(param, click.Option):
+            options |= dict.fromkeys(param.opts, param)
     interspersed = command.context_settings.get(
         "allow_interspersed_args", command.allow_interspersed_args
     )
@@ -101,9 +101,15 @@ def _without_flag_values(ctx: click.Context, command: click.Command, words: list
                 turned_off.add(flags[name])
         elif word[:2] in flags and word[2].isalnum():  # as in -it
             remaining.extendleft((f"-{word[2:]}", word[:2]))
+        elif word in options and remaining:
+            kept.append([word, remaining.popleft()])
         else:
-            kept.append([word, remaining.popleft()] if word in options and remaining else [word])
-    return [*chain(*(part for part in kept if flags.get(part[0]) not in turned_off)), *remaining]
+            kept.append([word])
+    rewritten = []
+    for part in kept:
+        if flags.get(part[0]) not in turned_off:
+            rewritten += part
+    return [*rewritten, *remaining]
 
 
 def for_each(names: Iterable[str], action: Callable[[str], str | None]) -> int:

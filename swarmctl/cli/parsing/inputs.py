@@ -34,13 +34,23 @@ def variable(text: str) -> str:
     name, equals, _ = text.partition("=")
     if not name:
         raise click.BadParameter(f"{text!r} is not KEY=VALUE", param_hint="--env")
-    return f"{name}={os.environ[name]}" if not equals and name in os.environ else text
+    if not equals and name in os.environ:
+        return f"{name}={os.environ[name]}"
+    return text
 
 
 def environment(files: Iterable[str], variables: Iterable[str]) -> list[str]:
     """Merge ``--env-file`` and ``--env`` into ``NAME=VALUE`` strings. The last value wins."""
-    entries = [*(entry for file in files for entry in env_file(file)), *map(variable, variables)]
-    return list({entry.partition("=")[0]: entry for entry in entries if "=" in entry}.values())
+    entries: list[str] = []
+    for file in files:
+        entries.extend(env_file(file))
+    entries.extend(map(variable, variables))
+    by_name = {}
+    for entry in entries:
+        name, equals, _ = entry.partition("=")
+        if equals:
+            by_name[name] = entry
+    return list(by_name.values())
 
 
 def env_file(path: str) -> Iterator[str]:

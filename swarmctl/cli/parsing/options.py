@@ -58,11 +58,13 @@ def flag(names: str, help_text: str, **settings: Any) -> Callable[[FunctionT], F
 
 def switch(names: str, help_text: str) -> Callable[[FunctionT], FunctionT]:
     """Declare a three-state flag: True if given, False for ``--NAME=false``, None if absent."""
-    return flag(
-        names,
-        help_text,
-        callback=lambda ctx, param, on: on or (False if is_turned_off(ctx, param) else None),
-    )
+
+    def to_three_states(ctx: click.Context, param: click.Parameter, is_set: bool) -> bool | None:
+        if is_set:
+            return True
+        return False if is_turned_off(ctx, param) else None
+
+    return flag(names, help_text, callback=to_three_states)
 
 
 def is_turned_off(ctx: click.Context, param: click.Parameter) -> bool:
@@ -153,10 +155,12 @@ class _Size(click.ParamType[int]):
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> int:
-        found = _SIZE.fullmatch(str(value).strip())
-        if found is None:
+        match = _SIZE.fullmatch(str(value).strip())
+        if match is None:
             self.fail(f"{value!r} is not a size such as 512m or 1.5g", param, ctx)
-        return int(float(found[1]) * 1024 ** " kmgtp".index((found[2] or " ").lower()))
+        number, unit = match.groups()
+        exponent = "kmgtp".index(unit.lower()) + 1 if unit else 0
+        return int(float(number) * 1024**exponent)
 
 
 SIZE: Final = _Size()
@@ -236,8 +240,9 @@ def parse_time(text: str) -> int:
     """
     from datetime import datetime
 
-    if found := re.fullmatch(r"(\d{1,12})(?:\.(\d{1,9}))?", text, re.ASCII):
-        return int(found[1] + (found[2] or "").ljust(9, "0"))
+    if match := re.fullmatch(r"(\d{1,12})(?:\.(\d{1,9}))?", text, re.ASCII):
+        seconds, fraction = match.groups(default="")
+        return int(seconds + fraction.ljust(9, "0"))
     try:
         return round(datetime.fromisoformat(text).timestamp() * 10**6) * 1000
     except ValueError:

@@ -63,23 +63,24 @@ def service_ports(texts: Iterable[str]) -> tuple[Port, ...]:
         if "=" in text:
             ports.append(_parse_long(text))
             continue
-        address, found = _parse_short(text)
-        ports += (_restricted(port, [address[:-1]] if address else []) for port in found)
+        address, parsed = _parse_short(text)
+        addresses = [address.removesuffix(":")] if address else []
+        ports += [_restricted(port, addresses) for port in parsed]
     if len(ports) > MAX_SERVICE_PORTS:
         raise _invalid(f"a service can publish up to {MAX_SERVICE_PORTS} ports")
     return tuple(ports)
 
 
 def _parse_short(text: str) -> tuple[str, list[Port]]:
-    found = _SHORT_FORM.fullmatch(text)
-    if found is None:
+    match = _SHORT_FORM.fullmatch(text)
+    if match is None:
         raise _invalid(f"{text!r} is not of the form [[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]")
-    targets = _range(found["target"])
-    published = _range(found["published"]) if found["published"] else [0] * len(targets)
+    targets = _range(match["target"])
+    published = _range(match["published"]) if match["published"] else [0] * len(targets)
     if len(published) != len(targets):
         raise _invalid(f"{text!r}: the ranges differ in length")
-    protocol = _protocol(found["protocol"] or "tcp")
-    address = f"{found['address']}:" if found["address"] else ""
+    protocol = _protocol(match["protocol"] or "tcp")
+    address = f"{match['address']}:" if match["address"] else ""
     return address, [
         _config(protocol, target, port, "ingress")
         for target, port in zip(targets, published, strict=True)
@@ -104,7 +105,8 @@ def _parse_long(text: str) -> Port:
     mode = fields.get("mode", "ingress")
     if mode not in {"ingress", "host"}:
         raise _invalid(f"{text!r}: mode must be ingress or host")
-    published = _port(fields["published"]) if fields.get("published", "0") not in {"", "0"} else 0
+    published_text = fields.get("published", "")
+    published = 0 if published_text in {"", "0"} else _port(published_text)
     protocol = _protocol(fields.get("protocol", "tcp"))
     return _restricted(_config(protocol, _port(fields["target"]), published, mode), addresses)
 
@@ -132,17 +134,20 @@ def _config(protocol: str, target: int, published: int, mode: str) -> Port:
 
 def matches_target(port: Mapping[str, Any], text: str) -> bool:
     """Return whether a port matches a ``--publish-rm`` value, written as for ``--publish``."""
-    return any(
-        (port["TargetPort"], port["Protocol"]) == (wanted["TargetPort"], wanted["Protocol"])
-        and wanted["PublishedPort"] in {0, port.get("PublishedPort")}
-        and ("mode=" not in text or wanted["PublishMode"] == port["PublishMode"])
-        for wanted in service_ports([text])
-    )
+    for wanted in service_ports([text]):
+        if port["TargetPort"] != wanted["TargetPort"] or port["Protocol"] != wanted["Protocol"]:
+            continue
+        if wanted["PublishedPort"] not in {0, port.get("PublishedPort")}:
+            continue
+        if "mode=" not in text or wanted["PublishMode"] == port["PublishMode"]:
+            return True
+    return False
 
 
 def _range(text: str) -> list[int]:
     first, _, last = text.partition("-")
-    low, high = _port(first), _port(last or first)
+    low = _port(first)
+    high = _port(last or first)
     if low > high:
         raise _invalid(f"{text} is not a range of ports")
     return list(range(low, high + 1))

@@ -33,11 +33,15 @@ def port_ranges(ports: Iterable[Mapping[str, Any]]) -> Iterator[tuple[str, list[
     for protocol in _PROTOCOLS:
         numbers: list[int] = []
         targets: list[int] = []
-        for port in (port for port in ports if port["Protocol"] == protocol):
-            number, target = port.get("PublishedPort", 0), port["TargetPort"]
+        for port in ports:
+            if port["Protocol"] != protocol:
+                continue
+            number = port.get("PublishedPort", 0)
+            target = port["TargetPort"]
             if numbers and (numbers[-1] + 1, targets[-1] + 1) != (number, target):
                 yield protocol, numbers, targets
-                numbers, targets = [], []
+                numbers = []
+                targets = []
             numbers.append(number)
             targets.append(target)
         if numbers:

@@ -37,14 +37,17 @@ def _printf(form: str, *values: object) -> str:
     remaining = list(values)
 
     def expand(match: re.Match[str]) -> str:
-        verb, letter = match[0], match[1]
+        verb = match[0]
+        letter = match[1]
         if letter == "%" or not remaining:
             return sprintf(verb, (), lambda _: None)
         value = remaining.pop(0)
         if letter in "fg" and isinstance(value, int):
             value = float(value)
         elif letter in "vsdtq":
-            verb, value = verb if letter == "q" else f"{verb[:-1]}s", _text(value)
+            value = _text(value)
+            if letter != "q":
+                verb = verb.removesuffix(letter) + "s"
         return sprintf(verb, (value,), lambda _: None)
 
     return _VERB.sub(expand, form)

@@ -37,11 +37,20 @@ class _Time(Stringer, str):
 class _Duration(Stringer, int):
     def text(self) -> str:
         minutes, rest = divmod(abs(self), 60 * 10**9)
-        size, unit = _UNITS[0] if minutes else next((u for u in _UNITS if rest >= u[0]), _UNITS[0])
-        fraction = str(size + rest % size)[1:].rstrip("0")
-        hours = f"{minutes // 60}h" if minutes >= 60 else ""
-        larger = f"{hours}{minutes % 60}m" if minutes else ""
-        return f"{'-' * (self < 0)}{larger}{rest // size}{'.' * bool(fraction)}{fraction}{unit}"
+        size, unit = _UNITS[0]  # seconds
+        if rest and not minutes:
+            size, unit = next((length, name) for length, name in _UNITS if rest >= length)
+        text = "-" if self < 0 else ""
+        if minutes >= 60:
+            text += f"{minutes // 60}h"
+        if minutes:
+            text += f"{minutes % 60}m"
+        whole, fraction = divmod(rest, size)
+        text += str(whole)
+        if fraction:
+            digits = len(str(size)) - 1
+            text += "." + str(fraction).zfill(digits).rstrip("0")
+        return text + unit
 
 
 class _Version(Stringer, Struct):
@@ -126,7 +135,8 @@ def _struct(form: str, message: str, value: Mapping[str, Any]) -> Struct:
             result[key] = [_element(field, entry, item) for item in value[key]]
         else:
             result[key] = _element(field, entry, value[key])
-    if isinstance(limits := result.get("Limits"), Struct):  # only limits have it
+    limits = result.get("Limits")
+    if isinstance(limits, Struct):  # unlike reservations, limits have a Pids field
         limits.zeros = {"NanoCPUs": 0, "MemoryBytes": 0, "Pids": 0}
     return result
 

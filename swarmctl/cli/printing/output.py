@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, Self
 
 import swarmctl.text
 from swarm.docker.times import rfc3339 as rfc3339  # noqa: PLC0414
-from swarmctl.cli.printing import compat_output as legacy
+from swarmctl.cli.printing import compat_output
 from swarmctl.text import printable as printable  # noqa: PLC0414
 
 Row = Mapping[str, Any]
@@ -29,12 +29,12 @@ _CONTROL: Final = rb"\x1b(?!\[[\d;]*m)|[\x00-\x08\x0b\x0c\x0e-\x1a\x1c-\x1f\x7f]
 
 def go_time(text: str) -> str:
     """Format an API timestamp for display, as Go prints times."""
-    return text if legacy.is_selected() else swarmctl.text.go_time(text)
+    return text if compat_output.is_selected() else swarmctl.text.go_time(text)
 
 
 def natural(name: str) -> list[Any]:
     """Return a key for natural sorting, in which ``w2`` precedes ``w10``."""
-    return swarmctl.text.natural(name.lower() if legacy.is_selected() else name)
+    return swarmctl.text.natural(name.lower() if compat_output.is_selected() else name)
 
 
 def columns(*names: str, **headings: str) -> dict[str, str]:
@@ -60,9 +60,9 @@ def print_list(
         for row in rows:
             print(json.dumps(row, separators=(",", ":"), sort_keys=True))
     elif form in {"", "table"}:
-        _print_table(
-            [list(columns.values()), *[[_cell(row[name]) for name in columns] for row in rows]]
-        )
+        table = [list(columns.values())]
+        table.extend([_cell(row[name]) for name in columns] for row in rows)
+        _print_table(table)
     else:
         _print_with_template(rows, columns, form)
 
@@ -123,7 +123,7 @@ def print_objects(objects: Sequence[Row], *, form: str, kind: str = "") -> None:
     if form in {"", "json"}:
         print(json.dumps(list(objects), indent=None if form else 4))
         return
-    if kind and not legacy.is_selected():
+    if kind and not compat_output.is_selected():
         from swarmctl.cli.printing.go_types import typed
 
         objects = [typed(kind, item) for item in objects]
@@ -134,7 +134,7 @@ def print_objects(objects: Sequence[Row], *, form: str, kind: str = "") -> None:
 def _render(pattern: str, value: Row) -> str:
     from swarm.docker import template
 
-    if not legacy.is_selected():
+    if not compat_output.is_selected():
         return template.render(pattern, value)
     from swarmctl.cli.printing.compat_templates import FUNCTIONS, untyped
 
@@ -171,7 +171,9 @@ def _echo(text: str) -> None:
 
 
 def _cell(value: object) -> str:
-    return ("true" if value else "false") if isinstance(value, bool) else str(value)
+    if isinstance(value, bool):
+        return str(value).lower()
+    return str(value)
 
 
 def _heading(name: str) -> str:
@@ -181,9 +183,10 @@ def _heading(name: str) -> str:
 def _print_table(rows: Iterable[Iterable[str]]) -> None:
     lines = [list(map(printable, row)) for row in rows]
     count = max(len(line) for line in lines)
-    widths = [
-        max((len(line[i]) for line in lines if i < len(line)), default=0) for i in range(count)
-    ]
+    widths = []
+    for column in range(count):
+        lengths = [len(line[column]) for line in lines if column < len(line)]
+        widths.append(max(lengths))
     for line in lines:
         cells = [text.ljust(widths[i] + _COLUMN_GAP) for i, text in enumerate(line[:-1])]
         print("".join([*cells, line[-1]]).rstrip())
@@ -197,13 +200,12 @@ def timestamp(text: str) -> int:
 
 def ago(seconds: float) -> str:
     """Return a duration as docker does: ``About a minute``, ``3 hours``."""
-    for limit, text in (
-        (1, "Less than a second"),
-        (2, "1 second"),
-        (60, f"{int(seconds)} seconds"),
-    ):
-        if seconds < limit:
-            return text
+    if seconds < 1:
+        return "Less than a second"
+    if seconds < 2:
+        return "1 second"
+    if seconds < 60:
+        return f"{int(seconds)} seconds"
     minutes = int(seconds // 60)
     if minutes < 2:
         return "About a minute"
@@ -235,29 +237,35 @@ def show_ports(ports: Iterable[Row], mode: str) -> str:
     """
     by_address: dict[str, list[Row]] = {}
     for port in ports:
-        for address in _addresses(port) if port["PublishMode"] == mode else ():
+        if port["PublishMode"] != mode:
+            continue
+        for address in _addresses(port):
             by_address.setdefault(address, []).append(port)
-    separator, ranges = (",", legacy.port_ranges) if legacy.is_selected() else (", ", _ranges)
-    return separator.join(
-        f"{address}:{_range(numbers)}->{_range(targets)}/{protocol}"
-        for address in sorted(by_address)
-        for protocol, numbers, targets in ranges(by_address[address])
-    )
+    is_old_format = compat_output.is_selected()
+    find_ranges = compat_output.port_ranges if is_old_format else _ranges
+    separator = "," if is_old_format else ", "
+    entries = []
+    for address in sorted(by_address):
+        for protocol, numbers, targets in find_ranges(by_address[address]):
+            entries.append(f"{address}:{_range(numbers)}->{_range(targets)}/{protocol}")
+    return separator.join(entries)
 
 
 def show_task_ports(ports: Iterable[Row]) -> str:
     """Format the host ports of a task. As in Docker, they are not merged into ranges."""
-    if legacy.is_selected():
+    if compat_output.is_selected():
         return show_ports(ports, "host")
-    return ",".join(
-        f"{address}:{port.get('PublishedPort', 0)}->{port.get('TargetPort', 0)}/{port['Protocol']}"
-        for port in ports
-        for address in _addresses(port)
-    )
+    entries = []
+    for port in ports:
+        mapping = f"{port.get('PublishedPort', 0)}->{port.get('TargetPort', 0)}/{port['Protocol']}"
+        entries += [f"{address}:{mapping}" for address in _addresses(port)]
+    return ",".join(entries)
 
 
 def _addresses(port: Row) -> list[str]:
-    return [f"[{each}]" if ":" in each else each for each in port.get("Addresses", ["*"])]
+    return [
+        f"[{address}]" if ":" in address else address for address in port.get("Addresses", ["*"])
+    ]
 
 
 def _ranges(ports: Iterable[Row]) -> Iterator[tuple[str, list[int], list[int]]]:
@@ -284,7 +292,7 @@ def _range(numbers: Sequence[int]) -> str:
 def short_image(image: str) -> str:
     """Strip the digest and default registry from a tagged image, as Docker does in lists."""
     name = image.partition("@")[0]
-    if legacy.is_selected() or name.startswith("/") or ":" not in name.rpartition("/")[2]:
+    if compat_output.is_selected() or name.startswith("/") or ":" not in name.rpartition("/")[2]:
         return image
     return re.sub(r"^(?:(?:index\.)?docker\.io/)?(?:library/(?!.*/))?", "", name)
 
@@ -294,10 +302,12 @@ def matches(filters: Mapping[str, Sequence[str]], tests: Mapping[str, FilterTest
 
     If a filter has several values, one must match. For label filters, all must match.
     """
-    return all(
-        (all if "label" in name else any)(map(tests[name], values))
-        for name, values in filters.items()
-    )
+    for name, values in filters.items():
+        results = map(tests[name], values)
+        passes = all(results) if "label" in name else any(results)
+        if not passes:
+            return False
+    return True
 
 
 def has_label(labels: Mapping[str, str]) -> FilterTest:

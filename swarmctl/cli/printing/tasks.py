@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from swarmctl.cli.printing import compat_output as legacy
+from swarmctl.cli.printing import compat_output
 from swarmctl.cli.printing.output import (
     ListOptions,
     Row,
@@ -36,10 +36,12 @@ def print_tasks(
     resolve: bool = True,
 ) -> None:
     """Print tasks grouped by slot, newest first. If ``resolve`` is false, show IDs for names."""
-    rows, seen = [], set()
-    indents = options.form == "table" if legacy.is_selected() else is_table(options.form)
+    rows = []
+    seen = set()
+    indents = options.form == "table" if compat_output.is_selected() else is_table(options.form)
     for task in sorted(tasks, key=lambda task: _order(task, _name(task, resolve=resolve))):
-        name, node_id = _name(task, resolve=resolve), task.get("NodeID", "")
+        name = _name(task, resolve=resolve)
+        node_id = task.get("NodeID", "")
         node = node_names.get(node_id) or node_id
         if matches(options.filters, _filter_tests(task, node)):
             shown = f" \\_ {name}" if name in seen and indents else name
@@ -54,8 +56,9 @@ def _name(task: Row, *, resolve: bool = True) -> str:
 
 
 def _order(task: Row, name: str) -> tuple[Any, ...]:
-    age, has_ended = -timestamp(task["CreatedAt"]), task["DesiredState"] in ENDED
-    if legacy.is_selected():
+    age = -timestamp(task["CreatedAt"])
+    has_ended = task["DesiredState"] in ENDED
+    if compat_output.is_selected():
         service, _, place = name.rpartition(".")
         return natural(service), task.get("Slot", 0), place, has_ended, age
     return natural(name), age, has_ended
@@ -73,11 +76,9 @@ def _filter_tests(task: Row, node: str) -> dict[str, Any]:
 
 def _row(task: Row, name: str, node: str, options: ListOptions) -> dict[str, Any]:
     status = task["Status"]
-    state, time, error = (
-        status["State"].capitalize(),
-        timestamp(status["Timestamp"]),
-        status.get("Err", ""),
-    )
+    state = status["State"].capitalize()
+    time = timestamp(status["Timestamp"])
+    error = status.get("Err", "")
     if not options.no_trunc and len(error) > MAX_ERROR:
         error = f"{error[: MAX_ERROR - 1]}…"
     image = task["Spec"].get("ContainerSpec", {}).get("Image", "")

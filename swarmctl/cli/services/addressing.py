@@ -52,7 +52,8 @@ def apply_addressing(spec: Json, flags: Mapping[str, Any], suffix: str) -> None:
         name, port = _pair(text, "NAME=PORT[/PROTOCOL]", f"--srv{suffix}")
         number, _, protocol = port.partition("/")
         keys = _srv_keys(f"{name}/{protocol or 'tcp'}")
-        changes |= dict.fromkeys(keys, "") | {keys[0]: number}
+        changes |= dict.fromkeys(keys, "")  # remove every spelling of the label first
+        changes[keys[0]] = number
     if flags["--vip"]:
         changes[VIP] = ",".join(flags["--vip"])
     if flags["--discovery"]:
@@ -76,15 +77,14 @@ def edit_ports(spec: Json, added: Sequence[str], removed: Sequence[str]) -> None
         _drop_unused_labels(spec, ports)
     new = _merged(service_ports(added))
     replaced = set(map(_port_key, new))
-    ports = [*(port for port in ports if _port_key(port) not in replaced), *new]
+    ports = [port for port in ports if _port_key(port) not in replaced] + new
     for port in new:
         if addresses := port.get("Addresses"):
-            if any(
-                _label(each) == _label(port) and each.get("Addresses") != addresses
-                for each in ports
-            ):
+            same_number = [other for other in ports if _label(other) == _label(port)]
+            if any(other.get("Addresses") != addresses for other in same_number):
+                number, _ = number_and_protocol(port)
                 raise click.BadParameter(
-                    f"port {number_and_protocol(port)[0]} is given more than once, with different addresses"
+                    f"port {number} is given more than once, with different addresses"
                 )
             _change_labels(spec, {_label(port): ",".join(addresses)})
     for port in new:
@@ -102,19 +102,24 @@ def _stays(spec: Json, port: Port, text: str) -> bool:
     """
     if not matches_target(port, text):
         return True
-    if not (given := service_ports([text])[0].get("Addresses")):
+    given = service_ports([text])[0].get("Addresses")
+    if not given:
         return False
     current = published_on(spec.get("Labels") or {}, port)
-    if unknown := [each for each in given if each not in current]:
+    if unknown := [address for address in given if address not in current]:
         where = ", ".join(current) or "all addresses"
         raise click.BadParameter(f"{text!r}: the port is published on {where}, not on {unknown[0]}")
-    if rest := [each for each in current if each not in given]:
+    if rest := [address for address in current if address not in given]:
         _change_labels(spec, {_label(port): ",".join(rest)})
     return bool(rest)
 
 
 def _drop_unused_labels(spec: Json, ports: Sequence[Port]) -> None:
-    used = {key for port in ports for key in (PUBLISH, _label(port), _label(port).split("/")[0])}
+    used = set()
+    for port in ports:
+        label = _label(port)
+        without_protocol, _, _ = label.partition("/")
+        used |= {PUBLISH, label, without_protocol}
     unused = set(filter(addressing.is_publish_key, spec.get("Labels") or ())) - used
     _change_labels(spec, dict.fromkeys(unused, ""))
 
@@ -127,7 +132,9 @@ def _drop_unused_lists(spec: Json, ports: Sequence[Port], new: Sequence[Port]) -
     """
     labels = spec.get("Labels") or {}
     if all(allowlists.key_of(labels, *number_and_protocol(port)) for port in new):
-        used = {key for port in ports for key in allowlists.keys_for(*number_and_protocol(port))}
+        used: set[str] = set()
+        for port in ports:
+            used.update(allowlists.keys_for(*number_and_protocol(port)))
         lists = {key for key, value in labels.items() if allowlists.is_setting(key, value)}
         _change_labels(spec, dict.fromkeys(lists - used - {allowlists.CLIENTS}, ""))
 
@@ -158,7 +165,9 @@ def _label(port: Port) -> str:
 def _srv_keys(name: str) -> tuple[str, ...]:
     """Return the possible label keys of an SRV port name. The ``/tcp`` suffix is optional."""
     short = name.removesuffix("/tcp")
-    return (f"{SRV}.{name}",) if "/" in short else (f"{SRV}.{short}", f"{SRV}.{short}/tcp")
+    if "/" in short:
+        return (f"{SRV}.{name}",)
+    return f"{SRV}.{short}", f"{SRV}.{short}/tcp"
 
 
 def _pair(text: str, form: str, name: str) -> tuple[str, str]:

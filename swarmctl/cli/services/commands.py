@@ -86,16 +86,17 @@ def scale(api: Api, targets: tuple[str, ...], wait: bool, quiet: bool) -> int:
     @retry_if_changed
     def scale_one(target: str) -> str:
         name, _, replicas = target.partition("=")
-        found = api.get(path("services", name))
-        set_replicas(found["Spec"], int(replicas))
-        send_update(api, found)
+        current = api.get(path("services", name))
+        set_replicas(current["Spec"], int(replicas))
+        send_update(api, current)
         scaled.append(name)
         return f"{name} scaled to {replicas}"
 
     scaled: list[str] = []
     status = for_each(targets, scale_one)
-    for name in scaled if wait else ():
-        wait_until_converged(api, name, quiet=quiet)
+    if wait:
+        for name in scaled:
+            wait_until_converged(api, name, quiet=quiet)
     return status
 
 

@@ -14,16 +14,17 @@ from swarmctl.cli.parsing.options import repeatable, switch
 def device_options(*, for_update: bool) -> list[Any]:
     """Return the option decorators for ``--device`` and ``--privileged``."""
     name = "--device-add" if for_update else "--device"
-    return [
-        repeatable(name, "Add a device of the node", "PATH[:TARGET][:rwm]"),
-        *([repeatable("--device-rm", "Remove a device", "PATH")] if for_update else ()),
-        switch("--privileged", "Give the tasks all privileges on their node"),
-    ]
+    options: list[Any] = [repeatable(name, "Add a device of the node", "PATH[:TARGET][:rwm]")]
+    if for_update:
+        options.append(repeatable("--device-rm", "Remove a device", "PATH"))
+    options.append(switch("--privileged", "Give the tasks all privileges on their node"))
+    return options
 
 
 def edit_devices(spec: dict[str, Any], flags: Mapping[str, Any], suffix: str) -> None:
     """Store the device options in a spec's labels. ``suffix`` is ``-add`` for an update."""
-    added, removed = flags.get(f"--device{suffix}", ()), flags.get("--device-rm", ())
+    added = flags.get(f"--device{suffix}", ())
+    removed = flags.get("--device-rm", ())
     if not added and not removed and flags["--privileged"] is None:
         return
     labels = spec["Labels"] = spec.get("Labels") or {}
@@ -33,10 +34,12 @@ def edit_devices(spec: dict[str, Any], flags: Mapping[str, Any], suffix: str) ->
         labels.pop(devices.PRIVILEGED, None)
     current = devices.parse_devices(labels.pop(devices.DEVICES, ""))
     for path in removed:
-        kept = tuple(each for each in current if path not in {each.source, each.target, str(each)})
+        kept = tuple(
+            device for device in current if path not in {device.source, device.target, str(device)}
+        )
         if kept == current:
             raise click.BadParameter(f"the service has no device {path}", param_hint="--device-rm")
         current = kept
     new = devices.parse_devices(",".join(added))
-    if by_target := {each.target: each for each in (*current, *new)}:
+    if by_target := {device.target: device for device in (*current, *new)}:
         labels[devices.DEVICES] = devices.format_devices(by_target.values())

@@ -37,7 +37,9 @@ from swarmctl.cli.services.wait import wait_options, wait_until_converged
 
 _LOCAL_NETWORKS: Final = frozenset({"host", "bridge"})
 _HEADINGS: Final = {
-    "Service": "name image args mode replicas label* with-registry-auth force rollback detach quiet",
+    "Service": (
+        "name image args mode replicas label* with-registry-auth force rollback detach quiet"
+    ),
     "Container": "env* entrypoint workdir hostname container-label* init tty stop-* log-*",
     "Networking": "publish* network* endpoint-mode vip slot-address* srv* discovery dns* host*",
     "Storage": "mount* sticky secret* config*",
@@ -63,14 +65,7 @@ def _options(*, for_update: bool) -> list[Any]:
         *client_options(for_update=for_update),
         *policy_options(for_update=for_update),
         *addressing_options(for_update=for_update),
-        *(
-            switch(setting.names, setting.help)
-            if setting.type is bool
-            else option(
-                setting.names, setting.help, type=setting.type, metavar=_metavar(setting.type)
-            )
-            for setting in SETTINGS
-        ),
+        *_setting_options(),
         repeatable("--log-opt", "Logging driver option", type=KEY_VALUE),
         repeatable("--cap-add", "Add a Linux capability", "NAME"),
         repeatable("--cap-drop", "Drop a Linux capability", "NAME"),
@@ -85,13 +80,24 @@ def _options(*, for_update: bool) -> list[Any]:
     return options[::-1]
 
 
+def _setting_options() -> Iterator[Any]:
+    for setting in SETTINGS:
+        if setting.type is bool:
+            yield switch(setting.names, setting.help)
+        else:
+            metavar = _metavar(setting.type)
+            yield option(setting.names, setting.help, type=setting.type, metavar=metavar)
+
+
 def _metavar(kind: object) -> str | None:
     return None if kind is str or isinstance(kind, click.ParamType) else "COMMAND"
 
 
 def _collection_options(*, for_update: bool) -> Iterator[Any]:
     for collection in COLLECTIONS:
-        name, noun, metavar = collection.names.split()[-1], collection.noun, collection.metavar
+        name = collection.names.split()[-1]
+        noun = collection.noun
+        metavar = collection.metavar
         if for_update:
             yield repeatable(f"{name}-add", f"Add or update {noun}", metavar)
             yield repeatable(f"{name}-rm", f"Remove {noun}", collection.removed_by or metavar)
@@ -162,8 +168,9 @@ def update(
     """  # noqa: D301
     flags = _by_option(values)
     if rollback:
-        for each in (key for key, value in flags.items() if is_given(value)):
-            print_warning(f"{each} has no effect with --rollback")
+        for option_name, value in flags.items():
+            if is_given(value):
+                print_warning(f"{option_name} has no effect with --rollback")
         send_update(api, api.get(path("services", name)), rollback="previous")
     else:
         _update(api, name, flags)
@@ -186,12 +193,12 @@ def _by_option(values: dict[str, Any]) -> Flags:
 def _resolve(api: Api, kind: str, name: str) -> str:
     """Return the ID of a network, secret or config."""
     try:
-        found = api.get(path(f"{kind}s", name, scope="swarm"))
+        item = api.get(path(f"{kind}s", name, scope="swarm"))
     except NotFoundError:
         if kind == "network" and name in _LOCAL_NETWORKS:  # the API resolves these names
             return name
         raise
-    return str(found.get("ID") or found["Id"])
+    return str(item.get("ID") or item["Id"])
 
 
 def _credentials(spec: Json, flags: Flags) -> dict[str, str]:

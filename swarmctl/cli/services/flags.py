@@ -50,7 +50,7 @@ class Collection(NamedTuple):
     Attributes:
         noun: what the help calls an entry.
         parse: returns the entry for a value, or a list of entries. The entries of a map are pairs.
-        key: an added entry replaces those with the same key.
+        key: returns an entry's key. An added entry replaces those with the same key.
         removes: whether the value of ``--NAME-rm`` selects an entry. By default, it is compared
             with the key.
         removed_by: the metavar of ``--NAME-rm``, if it differs.
@@ -68,16 +68,42 @@ class Collection(NamedTuple):
 
 
 def _rollout(kind: str, *actions: str) -> tuple[Setting, ...]:
-    config, ratio = f"{kind.title()}Config", click.FloatRange(0, 1)
+    config = f"{kind.title()}Config"
+    ratio = click.FloatRange(0, 1)
     order = click.Choice(["stop-first", "start-first"])
     return (
-        Setting(f"--{kind}-parallelism", f"{config}.Parallelism", COUNT, f"Tasks to {kind} at a time (default 1; 0 for all)"),
+        Setting(
+            f"--{kind}-parallelism",
+            f"{config}.Parallelism",
+            COUNT,
+            f"Tasks to {kind} at a time (default 1; 0 for all)",
+        ),
         Setting(f"--{kind}-delay", f"{config}.Delay", DURATION, f"Delay between task {kind}s"),
-        Setting(f"--{kind}-monitor", f"{config}.Monitor", DURATION, f"Time to watch each task for failure after its {kind}"),
-        Setting(f"--{kind}-failure-action", f"{config}.FailureAction", click.Choice(actions), f"Action on {kind} failure (default pause)"),
-        Setting(f"--{kind}-max-failure-ratio", f"{config}.MaxFailureRatio", ratio, f"Share of tasks that may fail during the {kind}"),
-        Setting(f"--{kind}-order", f"{config}.Order", order, f"{kind.title()} order (default stop-first)"),
-    )  # fmt: skip
+        Setting(
+            f"--{kind}-monitor",
+            f"{config}.Monitor",
+            DURATION,
+            f"Time to watch each task for failure after its {kind}",
+        ),
+        Setting(
+            f"--{kind}-failure-action",
+            f"{config}.FailureAction",
+            click.Choice(actions),
+            f"Action on {kind} failure (default pause)",
+        ),
+        Setting(
+            f"--{kind}-max-failure-ratio",
+            f"{config}.MaxFailureRatio",
+            ratio,
+            f"Share of tasks that may fail during the {kind}",
+        ),
+        Setting(
+            f"--{kind}-order",
+            f"{config}.Order",
+            order,
+            f"{kind.title()} order (default stop-first)",
+        ),
+    )
 
 
 def _health_command(text: str) -> list[str]:
@@ -116,64 +142,224 @@ def _constraint_key(text: str) -> str:
 
 
 SETTINGS: Final = (
-    Setting("--endpoint-mode", "EndpointSpec.Mode", click.Choice(["vip", "dnsrr"]), "Endpoint mode (default vip)"),
-    Setting("--replicas-max-per-node", "Task.Placement.MaxReplicas", COUNT, "Maximum number of tasks per node (0 for no limit)"),
-    Setting("--restart-condition", "Task.RestartPolicy.Condition", click.Choice(["none", "on-failure", "any"]), "When to restart a task (default any)"),
-    Setting("--restart-delay", "Task.RestartPolicy.Delay", DURATION, "Delay between restart attempts (default 5s)"),
-    Setting("--restart-max-attempts", "Task.RestartPolicy.MaxAttempts", COUNT, "Maximum number of restarts (0 for no limit)"),
-    Setting("--restart-window", "Task.RestartPolicy.Window", DURATION, "Period in which restart attempts are counted"),
+    Setting(
+        "--endpoint-mode",
+        "EndpointSpec.Mode",
+        click.Choice(["vip", "dnsrr"]),
+        "Endpoint mode (default vip)",
+    ),
+    Setting(
+        "--replicas-max-per-node",
+        "Task.Placement.MaxReplicas",
+        COUNT,
+        "Maximum number of tasks per node (0 for no limit)",
+    ),
+    Setting(
+        "--restart-condition",
+        "Task.RestartPolicy.Condition",
+        click.Choice(["none", "on-failure", "any"]),
+        "When to restart a task (default any)",
+    ),
+    Setting(
+        "--restart-delay",
+        "Task.RestartPolicy.Delay",
+        DURATION,
+        "Delay between restart attempts (default 5s)",
+    ),
+    Setting(
+        "--restart-max-attempts",
+        "Task.RestartPolicy.MaxAttempts",
+        COUNT,
+        "Maximum number of restarts (0 for no limit)",
+    ),
+    Setting(
+        "--restart-window",
+        "Task.RestartPolicy.Window",
+        DURATION,
+        "Period in which restart attempts are counted",
+    ),
     *_rollout("update", "pause", "continue", "rollback"),
     *_rollout("rollback", "pause", "continue"),
-    Setting("--limit-memory", "Task.Resources.Limits.MemoryBytes", SIZE, "Memory limit, such as 512m"),
+    Setting(
+        "--limit-memory", "Task.Resources.Limits.MemoryBytes", SIZE, "Memory limit, such as 512m"
+    ),
     Setting("--limit-cpu", "Task.Resources.Limits.NanoCPUs", CPUS, "CPU limit, such as 0.5"),
-    Setting("--limit-pids", "Task.Resources.Limits.Pids", COUNT, "Maximum number of processes (0 for no limit)"),
-    Setting("--reserve-memory", "Task.Resources.Reservations.MemoryBytes", SIZE, "Memory to reserve on the node"),
-    Setting("--reserve-cpu", "Task.Resources.Reservations.NanoCPUs", CPUS, "CPUs to reserve on the node"),
+    Setting(
+        "--limit-pids",
+        "Task.Resources.Limits.Pids",
+        COUNT,
+        "Maximum number of processes (0 for no limit)",
+    ),
+    Setting(
+        "--reserve-memory",
+        "Task.Resources.Reservations.MemoryBytes",
+        SIZE,
+        "Memory to reserve on the node",
+    ),
+    Setting(
+        "--reserve-cpu", "Task.Resources.Reservations.NanoCPUs", CPUS, "CPUs to reserve on the node"
+    ),
     Setting("-w, --workdir", "Container.Dir", str, "Working directory inside the container"),
     Setting("--hostname", "Container.Hostname", str, "Container hostname"),
-    Setting("-u, --user", "Container.User", str, "Username or UID (format: <name|uid>[:<group|gid>])"),
-    Setting("--read-only", "Container.ReadOnly", bool, "Mount the container's root filesystem as read only"),
-    Setting("--entrypoint", "Container.Command", values.words, "Override the ENTRYPOINT of the image"),
-    Setting("--health-cmd", "Container.Healthcheck.Test", _health_command, "Command that checks the container's health"),
-    Setting("--health-interval", "Container.Healthcheck.Interval", DURATION, "Time between health checks (default 30s)"),
-    Setting("--health-timeout", "Container.Healthcheck.Timeout", DURATION, "Time limit for one health check (default 30s)"),
-    Setting("--health-start-period", "Container.Healthcheck.StartPeriod", DURATION, "Initial period in which failed checks do not count"),
-    Setting("--health-start-interval", "Container.Healthcheck.StartInterval", DURATION, "Time between health checks in the start period"),
-    Setting("--health-retries", "Container.Healthcheck.Retries", COUNT, "Consecutive failures that make a task unhealthy (default 3)"),
+    Setting(
+        "-u, --user", "Container.User", str, "Username or UID (format: <name|uid>[:<group|gid>])"
+    ),
+    Setting(
+        "--read-only",
+        "Container.ReadOnly",
+        bool,
+        "Mount the container's root filesystem as read only",
+    ),
+    Setting(
+        "--entrypoint", "Container.Command", values.words, "Override the ENTRYPOINT of the image"
+    ),
+    Setting(
+        "--health-cmd",
+        "Container.Healthcheck.Test",
+        _health_command,
+        "Command that checks the container's health",
+    ),
+    Setting(
+        "--health-interval",
+        "Container.Healthcheck.Interval",
+        DURATION,
+        "Time between health checks (default 30s)",
+    ),
+    Setting(
+        "--health-timeout",
+        "Container.Healthcheck.Timeout",
+        DURATION,
+        "Time limit for one health check (default 30s)",
+    ),
+    Setting(
+        "--health-start-period",
+        "Container.Healthcheck.StartPeriod",
+        DURATION,
+        "Initial period in which failed checks do not count",
+    ),
+    Setting(
+        "--health-start-interval",
+        "Container.Healthcheck.StartInterval",
+        DURATION,
+        "Time between health checks in the start period",
+    ),
+    Setting(
+        "--health-retries",
+        "Container.Healthcheck.Retries",
+        COUNT,
+        "Consecutive failures that make a task unhealthy (default 3)",
+    ),
     Setting("--stop-signal", "Container.StopSignal", str, "Signal that stops the container"),
-    Setting("--stop-grace-period", "Container.StopGracePeriod", DURATION, "Time to wait before killing the container (default 10s)"),
-    Setting("--init", "Container.Init", bool, "Run an init process that forwards signals and reaps children"),
+    Setting(
+        "--stop-grace-period",
+        "Container.StopGracePeriod",
+        DURATION,
+        "Time to wait before killing the container (default 10s)",
+    ),
+    Setting(
+        "--init",
+        "Container.Init",
+        bool,
+        "Run an init process that forwards signals and reaps children",
+    ),
     Setting("-t, --tty", "Container.TTY", bool, "Allocate a pseudo-TTY"),
-    Setting("--oom-score-adj", "Container.OomScoreAdj", click.IntRange(-1000, 1000), "Adjust the container's OOM score"),
+    Setting(
+        "--oom-score-adj",
+        "Container.OomScoreAdj",
+        click.IntRange(-1000, 1000),
+        "Adjust the container's OOM score",
+    ),
     Setting("--log-driver", "Task.LogDriver.Name", str, "Logging driver"),
-)  # fmt: skip
+)
 
 COLLECTIONS: Final = (
-    Collection("-p, --publish", PORTS, "a published port", "[[PREFIX:]PORT:]PORT|target=PORT,...", removed_by="TARGET[/PROTOCOL]"),
-    Collection("--network", "Task.Networks", "a network", "NAME|name=NAME,alias=ALIAS", values.network, itemgetter("Target"), removed_by="NAME"),
-    Collection("-e, --env", "Container.Env", "an environment variable", "KEY[=VALUE]", variable, lambda entry: entry.partition("=")[0], removed_by="KEY"),
+    Collection(
+        "-p, --publish",
+        PORTS,
+        "a published port",
+        "[[PREFIX:]PORT:]PORT|target=PORT,...",
+        removed_by="TARGET[/PROTOCOL]",
+    ),
+    Collection(
+        "--network",
+        "Task.Networks",
+        "a network",
+        "NAME|name=NAME,alias=ALIAS",
+        values.network,
+        itemgetter("Target"),
+        removed_by="NAME",
+    ),
+    Collection(
+        "-e, --env",
+        "Container.Env",
+        "an environment variable",
+        "KEY[=VALUE]",
+        variable,
+        lambda entry: entry.partition("=")[0],
+        removed_by="KEY",
+    ),
     _map("-l, --label", "Labels", "a service label"),
     _map("--container-label", "Container.Labels", "a container label"),
     Collection(
-        "--constraint", "Task.Placement.Constraints", "a placement constraint, such as node.role==worker", "EXPRESSION",
-        values.constraint, _constraint_key, lambda entry, text: _constraint_key(entry) == _constraint_key(text),
+        "--constraint",
+        "Task.Placement.Constraints",
+        "a placement constraint, such as node.role==worker",
+        "EXPRESSION",
+        values.constraint,
+        _constraint_key,
+        lambda entry, text: _constraint_key(entry) == _constraint_key(text),
     ),
     Collection(
-        "--placement-pref", "Task.Placement.Preferences", "a placement preference", "spread=node.labels.NAME",
-        values.preference, lambda entry: f"spread={entry['Spread']['SpreadDescriptor']}",
+        "--placement-pref",
+        "Task.Placement.Preferences",
+        "a placement preference",
+        "spread=node.labels.NAME",
+        values.preference,
+        lambda entry: f"spread={entry['Spread']['SpreadDescriptor']}",
     ),
     Collection(
-        "--generic-resource", "Task.Resources.Reservations.GenericResources", "a resource reservation, such as gpu=1", "KIND=COUNT",
-        values.generic_resource, lambda entry: next(iter(entry.values()))["Kind"], removed_by="KIND",
+        "--generic-resource",
+        "Task.Resources.Reservations.GenericResources",
+        "a resource reservation, such as gpu=1",
+        "KIND=COUNT",
+        values.generic_resource,
+        lambda entry: next(iter(entry.values()))["Kind"],
+        removed_by="KIND",
     ),
-    Collection("--mount", "Container.Mounts", "a mount", "type=TYPE,source=SOURCE,target=PATH,...", mount, itemgetter("Target"), removed_by="PATH"),
+    Collection(
+        "--mount",
+        "Container.Mounts",
+        "a mount",
+        "type=TYPE,source=SOURCE,target=PATH,...",
+        mount,
+        itemgetter("Target"),
+        removed_by="PATH",
+    ),
     _files("Secret"),
     _files("Config"),
     Collection("--group", "Container.Groups", "a supplementary group", "GROUP"),
-    Collection("--host", "Container.Hosts", "an entry in /etc/hosts", "HOST:IP", values.host, removes=_removes_host, removed_by="HOST[:IP]"),
-    Collection("--dns", "Container.DNSConfig.Nameservers", "a DNS server", "ADDRESS", values.address),
+    Collection(
+        "--host",
+        "Container.Hosts",
+        "an entry in /etc/hosts",
+        "HOST:IP",
+        values.host,
+        removes=_removes_host,
+        removed_by="HOST[:IP]",
+    ),
+    Collection(
+        "--dns", "Container.DNSConfig.Nameservers", "a DNS server", "ADDRESS", values.address
+    ),
     Collection("--dns-search", "Container.DNSConfig.Search", "a DNS search domain", "DOMAIN"),
     Collection("--dns-option", "Container.DNSConfig.Options", "a DNS option", "OPTION"),
     _map("--sysctl", "Container.Sysctls", "a sysctl"),
-    Collection("--ulimit", "Container.Ulimits", "a ulimit", "NAME=SOFT[:HARD]", values.ulimit, itemgetter("Name"), removed_by="NAME"),
-)  # fmt: skip
+    Collection(
+        "--ulimit",
+        "Container.Ulimits",
+        "a ulimit",
+        "NAME=SOFT[:HARD]",
+        values.ulimit,
+        itemgetter("Name"),
+        removed_by="NAME",
+    ),
+)

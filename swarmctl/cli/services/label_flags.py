@@ -38,6 +38,7 @@ def label_options() -> list[Any]:
 def edit_labels(spec: dict[str, Any], flags: Mapping[str, Any]) -> None:
     """Store ``--sticky`` and the ``--schedule`` options in a spec's labels."""
     for name, key in _LABELS.items():
-        if (value := flags.get(name)) is not None:
+        value = flags.get(name)
+        if value is not None:
             text = str(value).lower() if isinstance(value, bool) else value
             spec["Labels"] = {**(spec.get("Labels") or {}), key: text}

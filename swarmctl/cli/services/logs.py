@@ -14,7 +14,7 @@ from swarm.docker.frames import ERROR_STREAM
 from swarm.errors import NotFoundError, SwarmError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.parsing.options import flag, option, parse_time, pass_api
-from swarmctl.cli.printing import compat_output as legacy
+from swarmctl.cli.printing import compat_output
 from swarmctl.cli.printing.output import ID_LENGTH, harmless
 from swarmctl.cli.views import hostname
 
@@ -55,13 +55,12 @@ def logs(
         "timestamps": int(timestamps),
         "details": int(not raw),
     }
-    kind, found = _selected(api, name)
-    tty = (
-        found["Spec"].get("TaskTemplate", found["Spec"]).get("ContainerSpec", {}).get("TTY", False)
-    )
+    kind, source = _selected(api, name)
+    task_spec = source["Spec"].get("TaskTemplate", source["Spec"])
+    tty = task_spec.get("ContainerSpec", {}).get("TTY", False)
     prefixes = _Prefixes(api, None if no_trunc else ID_LENGTH)
-    with api.stream(path(kind, found["ID"], "logs", **query)) as answer:
-        for stream, line in _lines(answer, tty=tty):
+    with api.stream(path(kind, source["ID"], "logs", **query)) as response:
+        for stream, line in _lines(response, tty=tty):
             if stream == ERROR_STREAM:
                 sys.stdout.flush()
                 text = line.removeprefix(b"Error grabbing logs: ").removeprefix(b"warning: ")
@@ -110,17 +109,21 @@ class _Prefixes:
         # With a terminal, the parts of a long line arrive together, each with the prefix.
         text = text.replace(b" ".join((*moment, details, b"")), b"")
         if details not in self._known:
-            ids = dict(each.partition("=")[::2] for each in details.decode().split(","))
+            ids = {}
+            for pair in details.decode().split(","):
+                key, _, value = pair.partition("=")
+                ids[key] = value
             self._known[details] = self._describe(ids[_TASK.decode()], ids[_NODE]).encode()
         return b" ".join((*moment, self._known[details] + text))
 
     def _describe(self, task_id: str, node_id: str) -> str:
-        node, name = node_id, task_id[: self._length]
+        node = node_id
+        name = task_id[: self._length]
         with contextlib.suppress(NotFoundError):
             node = hostname(self._api.get(path("nodes", node_id))) or node_id
         with contextlib.suppress(NotFoundError):
             task = self._api.get(path("tasks", task_id))
-            slot = task.get("Slot") or (node_id if legacy.is_selected() else 0)
+            slot = task.get("Slot") or (node_id if compat_output.is_selected() else 0)
             name = f"{task['ServiceAnnotations']['Name']}.{slot}.{name}"
         return f"{name}@{node}    | "
 

@@ -21,7 +21,12 @@ def _boolean(text: str) -> bool:
 
 
 def _one_of(*choices: str) -> Callable[[str], str]:
-    return lambda text: choices[choices.index(text.lower())]
+    def parse(text: str) -> str:
+        if text.lower() not in choices:
+            raise ValueError(text)
+        return text.lower()
+
+    return parse
 
 
 _FIELDS: Final[dict[str, tuple[str, Callable[[str], Any]]]] = {
@@ -62,7 +67,8 @@ def mount(text: str) -> dict[str, Any]:
                 raise _invalid(text, f"invalid value {value!r} for {key}") from error
         else:
             raise _invalid(text, f"unknown field {key!r}")
-    kind, source = result["Type"], result.get("Source", "")
+    kind = result["Type"]
+    source = result.get("Source", "")
     if not result.get("Target"):
         raise _invalid(text, "target is required")
     if kind == "bind" and not source.startswith(("/", "{{")):

@@ -41,23 +41,29 @@ def edit_rules(spec: dict[str, Any], flags: Mapping[str, Any], suffix: str) -> N
         InvalidArgumentError: a rule is invalid.
     """
     for name in (_ALLOW.option, _OUTBOUND.option):
-        added, removed = flags.get(name + suffix, ()), flags.get(f"{name}-rm", ())
+        added = flags.get(name + suffix, ())
+        removed = flags.get(f"{name}-rm", ())
         if not added and not removed:
             continue
         from swarm.settings import policy
 
-        label = policy.ALLOW if name == _ALLOW.option else policy.OUTBOUND
-        parse: Callable[[str], Sequence[Any]] = (
-            policy.parse_allow if label == policy.ALLOW else policy.parse_outbound
-        )
+        parse: Callable[[str], Sequence[Any]]
+        if name == _ALLOW.option:
+            label = policy.ALLOW
+            parse = policy.parse_allow
+        else:
+            label = policy.OUTBOUND
+            parse = policy.parse_outbound
         labels = spec["Labels"] = spec.get("Labels") or {}
-        rules = dict.fromkeys(parse(labels.get(label, "none")))
-        for rule in (rule for text in removed for rule in parse(text)):
-            if rule not in rules:
-                raise click.BadParameter(
-                    f"the service has no rule '{rule}'; it has: {policy.format_rules(rules)}",
-                    param_hint=f"{name}-rm",
-                )
-            del rules[rule]
-        rules |= dict.fromkeys(rule for text in added for rule in parse(text))
+        rules: dict[Any, None] = dict.fromkeys(parse(labels.get(label, "none")))
+        for text in removed:
+            for rule in parse(text):
+                if rule not in rules:
+                    raise click.BadParameter(
+                        f"the service has no rule '{rule}'; it has: {policy.format_rules(rules)}",
+                        param_hint=f"{name}-rm",
+                    )
+                del rules[rule]
+        for text in added:
+            rules |= dict.fromkeys(parse(text))
         labels[label] = policy.format_rules(rules)

@@ -43,7 +43,8 @@ def registry_auth(image: str) -> str:
         subprocess.SubprocessError,
     ) as error:
         raise HostError(
-            f"cannot read the credentials for {registry} with {directory / 'config.json'}: {error}. Run 'docker login' again"
+            f"cannot read the credentials for {registry} with {directory / 'config.json'}:"
+            f" {error}. Run 'docker login' again"
         ) from error
     if not login:
         return ""
@@ -67,12 +68,13 @@ def _normalized(key: str) -> str:
 
 def _keys(entries: dict[str, Any] | None, registry: str) -> list[str]:
     """Return the ``config.json`` keys that refer to a registry, with any exact match first."""
-    found = [key for key in entries or {} if _normalized(key) == registry]
-    return sorted(found, key=lambda key: key != registry)
+    keys = [key for key in entries or {} if _normalized(key) == registry]
+    return sorted(keys, key=lambda key: key != registry)
 
 
 def _login(config: dict[str, Any], registry: str) -> dict[str, str]:
-    helpers, auths = config.get("credHelpers") or {}, config.get("auths") or {}
+    helpers = config.get("credHelpers") or {}
+    auths = config.get("auths") or {}
     helper = next((helpers[key] for key in _keys(helpers, registry)), config.get("credsStore"))
     keys = _keys(auths, registry)
     if helper:
@@ -87,7 +89,8 @@ def _from_entry(entry: dict[str, str]) -> dict[str, str]:
         return {"identitytoken": token}
     user, _, password = base64.b64decode(entry.get("auth", "")).decode().partition(":")
     if not user:
-        user, password = entry.get("username", ""), entry.get("password", "")
+        user = entry.get("username", "")
+        password = entry.get("password", "")
     return {"username": user, "password": password} if user else {}
 
 
@@ -102,7 +105,7 @@ def _from_helper(helper: str, registry: str) -> dict[str, str]:
     )
     if result.returncode != 0:  # the helper has no credentials for this registry
         return {}
-    found = json.loads(result.stdout)
-    if found["Username"] == "<token>":
-        return {"identitytoken": found["Secret"]}
-    return {"username": found["Username"], "password": found["Secret"]}
+    login = json.loads(result.stdout)
+    if login["Username"] == "<token>":
+        return {"identitytoken": login["Secret"]}
+    return {"username": login["Username"], "password": login["Secret"]}

@@ -46,7 +46,10 @@ def _group(kind: str) -> Group:
     updatable_option = flag("--updatable", f"Allow later changes of the {kind}'s content")
 
     @group.command(
-        help=f"Create a {kind} from a file, or from standard input if FILE is '-'.\n\nThe content is stored byte for byte."
+        help=(
+            f"Create a {kind} from a file, or from standard input if FILE is '-'.\n\n"
+            "The content is stored byte for byte."
+        )
     )
     @click.argument("name", metavar=kind.upper())
     @click.argument("file", type=click.File("rb"))
@@ -75,7 +78,8 @@ def _group(kind: str) -> Group:
         if not data:  # the API would keep the old content
             raise InvalidArgumentError(f"{file.name} is empty, which a {kind} cannot be")
         item = api.get(path(f"{kind}s", name))
-        item["Spec"]["Labels"] |= _UPDATABLE if updatable else {}
+        if updatable:
+            item["Spec"]["Labels"] |= _UPDATABLE
         target = path(f"{kind}s", item["ID"], "update", version=item["Version"]["Index"])
         api.call("POST", target, item["Spec"] | {"Data": data})
         click.echo(name)
@@ -84,9 +88,11 @@ def _group(kind: str) -> Group:
     @list_options("id", "label", "name", "names")
     @pass_api
     def ls(api: Api, options: ListOptions) -> None:
-        found = api.get(path(f"{kind}s", filters=options.filters))
-        rows = sorted(map(_row, found), key=lambda row: natural(row["Name"]))
-        names = ("ID", "Name", *(("Driver",) if kind == "secret" else ()), "CreatedAt", "UpdatedAt")
+        items = api.get(path(f"{kind}s", filters=options.filters))
+        rows = sorted(map(_row, items), key=lambda row: natural(row["Name"]))
+        names = ["ID", "Name", "Driver", "CreatedAt", "UpdatedAt"]
+        if kind != "secret":
+            names.remove("Driver")
         options.print(rows, columns(*names, CreatedAt="CREATED", UpdatedAt="UPDATED"))
 
     @group.command(help=f"Display detailed information on one or more {kind}s.")
@@ -95,10 +101,11 @@ def _group(kind: str) -> Group:
     @flag("--pretty", "Print the information in a human-friendly format")
     @pass_api
     def inspect(api: Api, names: tuple[str, ...], form: str, pretty: bool) -> None:
-        found = [api.get(path(f"{kind}s", name)) for name in names]
+        items = [api.get(path(f"{kind}s", name)) for name in names]
         if not pretty:
-            print_objects(found, form=form, kind=kind.title())
-        for item in found if pretty else ():
+            print_objects(items, form=form, kind=kind.title())
+            return
+        for item in items:
             _print_pretty(item)
 
     @group.command(help=f"Remove one or more {kind}s.")

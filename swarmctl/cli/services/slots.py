@@ -30,7 +30,8 @@ def homes(client: Client, names: tuple[str, ...], options: ListOptions) -> None:
 
     A slot has a home once one of its tasks has run. Homes outlive their service, like volumes.
     """
-    stored, nodes = client.cluster().slot_homes, client.nodes()
+    stored = client.cluster().slot_homes
+    nodes = client.nodes()
     services = {service.spec.annotations.name: service.id for service in client.services()}
     known = {home.service: "" for home in stored} | services
     wanted = set()
@@ -65,7 +66,7 @@ def homes(client: Client, names: tuple[str, ...], options: ListOptions) -> None:
 @click.command()
 @click.argument("targets", metavar="SERVICE.SLOT...", nargs=-1, required=True)
 @option("--to", "Node that has the slot's data now", metavar="NODE", shell_complete=complete_nodes)
-@flag("-f, --force", "Also if the slot is running; what it has written stays behind")
+@flag("-f, --force", "Release even a running slot; its data stays on the old node")
 @pass_client
 def release(client: Client, targets: tuple[str, ...], to: str | None, force: bool) -> None:
     """Let slots of sticky services start on another node.
@@ -76,7 +77,8 @@ def release(client: Client, targets: tuple[str, ...], to: str | None, force: boo
     node_id = _find_node(client, to) if to else ""
     stored = {(home.service, home.slot): home for home in client.cluster().slot_homes}
     for target, (service, slot) in zip(targets, slots, strict=True):
-        if not to and (home := stored.get((service, slot))) and home.node_id:
+        home = stored.get((service, slot))
+        if not to and home and home.node_id:
             print_warning(f"the data of {target} stays on {home.hostname or home.node_id}")
         client.slots.ReleaseSlot(
             slots_pb2.ReleaseSlotRequest(service=service, slot=slot, node_id=node_id, force=force)
@@ -122,9 +124,11 @@ def rebalance(api: Api, client: Client, name: str, dry_run: bool, wait: bool, qu
     if not moves:
         click.echo(f"{name} is balanced: no task needs to move")
         return
-    hostnames, verb = _hostnames(client), "would move" if dry_run else "moves"
+    hostnames = _hostnames(client)
+    verb = "would move" if dry_run else "moves"
     for move in moves:
-        source, target = (hostnames.get(it, it) for it in (move.from_node_id, move.to_node_id))
+        source = hostnames.get(move.from_node_id, move.from_node_id)
+        target = hostnames.get(move.to_node_id, move.to_node_id)
         click.echo(printable(f"{name}.{move.slot} {verb} from {source} to {target}"))
     if wait and not dry_run:
         wait_until_converged(api, name, quiet=quiet)

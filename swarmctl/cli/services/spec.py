@@ -55,7 +55,9 @@ def new_spec(command: Sequence[str], flags: Flags, resolve: Resolver) -> Json:
         task: Json = {"ContainerSpec": {"Image": image, "Args": list(command)}}
     else:
         task = {"Runtime": PROCESS_KIND, "ProcessSpec": {"Args": list(command)}}
-    program = (command[0] if command else image).partition("@")[0].rpartition("/")[2]
+    reference = command[0] if command else image
+    without_digest, _, _ = reference.partition("@")
+    _, _, program = without_digest.rpartition("/")
     spec: Json = {
         "Name": flags["--name"] or program.partition(":")[0],
         "TaskTemplate": task,
@@ -67,7 +69,9 @@ def new_spec(command: Sequence[str], flags: Flags, resolve: Resolver) -> Json:
         flags["--replicas"] = 1
     if flags["--mode"] == "replicated-job" and not flags["--max-concurrent"]:
         flags["--max-concurrent"] = flags["--replicas"]
-    from_files = (entry for file in flags["--env-file"] for entry in env_file(file))
+    from_files: list[str] = []
+    for file in flags["--env-file"]:
+        from_files.extend(env_file(file))
     flags["--env"] = (*from_files, *flags["--env"])
     _Editor(spec, flags, resolve).apply(suffix="")
     return spec
@@ -91,7 +95,9 @@ class _Editor:
     """Applies the options that ``create`` and ``update`` have in common."""
 
     def __init__(self, spec: Json, flags: Flags, resolve: Resolver) -> None:
-        self._spec, self._flags, self._resolve = spec, flags, resolve
+        self._spec = spec
+        self._flags = flags
+        self._resolve = resolve
         self._has_image = "ContainerSpec" in spec["TaskTemplate"]
 
     def apply(self, suffix: str) -> None:
@@ -111,9 +117,11 @@ class _Editor:
             if setting.path.startswith(("UpdateConfig", "RollbackConfig")):
                 self._spec.setdefault(setting.path.partition(".")[0], {"Parallelism": 1})
             self.set(name, setting.path, value)
-        for collection in sorted(COLLECTIONS, key=lambda each: each.path == PORTS):  # after --label
+        # Edit the ports last, because they depend on the result of --label.
+        for collection in sorted(COLLECTIONS, key=lambda collection: collection.path == PORTS):
             name = collection.names.split()[-1]
-            added, removed = self._flags[name + suffix], self._flags.get(f"{name}-rm", ())
+            added = self._flags[name + suffix]
+            removed = self._flags.get(f"{name}-rm", ())
             given = name + suffix if added else f"{name}-rm"
             if collection.path == PORTS:
                 edit_clients(self._spec, self._flags)
@@ -174,11 +182,10 @@ class _Editor:
         if collection.is_map or collection.path == "Container.Env":  # the last value wins
             new = list({key(entry): entry for entry in new}.values())
         replaced = set(map(key, new))
-        entries = [*(entry for entry in entries if key(entry) not in replaced), *new]
+        entries = [entry for entry in entries if key(entry) not in replaced] + new
         if collection.path == "Container.Env" and not self._has_image:
-            entries = [
-                entry for entry in entries if "=" in entry
-            ]  # a bare name unsets a variable of the image
+            # A bare name only serves to unset a variable that an image defines.
+            entries = [entry for entry in entries if "=" in entry]
         if entries or current:  # an empty parent object would restart the tasks
             self.set(option, collection.path, dict(entries) if collection.is_map else entries)
 
@@ -190,7 +197,8 @@ class _Editor:
                 entry[f"{kind}ID"] = self._resolve(kind.lower(), entry[f"{kind}Name"])
 
     def _set_mode(self) -> None:
-        replicas, concurrent = self._flags["--replicas"], self._flags["--max-concurrent"]
+        replicas = self._flags["--replicas"]
+        concurrent = self._flags["--max-concurrent"]
         if replicas is not None:
             set_replicas(self._spec, replicas)
         if concurrent is not None:
@@ -204,7 +212,8 @@ class _Editor:
             for name, value in self._flags.items()
             if name.startswith("--health-") and value is not None
         ]
-        disable, path = self._flags["--no-healthcheck"], "Container.Healthcheck"
+        disable = self._flags["--no-healthcheck"]
+        path = "Container.Healthcheck"
         if disable and any(self._flags[name] for name in given):
             raise click.UsageError("--no-healthcheck conflicts with --health-* options")
         if disable:
@@ -217,7 +226,8 @@ class _Editor:
             self.set("", f"{path}.Test", [])
 
     def _set_log_options(self) -> None:
-        driver, options = self._flags["--log-driver"], dict(self._flags["--log-opt"])
+        driver = self._flags["--log-driver"]
+        options = dict(self._flags["--log-opt"])
         if not (self._has_image or driver or options):
             return
         if driver is not None and driver != self._get("--log-driver", "Task.LogDriver.Name"):
@@ -231,7 +241,9 @@ class _Editor:
         for option, own, opposite in (("--cap-drop", "Drop", "Add"), ("--cap-add", "Add", "Drop")):
             new = [name.upper() for name in self._flags[option]]
             names = {name.removeprefix("CAP_") for name in new}
-            for side, extra in ((own, new), (opposite, [])) if new else ():
+            if not new:
+                continue
+            for side, extra in ((own, new), (opposite, [])):
                 path = f"Container.Capability{side}"
                 current = self._get(option, path) or ()
                 kept = [name for name in current if name.removeprefix("CAP_") not in names]

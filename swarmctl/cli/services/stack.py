@@ -31,7 +31,8 @@ def stack(host: str | None, arguments: tuple[str, ...]) -> None:
 
     A deployment first prints what 'swarm policy check' finds in its files.
     """
-    docker, address = find_docker(), Api(host).address
+    docker = find_docker()
+    address = Api(host).address
     if arguments[:1] in {("deploy",), ("up",)} and {"-h", "--help"}.isdisjoint(arguments):
         _check(host, arguments[1:])
     environment = docker_environment() | {"DOCKER_HOST": address}
@@ -41,12 +42,14 @@ def stack(host: str | None, arguments: tuple[str, ...]) -> None:
 def _check(host: str | None, arguments: Sequence[str]) -> None:
     from swarmctl.cli.networking.policy_check import warn_before_deploying
 
-    files = {each for word in arguments for each in _FILE_OPTION.sub("", word).split(",")}
+    files: set[str] = set()
+    for argument in arguments:
+        files.update(_FILE_OPTION.sub("", argument).split(","))
     stdin = b"" if files.isdisjoint(("-", "/dev/stdin")) else _copy_stdin()
-    if any(os.access(each, os.R_OK) and Path(each).is_fifo() for each in files):
+    if any(os.access(file, os.R_OK) and Path(file).is_fifo() for file in files):
         print_warning("the stack's policy was not checked: a pipe can be read only once")
     else:
-        words = [each for each in arguments if not _NOT_IN_DRY_RUN.fullmatch(each)]
+        words = [argument for argument in arguments if not _NOT_IN_DRY_RUN.fullmatch(argument)]
         warn_before_deploying(host, words, stdin)
 
 

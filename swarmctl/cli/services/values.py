@@ -35,7 +35,8 @@ def host(text: str) -> str:
     name, _, rest = text.partition("=" if "=" in text else ":")
     if not name or not rest:
         raise click.BadParameter(f"{text!r} is not HOST:IP")
-    return f"{rest if rest == 'host-gateway' else address(rest.strip('[]'))} {name}"
+    target = rest if rest == "host-gateway" else address(rest.strip("[]"))
+    return f"{target} {name}"
 
 
 def address(text: str) -> str:
@@ -58,12 +59,13 @@ def ulimit(text: str) -> Json:
 
 
 def constraint(text: str) -> str:
-    found = re.fullmatch(r"(?>\s*(\S+?)\s*[=!]=)\s*\S.*", text)
-    if found is None:
+    match = re.fullmatch(r"(?>\s*(\S+?)\s*[=!]=)\s*\S.*", text)
+    if match is None:
         raise click.BadParameter(f"{text!r} is not of the form key==value or key!=value")
-    if not _NODE_KEY.fullmatch(found[1]):
+    if not _NODE_KEY.fullmatch(match[1]):
         raise click.BadParameter(
-            f"{text!r} has the unknown key {found[1]}: use a key such as node.role or node.labels.NAME"
+            f"{text!r} has the unknown key {match[1]}: use a key such as node.role or"
+            " node.labels.NAME"
         )
     return text
 
@@ -110,7 +112,8 @@ def file_reference(kind: str, text: str) -> Json:
     fields = dict(csv_fields(text)) if "=" in text else {"source": text}
     if unknown := fields.keys() - _FILE_FIELDS:
         raise click.BadParameter(f"{min(unknown)!r} is not source=, target=, uid=, gid= or mode=")
-    name, mode = fields.get("source") or fields.get("src"), fields.get("mode", "444")
+    name = fields.get("source") or fields.get("src")
+    mode = fields.get("mode", "444")
     if not name:
         raise click.BadParameter(f"{text!r} has no source=")
     if not re.fullmatch("0?[0-7]{1,4}", mode):

@@ -47,7 +47,8 @@ def wait_until_converged(api: Api, name: str, *, quiet: bool, is_rollback: bool 
             or the service was removed.
     """
     service_id = api.get(path("services", name))["ID"]
-    previous, since = Progress("", is_done=False, running=frozenset()), time.monotonic_ns()
+    previous = Progress("", is_done=False, running=frozenset())
+    since = time.monotonic_ns()
     while True:
         services, tasks = api.get(
             path("services", status=1, filters={"id": [service_id]}),
@@ -55,11 +56,13 @@ def wait_until_converged(api: Api, name: str, *, quiet: bool, is_rollback: bool 
         )
         if not services:
             raise PreconditionError(f"service {name} was removed")
-        current, spec = progress(services[0], tasks, is_rollback=is_rollback), services[0]["Spec"]
+        current = progress(services[0], tasks, is_rollback=is_rollback)
+        spec = services[0]["Spec"]
         if current.text != previous.text and not quiet:
             click.echo(printable(f"{spec['Name']}: {current.text}"), err=True)
         if current != previous:
-            previous, since = current, time.monotonic_ns()
+            previous = current
+            since = time.monotonic_ns()
         monitor = spec.get("UpdateConfig", {}).get("Monitor") or MONITOR
         if current.is_done and (not current.running or time.monotonic_ns() - since >= monitor):
             return
@@ -71,7 +74,8 @@ def progress(service: Row, tasks: Sequence[Row], *, is_rollback: bool = False) -
 
     Raises as :func:`wait_until_converged`.
     """
-    update, status = service.get("UpdateStatus") or {}, service["ServiceStatus"]
+    update = service.get("UpdateStatus") or {}
+    status = service["ServiceStatus"]
     state = update.get("State", "completed")
     if state.endswith("paused") or (state == "rollback_completed" and not is_rollback):
         outcome = "paused" if state.endswith("paused") else "rolled back"
@@ -87,10 +91,13 @@ def progress(service: Row, tasks: Sequence[Row], *, is_rollback: bool = False) -
         tasks = [task for task in tasks if task.get("JobIteration") == iteration]
     running = frozenset(task["ID"] for task in tasks if task["Status"]["State"] == "running")
     if mode.endswith("Job"):
-        done, verb = status["CompletedTasks"], "completed"
+        done = status["CompletedTasks"]
+        verb = "completed"
         wanted = spec.get("TotalCompletions", len({task.get("NodeID") for task in tasks}))
     else:
-        done, wanted, verb = len(running), status["DesiredTasks"], "running"
+        done = len(running)
+        wanted = status["DesiredTasks"]
+        verb = "running"
     # The tasks of a global service, and thus their number, appear a moment after it is created.
     is_done = (
         done == wanted
@@ -100,5 +107,6 @@ def progress(service: Row, tasks: Sequence[Row], *, is_rollback: bool = False) -
     text = f"{done} of {wanted} tasks {verb}"
     errors = [task["Status"] for task in tasks if task["Status"].get("Err")]
     if errors and not is_done:
-        text += f" (last error: {max(errors, key=lambda status: status['Timestamp'])['Err']})"
+        latest = max(errors, key=lambda status: status["Timestamp"])
+        text += f" (last error: {latest['Err']})"
     return Progress(text, is_done, running)

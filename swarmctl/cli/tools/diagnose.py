@@ -83,34 +83,34 @@ def connectivity(client: Client, outbound: str, form: str) -> int:
     from swarmctl.diagnose.output import as_json, print_connectivity, print_trace
 
     with ProgressLine() as progress:
-        found = check_connectivity(
+        report = check_connectivity(
             client, outbound=outbound, progress=progress.step, warn=progress.warn
         )
     if form:
         fields = {
-            "Works": found.works,
-            "Nodes": list(found.nodes),
-            "Skipped": dict(found.skipped),
-            "Broken": dict(found.broken),
+            "Works": report.works,
+            "Nodes": list(report.nodes),
+            "Skipped": dict(report.skipped),
+            "Broken": dict(report.broken),
             "Results": [
                 {
-                    "Source": each.source,
-                    "Target": each.target,
-                    "Test": str(each.test),
-                    "Error": each.error,
+                    "Source": result.source,
+                    "Target": result.target,
+                    "Test": str(result.test),
+                    "Error": result.error,
                 }
-                for each in found.results
+                for result in report.results
             ],
-            "Cause": list(map(as_json, found.cause)),
-            "Encryption": list(map(as_json, found.encryption)),
+            "Cause": list(map(as_json, report.cause)),
+            "Encryption": list(map(as_json, report.encryption)),
         }
         print_objects([fields], form=form)
     else:
-        print_connectivity(found)
-        if found.cause:
+        print_connectivity(report)
+        if report.cause:
             click.echo("\nThe first of these paths, hop by hop:\n")
-            print_trace(found.cause)
-    return int(not found.works)
+            print_trace(report.cause)
+    return int(not report.works)
 
 
 @click.command()

@@ -37,13 +37,13 @@ def _interruptible() -> Iterator[None]:
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
-    previous = [
-        (number, signal.signal(number, interrupt)) for number in (signal.SIGTERM, signal.SIGHUP)
-    ]
+    previous = {}
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        previous[number] = signal.signal(number, interrupt)
     try:
         yield
     finally:
-        for number, handler in previous:
+        for number, handler in previous.items():
             signal.signal(number, handler)
 
 
@@ -84,7 +84,8 @@ def up(name: str, managers: int, workers: int, mtu: int, *, ipv6_only: bool, eng
                 raise
     _print_status(lab)
     hosts = tuple(lab.state.hosts)
-    first, last = hosts[0], hosts[-1]
+    first = hosts[0]
+    last = hosts[-1]
     click.echo(f"\nThe cluster is ready. Try this: swarm lab exec {first} -- swarm node ls")
     if engines:
         click.echo(
@@ -202,7 +203,8 @@ def resume(name: str, host: str) -> None:
 @click.pass_obj
 def partition(name: str, left: str, right: str, one_way: bool) -> None:
     """Disconnect two groups of hosts from each other."""
-    one, other = (tuple(filter(None, text.split(","))) for text in (left, right))
+    one = tuple(filter(None, left.split(",")))
+    other = tuple(filter(None, right.split(",")))
     faults = [Partition(sources=one, targets=other)]
     if not one_way:
         faults.append(Partition(sources=other, targets=one))
@@ -227,7 +229,7 @@ def heal(name: str) -> None:
 
 @lab.command()
 @_host_argument
-@click.argument("kind", type=click.Choice([each.value for each in Nat]))
+@click.argument("kind", type=click.Choice([kind.value for kind in Nat]))
 @click.pass_obj
 def nat(name: str, host: str, kind: str) -> None:
     """Put a host behind NAT, as in a cloud (one-to-one) or at home (masquerade).

@@ -62,7 +62,8 @@ async def _serve(host: str | None, address: str, port: int) -> None:
             await site.start()
         except OSError as error:
             raise HostError(
-                f"cannot listen on {address}:{port}: {error.strerror}. Choose another port with --listen"
+                f"cannot listen on {address}:{port}: {error.strerror}. Choose another port with"
+                " --listen"
             ) from error
         shown = f"[{address}]" if ":" in address else address
         click.echo(

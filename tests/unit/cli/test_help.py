@@ -64,3 +64,16 @@ def test_the_daemons_switches_show_their_real_defaults(contexts):
 def test_words_that_look_like_images():
     images = ["absent-program", "sh:1.2", "registry.example:5000/team/app@sha256:ab"]
     assert list(filter(looks_like_image, [*images, "sh", "/opt/app", "./app", "a b", ""])) == images
+
+
+@pytest.mark.parametrize("name", ["swarm service create", "swarm service update"])
+def test_arguments_are_not_listed_as_options(contexts, name):
+    _, _, others = contexts[name].get_help().partition("Other options:")
+    assert re.findall(r"(?m)^  (\S+)", others) == ["-h,", "--no-resolve-image"]
+
+
+def test_no_option_shows_two_defaults(contexts):
+    for name, context in contexts.items():
+        for param in context.command.params:
+            _, text = param.get_help_record(context) or ("", "")
+            assert not ("(default" in text and "[default" in text), (name, text)
