@@ -1,4 +1,6 @@
-"""What a node has left for new tasks: CPUs, memory, generic resources and host ports. No I/O.
+"""Tracks a node's unreserved CPUs, memory, generic resources and host ports.
+
+This module does no I/O.
 
 Source: SwarmKit ``manager/scheduler/nodeinfo.go`` and ``api/genericresource``.
 """
@@ -52,7 +54,7 @@ class Capacity:
             self.take(reserved, assigned_resources_of(task), host_ports(task.endpoint))
 
     def select(self, wanted: Resources) -> tuple[GenericResource, ...] | None:
-        """Return the generic resources for a reservation; None if it does not fit."""
+        """Pick the generic resources for a reservation, or return None if it does not fit."""
         if wanted.nano_cpus > max(self._cpus, 0) or wanted.memory_bytes > max(self._memory, 0):
             return None
         counts: Counter[str] = Counter()
@@ -74,7 +76,7 @@ class Capacity:
     def take(
         self, reserved: Resources, generic: Iterable[GenericResource], ports: HostPorts
     ) -> None:
-        """Subtract the share of a task."""
+        """Subtract a task's reservations and host ports from the remaining capacity."""
         self._cpus -= reserved.nano_cpus
         self._memory -= reserved.memory_bytes
         self.ports |= ports

@@ -1,7 +1,8 @@
 """Corrects stored times that lie in the future, because the leader's clock was set back.
 
-Delays are stored as wall-clock times, so that they outlast a leader. Left alone, they would hold up
-restarts, updates and scheduled jobs until the clock has caught up. No I/O.
+Delays are stored as wall-clock times so that they survive a change of leader. Without a correction,
+they would hold up restarts, updates and scheduled jobs until the clock has caught up. This module
+does no I/O.
 """
 
 from __future__ import annotations
@@ -18,20 +19,27 @@ from swarm.model import Service, Task, TaskState
 from swarm.specs import restart_policy_of
 
 TOLERANCE: Final = 60 * SECOND
-"""A smaller step is waited out, as is such a difference between the clocks of two leaders."""
+"""How far in the future a stored time may lie before it is corrected, in nanoseconds.
+
+This also tolerates small differences between the clocks of successive leaders.
+"""
 
 HOUR: Final = 3600 * SECOND
 MAX_REPEATED: Final = 3 * HOUR
-"""After a smaller step, a job that runs less than hourly does not repeat a run, as with cron."""
+"""How far the clock may be set back without repeating a job's run, in nanoseconds.
+
+As with cron, this applies only to jobs that run less often than hourly.
+"""
 
 
 def ahead_of(view: View, now: int) -> list[str]:
-    """Return the ids of the tasks and jobs that need a correction."""
+    """Return the IDs of the tasks and jobs whose stored times lie too far in the future."""
     tasks = (task.id for task in view.tasks if _task_at(task, now) is not task)
     return [*tasks, *(job.id for job in view.services if _job_at(job, now) is not job)]
 
 
 def correct(tx: Transaction, object_id: str) -> None:
+    """Adjust the stored times of a task or job to the current clock."""
     if (task := tx.tasks.get(object_id)) is not None:
         tx.update(_task_at(task, tx.now))
     elif (job := tx.services.get(object_id)) is not None:
@@ -39,6 +47,7 @@ def correct(tx: Transaction, object_id: str) -> None:
 
 
 def _task_at(task: Task, now: int) -> Task:
+    """Return the task with corrected times, or the same object if none needs correcting."""
     state, status = task.slot_state, task.status
     if (status.applied_at or 0) > now + TOLERANCE:
         task = replace(task, status=replace(status, applied_at=now))
@@ -59,10 +68,12 @@ def _task_at(task: Task, now: int) -> Task:
 
 
 def _job_at(job: Service, now: int) -> Service:
+    """Return the job with corrected times, or the same object if none needs correcting."""
     status = job.job_status
     if status is None:
         return job
-    if status.running and (status.last_execution or 0) > now + TOLERANCE:  # for its time limit
+    # The run's time limit is measured from last_execution.
+    if status.running and (status.last_execution or 0) > now + TOLERANCE:
         status = replace(status, last_execution=now)
     if status.next_execution is not None:
         with contextlib.suppress(InvalidArgumentError):  # this manager lacks the time zone

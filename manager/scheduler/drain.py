@@ -1,4 +1,4 @@
-"""What a drain would do, according to the plans that would carry it out."""
+"""Previews the effects of draining a node, by running the planner and discarding its changes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from swarm.settings.local_data import is_sticky, unprotected_data
 
 
 class Effect(NamedTuple):
-    """What becomes of a slot; ``slots.proto`` describes the fields."""
+    """The effect of a node drain on one slot. ``slots.proto`` describes the fields."""
 
     name: str
     action: Literal["move", "stop", "wait", "stay"]
@@ -27,11 +27,11 @@ class Effect(NamedTuple):
 
 
 class _UndoError(Exception):
-    """Ends a rehearsal."""
+    """Raised to roll back the changes of a simulated drain."""
 
 
 def rehearse_drain(tx: Transaction, node_id: str, new_id: Callable[[], str]) -> list[Effect]:
-    """Return the effects of a drain, and leave the transaction as it was."""
+    """Simulate draining a node and return the effects, leaving the transaction unchanged."""
     effects: list[Effect] = []
     with contextlib.suppress(_UndoError), tx.part():
         effects += _drain(tx, node_id, new_id)

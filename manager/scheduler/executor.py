@@ -1,4 +1,7 @@
-"""Writes plans into transactions. What has changed since the plan was made is left to the next plan."""
+"""Applies the scheduler's plans in store transactions.
+
+Slots and services that have changed since they were planned are left to the next plan.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ from swarm.settings.local_data import is_sticky
 
 @dataclass(slots=True, kw_only=True)
 class Outcome:
-    """What became of some slots' plans.
+    """The result of applying the plans for a batch of slots.
 
     Attributes:
         is_complete: everything was done as planned.
@@ -57,7 +60,10 @@ def write_slots(
     *,
     hides_nodes: bool,
 ) -> Outcome:
-    """Carry out the plans of some slots; see :attr:`~manager.scheduler.plan.ServicePlan.hides_nodes`."""
+    """Apply the planned changes of ``slots`` to the store.
+
+    For ``hides_nodes``, see :class:`~manager.scheduler.plan.ServicePlan`.
+    """
     if tx.services.get(service.id) != service:
         return Outcome(is_complete=False)
     outcome, placer = Outcome(), Placer(tx)
@@ -106,7 +112,10 @@ def write_slots(
 
 
 def write_status(tx: Transaction, service: Service, status: UpdateStatus) -> bool:
-    """Record how the update of a service has ended, or start its rollback; False if the service has changed."""
+    """Store the outcome of a service update, or start its rollback.
+
+    Return False if the service has changed since it was planned.
+    """
     if tx.services.get(service.id) != service:
         return False
     if status.state is UpdateState.ROLLBACK_STARTED:
@@ -125,7 +134,7 @@ def write_status(tx: Transaction, service: Service, status: UpdateStatus) -> boo
 
 
 def write_job_status(tx: Transaction, service: Service, status: JobStatus) -> bool:
-    """Begin or end a run of a scheduled job; False if the service has changed."""
+    """Store the start or end of a job's run. Return False if the service has changed meanwhile."""
     if tx.services.get(service.id) != service:
         return False
     tx.update(replace(service, job_status=status))
@@ -133,7 +142,7 @@ def write_job_status(tx: Transaction, service: Service, status: JobStatus) -> bo
 
 
 def hand_over(tx: Transaction, task_id: str) -> None:
-    """Remove a task that waits for the built-in scheduler, which no longer manages its service."""
+    """Remove an unstarted task after its service has moved to an external scheduler."""
     task = tx.tasks.get(task_id)
     if task is not None and is_waiting(task):
         remove_task(tx, task)
@@ -163,7 +172,7 @@ def _is_stale(slot: Slot, tasks: Sequence[Task]) -> bool:
 
 
 def _has_new_evidence(slot: Slot, tasks: Sequence[Task]) -> bool:
-    """Return whether a task of a slot without a stored home has run since the plan was made."""
+    """Return whether a slot without a home node has run a task since it was planned."""
     if slot.stored_home is not None and slot.stored_home.node_id:
         return False
     known = {task.id for task in slot.tasks if has_run(task)}
@@ -194,7 +203,10 @@ def _change(tx: Transaction, seen: Task, planned: Task) -> None:
 def _pending(
     tx: Transaction, service: Service, slot: Slot, new: NewTask, task_id: str, *, hides_node: bool
 ) -> Task:
-    """Return a task that has no addresses and is not sent to any node; its error tells users why."""
+    """Build a pending task, which has no addresses and is not sent to any node.
+
+    Its error message explains why it is pending.
+    """
     number, node_id = slot.key
     name = f"{service.spec.annotations.name}.{number or node_id or 0}.{task_id}"
     return Task(

@@ -1,4 +1,6 @@
-"""Chooses the node for a service's new task, or explains why none is suitable. No I/O.
+"""Chooses the node for a service's new task, or explains why none is suitable.
+
+This module does no I/O.
 
 Source: SwarmKit ``manager/scheduler/filter.go``, including the wording of the explanations.
 """
@@ -39,9 +41,12 @@ FAILURE_MEMORY: Final = 300 * 1_000_000_000
 """How long a failure or rejection counts against a node, in nanoseconds."""
 
 MAX_FAILURES: Final = 5
-"""Recent failures of a service's tasks that make a node its last choice. One rejection has the same effect."""
+"""Number of recent task failures after which a node becomes a service's last choice.
 
-# Reasons, with "{}" for the number of nodes.
+A single rejected task has the same effect.
+"""
+
+# Reasons why nodes are unsuitable. "{}" is replaced by the number of nodes.
 _NOT_AVAILABLE: Final = "{} not available for new tasks"
 _TOO_SMALL: Final = "insufficient resources on {}"
 _NO_PLUGIN: Final = "missing plugin on {}"
@@ -57,26 +62,37 @@ _FULL: Final = "max replicas per node limit exceed"
 _VOLUME_MOUNT: Final = 1
 
 _Rank: TypeAlias = tuple[int, tuple[int, ...], int, int, str]
+"""Sort key of a candidate node, where lower is better.
+
+The items are the failure score, the service's tasks in each of the node's spread groups, the
+service's tasks on the node, all tasks on the node, and the node ID.
+"""
 Choice: TypeAlias = tuple[str, tuple[GenericResource, ...]]
 """The id of a node, and the generic resources that the task gets there."""
 
 
 def runs_first_release(node: Node) -> bool:
-    """Return whether a node runs Overswarm 0.1."""
+    """Return whether a node runs Overswarm 0.1.
+
+    Compatibility with 0.1: that release cannot prepare a task ahead of its start.
+    """
     return engine_of(node.description).labels.get(AGENT_VERSION_LABEL, "").startswith("0.1.")
 
 
 def has_engine_outage(node: Node | None) -> bool:
-    """Return whether a node says that its container engine does not answer."""
+    """Return whether a node reports that its container engine is not responding."""
     return node is not None and ENGINE_PROBLEM_LABEL in engine_of(node.description).labels
 
 
 class NodeChooser:
     """Chooses nodes for the tasks of a service.
 
-    The best node is one where the service has not been failing. Then, it is in the group with the fewest tasks of the
-    service, if the service has a preference for groups (``--placement-pref``). Of these nodes, it has the fewest tasks
-    of the service, and then the fewest tasks.
+    Suitable nodes are compared by these criteria, in order:
+
+    1. The service has not been failing on the node.
+    2. The node's spread group (``--placement-pref``) has the fewest tasks of the service.
+    3. The node has the fewest tasks of the service.
+    4. The node has the fewest tasks overall.
 
     Args:
         view: the state of the cluster.
@@ -99,12 +115,12 @@ class NodeChooser:
         self._spread_keys = spread_keys(spec.placement)
         self._failures = _recent_failures(view, service, now)
         self._added: Counter[str] = Counter()
-        """By node, the tasks that this plan adds, minus those that it stops."""
+        """Number of tasks that this plan adds, minus the number that it stops, by node ID."""
         self._replaced: Counter[str] = Counter()
-        """By node, the tasks that run only until their replacements do."""
+        """Number of tasks that keep running only until their replacements start, by node ID."""
         self._capacities: dict[str, Capacity] = {}
         self._given: dict[str, list[tuple[GenericResource, ...]]] = {}
-        """By node, the generic resources of each task that this plan adds."""
+        """The generic resources of each task that this plan adds, by node ID."""
         self._by_group: Counter[tuple[str, ...]] = Counter()
         self._best: list[_Rank] | None = None
         """A heap of the nodes that may have room."""
@@ -113,14 +129,17 @@ class NodeChooser:
         self._explanation = ""
 
     def discount(self, task: Task, *, stops: bool) -> None:
-        """Ignore a task that this plan stops or replaces; call this before :meth:`choose`."""
+        """Exclude a task that is being stopped or replaced from its node's load.
+
+        Call this before :meth:`choose`.
+        """
         if stops:
             self._added[task.node_id] -= 1
         else:
             self._replaced[task.node_id] += 1
 
     def choose(self) -> Choice | None:
-        """Return the best node and count the new task; None if no node is suitable."""
+        """Reserve room for a task on the best node. Return None if no node is suitable."""
         if self._best is None:
             nodes = self._view.nodes.all()
             for node in nodes if self._spread_keys else ():
@@ -140,20 +159,25 @@ class NodeChooser:
         return None
 
     def choose_only(self, node: Node) -> Choice | None:
-        """Return a given node and count the new task; None if it is not suitable."""
+        """Reserve room for a task on ``node``. Return None if the node is not suitable."""
         return None if self._why_not(node) else self._take(node, self._capacity(node))
 
     def choose_in_place(
         self, node: Node, stopping: Collection[str], kept: Collection[str]
     ) -> Choice | None:
-        """Return a node that has room only if the task takes the place of its predecessors there.
+        """Reserve room for a task by taking over that of its predecessors on ``node``.
+
+        Return None if the node is still not suitable.
 
         Args:
             node: the node of the predecessors.
-            stopping: ids of tasks that end before the new one starts, so it can have what they reserve.
-            kept: ids of tasks that end after it has started; they do not count against the limit per node.
+            stopping: ids of tasks that end before the new one starts, so it can have what they
+                reserve.
+            kept: ids of tasks that end after it has started; they do not count against the limit
+                per node.
         """
-        if runs_first_release(node):  # it binds host ports before a task starts
+        # Compatibility with 0.1: it binds host ports before a task starts.
+        if runs_first_release(node):
             stopping = ()
         others = (task for task in self._view.tasks.reserving(node.id) if task.id not in stopping)
         capacity = Capacity(node, others)
@@ -164,9 +188,10 @@ class NodeChooser:
         return self._take(node, capacity)
 
     def even_out(self, movable: Mapping[str, int], limit: int) -> list[tuple[str, str]]:
-        """Return moves from the busiest nodes to the best ones, for as long as they make the spread more even.
+        """Return up to ``limit`` task moves that even out the spread, as (from, to) node IDs.
 
-        ``movable`` says how many tasks may leave each node. Those on nodes that are not available stay.
+        ``movable`` is the number of tasks that may leave each node. Tasks on unavailable nodes stay
+        where they are.
         """
         nodes = self._view.nodes.all()
         for node in nodes if self._spread_keys else ():
@@ -230,7 +255,7 @@ class NodeChooser:
         return self._failures.get(node.id, 0), groups, self._share(node.id), total, node.id
 
     def _groups(self, node: Node) -> list[tuple[str, ...]]:
-        """Return the groups of a node, from the largest to the smallest."""
+        """Return the nested spread groups that a node belongs to, outermost first."""
         values = [value_of(node, key) for key in self._spread_keys]
         return [tuple(values[: length + 1]) for length in range(len(values))]
 
@@ -248,7 +273,10 @@ class NodeChooser:
         )
 
     def _why_not(self, node: Node, capacity: Capacity | None = None, spare: int = 0) -> str:
-        """Return the first filter that a node fails, in SwarmKit's order; empty if it passes all."""
+        """Return the reason why a node is unsuitable, or an empty string if it is suitable.
+
+        The filters are checked in SwarmKit's order.
+        """
         spec = self._service.spec.task
         if (
             node.status.state is not NodeState.READY
@@ -288,7 +316,7 @@ def _explanation(reasons: list[str]) -> str:
 
 
 def _recent_failures(view: View, service: Service, now: int) -> Counter[str]:
-    """Return how badly the service's current spec has done on the nodes that are its last choice."""
+    """Return the failure scores of the nodes where the service's current spec keeps failing."""
     scores: Counter[str] = Counter()
     for task in view.tasks.failed(service.id):
         if now - status_time(task) < FAILURE_MEMORY and is_current(service, task):
@@ -297,7 +325,7 @@ def _recent_failures(view: View, service: Service, now: int) -> Counter[str]:
 
 
 def _networks(view: View, service: Service) -> list[Network]:
-    """Return those networks of a service that exist."""
+    """Return a service's networks, skipping any that do not exist."""
     found = []
     for config in service_networks(service.spec):
         with contextlib.suppress(NotFoundError, InvalidArgumentError):
@@ -319,6 +347,6 @@ def _plugins(spec: TaskSpec) -> list[tuple[str, str]]:
 
 
 def _has_plugin(node: Node, kind: str, name: str) -> bool:
-    """Return whether a node has a plugin; assumed if it lists none of that type."""
+    """Return whether a node has a plugin. Assume so if it lists no plugins of that type."""
     names = {plugin.name for plugin in engine_of(node.description).plugins if plugin.type == kind}
     return not names or name in names or f"{name}:latest" in names

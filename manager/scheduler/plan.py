@@ -10,18 +10,20 @@ from swarm.model import JobStatus, TaskState, UpdateStatus
 
 @dataclass(slots=True, kw_only=True)
 class ServicePlan:
-    """What to do for one service.
+    """The changes that the scheduler has planned for one service.
 
     Attributes:
         slots: the slots that change. The changes of one slot are committed together.
-        status: the new status of the service's update; ``ROLLBACK_STARTED`` asks for a rollback.
+        status: the new status of the service's update. ``ROLLBACK_STARTED`` requests a rollback.
         job: the new status of a scheduled job.
-        timers: when to plan again even if nothing changes, by slot number; None is the whole service.
+        timers: when to plan again even if nothing changes, by slot number. The key None stands for
+            the whole service.
         is_waiting: a task has no node, and may get one when other tasks end.
-        steady: the slots of a service that is complete and up to date. As long as only their tasks change, each can
-            be planned by itself.
-        hides_nodes: pending tasks of a global service name their node only in the slot state. A 0.1.0 manager would
-            take them for assigned ones and wait forever.
+        steady: the slots of a service that is complete and up to date. As long as only their tasks
+            change, each can be planned on its own.
+        hides_nodes: pending tasks of a global service record their node only in the slot state.
+            Compatibility with 0.1: its managers would mistake them for assigned tasks and wait
+            forever.
     """
 
     slots: list[Slot] = field(default_factory=list)
@@ -33,7 +35,7 @@ class ServicePlan:
     hides_nodes: bool = False
 
     def wake(self, time: int, slot: int | None = None) -> None:
-        """Ask for a slot, or the whole service, to be planned again at a time."""
+        """Request that a slot, or the whole service, be planned again at ``time``."""
         self.timers[slot] = min(time, self.timers.get(slot, time))
 
     @property

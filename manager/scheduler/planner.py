@@ -1,4 +1,6 @@
-"""Plans what happens to the slots of a service. No I/O; ``docs/reference/scheduler.md`` states the rules.
+"""Decides which tasks of a service to create, replace and stop.
+
+This module does no I/O. ``docs/reference/scheduler.md`` states the rules.
 
 Source: SwarmKit ``manager/orchestrator``.
 """
@@ -41,7 +43,10 @@ from swarm.settings.local_data import is_sticky
 from swarm.specs import resources_of, restart_policy_of
 
 MAX_NEW_SLOTS: Final = 2000
-"""Slots that one plan adds, and that may wait for a node. A plan's cost does not depend on the number asked for."""
+"""Maximum number of slots that one plan adds, including those still waiting for a node.
+
+This bounds the cost of a plan, however many replicas are requested.
+"""
 
 
 def plan_service(
@@ -51,21 +56,22 @@ def plan_service(
     refused: Mapping[str, str] | None = None,
     only: Collection[int] | None = None,
 ) -> ServicePlan:
-    """Plan a service of any mode.
+    """Return the changes that bring a service's tasks in line with its spec.
 
     Args:
         view: the state of the cluster.
         service: the service.
         now: nanoseconds since the epoch.
         refused: why tasks of the service could not be placed on some nodes recently, by node id.
-        only: slots among the last plan's :attr:`~ServicePlan.steady` ones, if nothing but their tasks has changed.
+        only: slots among the last plan's :attr:`~ServicePlan.steady` ones, if nothing but their
+            tasks has changed.
     """
     planner = _Planner(view, service, now, refused or {})
     return (planner.plan_slots(only) if only else None) or planner.plan_all()
 
 
 class _Planner:
-    """Makes one plan."""
+    """Builds a single plan for one service."""
 
     def __init__(self, view: View, service: Service, now: int, refused: Mapping[str, str]) -> None:
         self._view = view
@@ -86,12 +92,15 @@ class _Planner:
 
     @cached_property
     def _has_old_manager(self) -> bool:
-        """Whether a 0.1.0 manager could take over. It would never start a task that waits on its node."""
+        """Whether any manager runs Overswarm 0.1.
+
+        Compatibility with 0.1: as leader, it would never start a task that is waiting on its node.
+        """
         return any(map(runs_first_release, self._view.nodes.managers()))
 
     @cached_property
     def _awaits_nodes(self) -> bool:
-        """Whether some nodes have yet to find a new leader."""
+        """Whether some nodes have not yet reconnected after a change of leader."""
         return any(
             it.status.state is NodeState.UNKNOWN and it.description for it in self._view.nodes
         )
@@ -101,7 +110,7 @@ class _Planner:
         return self._update.first_state(paced=False)
 
     def plan_slots(self, numbers: Collection[int]) -> ServicePlan | None:
-        """Plan some slots of a steady service; None if their changes concern the others too."""
+        """Plan only the given slots. Return None if the whole service must be planned instead."""
         by_slot = self._view.tasks.by_slot
         slots = [
             self._slot(SlotKey(n), list(by_slot(self._service.id, n))) for n in sorted(numbers)
@@ -215,7 +224,7 @@ class _Planner:
         return sorted(used[: replicated.replicas], key=lambda slot: slot.key)
 
     def _add_slots(self, slots: dict[SlotKey, Slot], used: list[Slot]) -> list[Slot]:
-        """Add the lowest free slots that a replicated service or job lacks, and return them."""
+        """Add and return the missing slots of a service or job, using the lowest free numbers."""
         spec, first = self._service.spec, 1
         taken = {slot.key.number for slot in used}
         if spec.replicated_job is not None:
@@ -245,7 +254,10 @@ class _Planner:
         return added
 
     def _global_slots(self, slots: dict[SlotKey, Slot]) -> tuple[list[Slot], list[Slot]]:
-        """Return the slots of nodes that get tasks, and of those that only keep theirs; empty the others."""
+        """Return the wanted and the frozen slots of a global service, and vacate all others.
+
+        A frozen slot keeps its task, but gets no new one.
+        """
         runtime = runtime_of(self._service.spec.task)
         nodes = [node for node in self._view.nodes if not _is_gone(node) and self._allows(node)]
         able = {node.id for node in nodes if can_run(node.description, runtime)}
@@ -255,7 +267,7 @@ class _Planner:
             if (
                 node.spec.availability is NodeAvailability.PAUSE
                 or node.status.state is NodeState.DISCONNECTED
-                # If no node has a runtime for the service, pending tasks say so.
+                # If no node can run the service, create pending tasks to show why.
                 or (able and node.id not in able)
                 or not is_well_formed(self._service.spec.task.placement)
             ):
@@ -298,7 +310,7 @@ class _Planner:
         slot.add_task(self._first_state)
 
     def _maintain(self, slot: Slot, *, replaces: bool = True) -> None:
-        """Replace the head of a slot if it has ended or must move, and stop the tasks that it has replaced."""
+        """Replace a slot's current task if it has ended or must move, and stop its predecessors."""
         head = slot.head
         if head is None:
             if replaces:
@@ -344,7 +356,10 @@ class _Planner:
         return replace(slot.state, vacated=False)
 
     def _restart(self, slot: Slot, head: Task, state: SlotState) -> None:
-        """Replace a head; not ahead of time if preparing a task is what fails."""
+        """Replace a slot's current task.
+
+        If it failed before starting, wait out the restart delay first.
+        """
         if ended_unstarted(head) and (retry_at := state.start_at or 0) > self._now:
             slot.is_backing_off = True
             self._plan.wake(retry_at, slot.key.number)
@@ -352,7 +367,7 @@ class _Planner:
             self._replace(slot, head, state)
 
     def _replace(self, slot: Slot, head: Task, state: SlotState) -> None:
-        """Give a slot a new task because of its old one, not because it is its turn in an update."""
+        """Replace a slot's current task now, regardless of the pace of a rolling update."""
         # A rollback may return to a task that start-first has kept, but that cannot stay.
         is_restored = self._is_serving(head) and any(
             task.slot_state and (task.meta.created_at or 0) > (head.meta.created_at or 0)
@@ -375,7 +390,10 @@ class _Planner:
         slot.add_task(state)
 
     def _retire_others(self, slot: Slot, head: Task) -> None:
-        """Stop all tasks but the head; with start-first, a running one stays until the head runs."""
+        """Stop all tasks of a slot except the current one, ``head``.
+
+        With start-first, one running task stays until ``head`` is running.
+        """
         may_stay = self._start_first and head.status.state is not TaskState.RUNNING
         for task in slot.tasks:
             if task is head or task.id in slot.changes or task.desired_state >= TaskState.REMOVE:
@@ -412,12 +430,12 @@ class _Planner:
     # Updates
 
     def _roll(self, slots: list[Slot]) -> None:
-        """Update as many outdated slots as the parallelism allows, first those that do not run anyway."""
+        """Update as many outdated slots as the parallelism allows, starting with idle ones."""
         outdated = [slot for slot in slots if slot.is_outdated and self._may_update(slot)]
         if not outdated:
             return
         outdated.sort(key=lambda slot: (slot.is_running, not self._is_reachable(slot)))
-        # An earlier update has taken these down, and their nodes have yet to find the leader.
+        # Count the slots that an earlier update took down and whose nodes have not reconnected.
         stalled = sum(
             slot.is_outdated
             and slot.is_occupied
@@ -440,7 +458,8 @@ class _Planner:
                 slot.add_task(self._update.first_state(paced=True))
 
     def _may_update(self, slot: Slot) -> bool:
-        # A slot that has finished runs again only because of an update, and a global one needs its node.
+        # A slot that has finished runs again only because of an update, and a global one needs its
+        # node.
         return (slot.is_occupied or self._update.is_active) and (
             not slot.key.node_id or self._is_reachable(slot)
         )
@@ -460,7 +479,7 @@ class _Planner:
         )
 
     def _may_linger(self, task: Task) -> bool:
-        """Return whether a task is on a drained node, and may run there until its replacement does."""
+        """Return whether a task may stay on its drained node until its replacement is running."""
         node = self._view.nodes.get(task.node_id)
         return (
             self._start_first
@@ -484,7 +503,11 @@ class _Planner:
         return self._satisfied[node.id]
 
     def _must_leave(self, task: Task) -> bool:
-        """Return whether a task's node no longer meets its constraints or offers its devices, or has become too small."""
+        """Return whether a task must be evicted from its node.
+
+        That is the case if the node no longer meets the task's constraints, offers its devices, or
+        has enough resources for it.
+        """
         node = self._view.nodes.get(task.node_id)
         if node is None or _is_gone(node) or node.spec.availability is NodeAvailability.PAUSE:
             return False
@@ -496,7 +519,7 @@ class _Planner:
                 return True
         if self._allows(node):
             return False
-        # Constraints that an update brings take effect at its pace.
+        # New constraints apply as the rolling update proceeds.
         is_updating = self._update.is_active or self._update.is_paused
         return not (is_updating and satisfies(task.spec.placement, node))
 
@@ -506,5 +529,5 @@ def _is_gone(node: Node) -> bool:
 
 
 def _is_done(task: Task) -> bool:
-    """Return whether a task has completed its part of a job; it keeps its desired state."""
+    """Return whether a job's task has completed. Such a task keeps its desired state."""
     return task.job_iteration is not None and task.status.state is TaskState.COMPLETE

@@ -1,6 +1,7 @@
-"""Chooses the slots that a rebalance moves. No I/O.
+"""Chooses the slots to move when a service is rebalanced. This module does no I/O.
 
-The moves are stored in the slots' states, and carried out as an update in which these slots count as outdated.
+The moves are stored in the slots' states, and carried out as an update in which these slots count
+as outdated.
 """
 
 from __future__ import annotations
@@ -19,17 +20,22 @@ from swarm.model import Service, SlotState, Task, TaskState, UpdateState, Update
 from swarm.settings.local_data import is_sticky, unprotected_data
 
 MAX_MOVES: Final = 500
-"""Slots that one rebalance moves."""
+"""Maximum number of slots that one rebalance moves."""
 
 
 class Move(NamedTuple):
+    """A task to move, the state of its slot, and the destination node."""
+
     task: Task
     state: SlotState
     node_id: str
 
 
 def plan_moves(view: View, service: Service, now: int) -> list[Move]:
-    """Return the fewest moves that spread a service evenly; raise PreconditionError if its tasks must not move."""
+    """Return the fewest moves that spread a service evenly over the nodes.
+
+    Raise PreconditionError if the service's tasks must not move.
+    """
     if reason := _why_not(view, service):
         raise PreconditionError(
             f"cannot rebalance service {service.spec.annotations.name}: {reason}"
@@ -46,7 +52,7 @@ def plan_moves(view: View, service: Service, now: int) -> list[Move]:
 
 
 def start_rebalance(tx: Transaction, service: Service) -> list[Move]:
-    """Begin to carry out :func:`plan_moves`, and return the moves."""
+    """Start rebalancing a service, and return the moves that :func:`plan_moves` chose."""
     moves = plan_moves(tx, service, tx.now)
     for task, state, node_id in moves:
         marked = replace(

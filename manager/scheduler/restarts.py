@@ -1,6 +1,8 @@
-"""Whether and when a task that has ended is replaced. No I/O.
+"""Applies restart policies: decides whether and when to replace a task that has ended.
 
-Source: SwarmKit ``manager/orchestrator/restart``; the growing delay is ours.
+This module does no I/O.
+
+Source: SwarmKit ``manager/orchestrator/restart``. Overswarm adds the exponential backoff.
 """
 
 from __future__ import annotations
@@ -15,20 +17,29 @@ from swarm.specs import restart_policy_of
 SECOND: Final = 1_000_000_000
 
 STABLE_RUN: Final = 10 * SECOND
-"""A task that fails sooner doubles the restart delay; one that runs this long resets it."""
+"""How long a task must run to reset the restart delay, in nanoseconds.
+
+An earlier failure doubles the delay.
+"""
 
 MAX_RESTART_DELAY: Final = 60 * SECOND
-"""The delay does not double beyond this."""
+"""Upper limit of the exponential restart backoff, in nanoseconds."""
 
 MIN_RETRY_DELAY: Final = SECOND
-"""The delay that doubles after rejections is at least this, because each try asks the registry."""
+"""Minimum restart delay after a task was rejected, in nanoseconds.
+
+Every attempt sends requests to the registry.
+"""
 
 MAX_REMEMBERED_RESTARTS: Final = 1000
-"""Restarts within the restart window whose times a slot stores."""
+"""Maximum number of restart times that a slot stores for its restart window."""
 
 
 def ended_unstarted(task: Task) -> bool:
-    """Return whether a task ended while it was prepared, as its replacement might at once."""
+    """Return whether a task was rejected or ended before it was due to start.
+
+    Its replacement is likely to fail just as quickly.
+    """
     state = task.status.state
     return state is TaskState.REJECTED or task.desired_state < TaskState.RUNNING < state
 
@@ -39,7 +50,7 @@ def delay_start(task: Task, state: SlotState) -> int:
 
 
 def after_restart(task: Task, state: SlotState, now: int) -> SlotState | None:
-    """Return a slot's state for the replacement of a task that ended by itself; None if it gets none.
+    """Return the slot's state for restarting a task, or None if the policy forbids a restart.
 
     The answer depends on when the task ended, not on ``now``, so a refusal is final.
     """

@@ -1,4 +1,4 @@
-"""When a run of a scheduled job begins, and when it is over. No I/O."""
+"""Decides when the runs of a scheduled job begin and end. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -18,11 +18,14 @@ from swarm.settings.cron import SECOND
 from swarm.specs import restart_policy_of
 
 MAX_SLEEP: Final = 60 * SECOND
-"""The clock may be set while a job waits for its time."""
+"""Longest time between two checks of a scheduled job, in nanoseconds.
+
+The wall clock may be adjusted while the job waits.
+"""
 
 
 class Runs:
-    """Adds the start or the end of a run to a plan.
+    """Plans the start and the end of a scheduled job's runs.
 
     Attributes:
         is_running: the service is a scheduled job with a run in progress.
@@ -40,7 +43,7 @@ class Runs:
         self.is_idle = is_scheduled(status) and not status.running
 
     def plan_next(self, slots: Collection[Slot]) -> None:
-        """Stop what the last run has left, and begin the next one if it is due."""
+        """Stop any tasks left over from the last run, and begin the next run if it is due."""
         for slot in slots:
             for task in slot.tasks:
                 if is_active(task) and task.status.state is not TaskState.COMPLETE:
@@ -52,7 +55,7 @@ class Runs:
         self._wake(self._status.next_execution)
 
     def gives_up(self, task: Task, state: SlotState) -> bool:
-        """Return whether a task that could be retried for ever must make way for the next run."""
+        """Return whether to stop retrying a task, so that it cannot block the job's next run."""
         policy = restart_policy_of(task.spec)
         is_endless = not policy.max_attempts or policy.window > 0
         # Another slot may have taken its place, so a change of the schedule does not revive it.
@@ -62,7 +65,8 @@ class Runs:
     def plan_end(self, slots: Collection[Slot], *, awaits_nodes: bool) -> None:
         """End the run if its tasks are done or its time is up.
 
-        Tasks without a node have until the next run is due, and the nodes have found the leader.
+        Pending tasks keep the run open until the next run is due and all nodes have reconnected to
+        the leader.
         """
         spec, status = self._service.spec, self._status
         drops_pending = self._is_next_due and not awaits_nodes

@@ -32,38 +32,38 @@ from swarm.model import Cluster, Network, Node, Service, SlotState, Task, TaskSt
 from swarm.settings.policy import Mode, mode_of
 
 REFUSAL_PAUSE: Final = 5 * SECOND
-"""How long a node that could not get a service's task is not asked again."""
+"""How long a node is skipped after a task could not be placed on it, in nanoseconds."""
 
 RETRY_PAUSE: Final = SECOND
 
 GATHER_SECONDS: Final = 0.02
-"""Shortest time between two rounds, in which further changes arrive."""
+"""Minimum pause between two scheduling rounds, so that changes are handled in batches."""
 
 IDLE_SHARE: Final = 4
-"""The scheduler pauses this many times as long as a round has taken."""
+"""Length of the pause after a scheduling round, as a multiple of the round's duration."""
 
 log = structlog.get_logger(__name__)
 
 
 @dataclass(slots=True)
 class _Cache:
-    """What saves work between the plans of a service. A new leader needs none of it."""
+    """Results kept between the plans of a service to save work. They are safe to lose."""
 
     steady: frozenset[int] = frozenset()
     refused: dict[str, tuple[int, str]] = field(default_factory=dict)
-    """By node: until when it is not asked, and why."""
+    """The expiry time and the reason of each recently refused placement, by node ID."""
 
 
 class Scheduler:
-    """The built-in scheduler; :meth:`run` runs while this manager leads."""
+    """The built-in scheduler, which runs while this manager is the leader."""
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
         self._now = clock.wall
         self._latest: int | None = None
-        """No stored event is later than this; None if that is not known."""
+        """Upper bound on the times of all stored events, or None if it is unknown."""
         self._due: dict[str, dict[int | None, int]] = {}
-        """By service: when to plan each slot, or all of them (None)."""
+        """The next planning times, by service ID and slot. The slot None means all slots."""
         self._caches: dict[str, _Cache] = {}
         self._waiting: dict[str, None] = {}
         """Services with a task that has no node."""
@@ -137,7 +137,7 @@ class Scheduler:
         return times.keys() - later.keys()
 
     def _note(self, changes: Iterable[Change]) -> None:
-        """Record which plans may be different after some changes."""
+        """Mark the services and slots that ``changes`` may affect as due for planning."""
         concerns_all = has_freed_room = False
         for change in changes:
             if _essence(change.old) == _essence(change.new):
@@ -204,7 +204,7 @@ class Scheduler:
             self._plan_at(service_id, now + RETRY_PAUSE)
 
     async def _commit(self, service: Service, plan: ServicePlan, cache: _Cache) -> bool:
-        """Commit a plan; return whether all of it was possible."""
+        """Commit a plan, and return whether all of it could be applied."""
         is_complete = True
         for start in range(0, len(plan.slots), BATCH_SIZE):
             build = partial(
@@ -241,7 +241,7 @@ class Scheduler:
 
 
 def _frees_room(change: Change) -> bool:
-    """Return whether a task gives up its place on a node, or what it has reserved there."""
+    """Return whether a change to a task frees capacity on its node."""
     old, new = change.old, change.new
     return (
         isinstance(old, Task)
@@ -272,5 +272,5 @@ def _essence(item: StoreObject | None) -> object:
         case Cluster():
             return item.spec.annotations, item.slot_homes
         case Network() if mode_of(item.spec.annotations.labels) is Mode.ENFORCE:
-            return Mode.ENFORCE  # it excludes nodes
+            return Mode.ENFORCE  # not every node can enforce a policy
     return None

@@ -1,4 +1,7 @@
-"""A slot: the place of one replica, with its tasks, its stored state, and the changes planned for it. No I/O."""
+"""Models a slot: one replica of a service, with its tasks, state and planned changes.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ EMPTY_STATE: Final = SlotState()
 
 
 class SlotKey(NamedTuple):
-    """Slots of replicated services and jobs have a number, those of global ones a node."""
+    """Identifies a slot: by number in a replicated service or job, by node in a global one."""
 
     number: int = 0
     node_id: str = ""
@@ -46,19 +49,20 @@ class NewTask:
 
 
 class Slot:
-    """The tasks of one slot, and what is to happen to them.
+    """The tasks of one replica of a service, and the changes planned for them.
 
     Attributes:
-        head: the task that represents the slot and carries its state; None if the slot is empty.
-        is_outdated: the head does not match the service's spec, or waits for its turn in a rebalance.
+        head: the slot's current task, which carries its state. None if the slot is empty.
+        is_outdated: the head does not match the service's spec, or is waiting to be moved by a
+            rebalance.
         is_backing_off: the head could not start, and is replaced after the restart delay.
-        move_to: the node to which that rebalance moves it.
+        move_to: the node to which a rebalance moves the slot.
         state: the slot's state, including planned changes.
-        changes: planned versions of existing tasks, by id.
+        changes: planned versions of existing tasks, by ID.
         new: the task that needs a node, if any.
-        home: the node that has the data of a sticky slot; empty if it may run anywhere.
-        stored_home: what the store says about that, which may be nothing yet.
-        has_new_home: a task has run at ``home``, which is now to be stored.
+        home: the node that has the data of a sticky slot. Empty if the slot may run anywhere.
+        stored_home: the home recorded in the store, if any.
+        has_new_home: a task has run on ``home``, so the home must now be stored.
     """
 
     __slots__ = (
@@ -96,7 +100,7 @@ class Slot:
             if matches:
                 current.append(task)
             elif service.job_status is not None:
-                continue  # of an earlier iteration
+                continue  # the task belongs to an earlier iteration of the job
             rank = _rank(task, matches=matches, is_moved=matches and task.id in moved)
             if rank > best:
                 best, self.head, self.is_outdated = rank, task, not matches
@@ -110,7 +114,11 @@ class Slot:
                 self.is_outdated, self.move_to = True, self.state.move_to
 
     def stick(self, stored: SlotHome | None) -> None:
-        """Tie the slot to its home; without one, to where a task runs, last ran or is starting."""
+        """Pin the slot to the node that has its data.
+
+        Without a stored home, use the node where one of its tasks is running, last ran or is
+        starting.
+        """
         self.stored_home = stored
         if stored is not None and stored.node_id:
             self.home = stored.node_id
@@ -127,7 +135,7 @@ class Slot:
 
     @property
     def has_changed(self) -> bool:
-        """Whether anything is to be written."""
+        """Whether the slot has planned changes that must be stored."""
         return bool(self.changes or self.new or self.has_new_home)
 
     def planned(self, task: Task) -> Task:
@@ -141,13 +149,13 @@ class Slot:
             self.changes[task.id] = replace(old, **fields)
 
     def remember(self, **fields: Any) -> None:
-        """Change the slot's state, and store it in the head."""
+        """Change the slot's state, and plan to store it in the slot's current task."""
         self.state = replace(self.state, **fields)
         if self.head is not None:
             self.change(self.head, slot_state=self.state)
 
     def retire(self, task: Task) -> None:
-        """Shut a task down and keep it as history; one that never had a node is removed."""
+        """Shut a task down and keep it as history, or remove it if it never had a node."""
         state = TaskState.SHUTDOWN if is_assigned(task) else TaskState.REMOVE
         self.change(task, desired_state=max(state, task.desired_state), slot_state=None)
 
@@ -157,13 +165,13 @@ class Slot:
             self.change(task, desired_state=max(TaskState.REMOVE, task.desired_state))
 
     def add_task(self, state: SlotState) -> None:
-        """Plan a new head, which takes over the slot's state."""
+        """Plan a new task for the slot, which takes over the slot's state."""
         self.state = replace(state, move_to="") if state.move_to else state
         self.new, self.is_outdated, self.is_backing_off = NewTask(), False, False
 
     @property
     def is_running(self) -> bool:
-        """Whether one of the slot's tasks runs and is to go on running."""
+        """Whether the slot has a running task that is not about to be stopped."""
         return any(
             task.status.state is TaskState.RUNNING and is_active(self.planned(task))
             for task in self.tasks
@@ -171,7 +179,7 @@ class Slot:
 
     @property
     def is_occupied(self) -> bool:
-        """Whether the slot has a task that is being started or runs, or is about to get one."""
+        """Whether the slot has a starting or running task, or is about to get one."""
         if self.new is not None or self.is_backing_off:
             return True
         head = self.head
@@ -196,13 +204,14 @@ def group_by_slot(service: Service, tasks: Iterable[Task]) -> dict[SlotKey, list
 
 
 def _evidence_of_data(task: Task) -> tuple[object, ...]:
+    """Return a sort key that is highest for the task most likely to have the slot's data."""
     state = task.status.state
     is_serving = state is TaskState.RUNNING and is_active(task)
     return is_serving, has_run(task), task.meta.created_at or 0
 
 
 def _is_to_move(service: Service, head: Task, state: SlotState) -> bool:
-    """Return whether the rebalance that has marked a slot goes on, and the slot still runs."""
+    """Return whether a running slot is marked for a rebalance that is still in progress."""
     status = service.update_status
     return (
         status is not None
@@ -213,7 +222,7 @@ def _is_to_move(service: Service, head: Task, state: SlotState) -> bool:
 
 
 def _rank(task: Task, *, matches: bool, is_moved: bool) -> tuple[object, ...]:
-    """Order the tasks of a slot; the highest is its head."""
+    """Return a sort key for the tasks of a slot. The highest is the slot's current task."""
     active, has_state = is_active(task), task.slot_state is not None
     return (
         matches and (active or has_state),
@@ -227,7 +236,10 @@ def _rank(task: Task, *, matches: bool, is_moved: bool) -> tuple[object, ...]:
 
 
 def _recovered_state(service: Service, head: Task, current: list[Task]) -> SlotState:
-    """Derive the state of a slot from its history, for tasks that another scheduler or release created."""
+    """Reconstruct the state of a slot from its task history.
+
+    Tasks that another scheduler or an earlier release created carry no slot state.
+    """
     ended = sorted(
         (task for task in current if task is not head and ended_by_itself(task)), key=status_time
     )

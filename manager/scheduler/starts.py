@@ -1,4 +1,7 @@
-"""The last step of a plan: gives new tasks their nodes, and starts those that no longer have to wait. No I/O."""
+"""Assigns new tasks to nodes, and starts the tasks that no longer have to wait.
+
+This is the last step of planning. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ class Starter:
     fixed: Container[int] = ()
 
     def run(self, slots: Sequence[Slot]) -> None:
-        """Complete the plans of the slots."""
+        """Choose nodes for the slots' new tasks, and start the tasks that are ready."""
         unassigned: list[tuple[Slot, NewTask]] = []
         for slot in slots:
             head = slot.head
@@ -69,7 +72,8 @@ class Starter:
         earlier = [task for task in slot.tasks if task is not own and self._may_be_running(task)]
         if not self.start_first:
             return not earlier
-        # A task that was prepared under stop-first may have the ports or resources of a stopping one.
+        # A task that was prepared under stop-first may have the ports or resources of a stopping
+        # one.
         is_prepared = own is not None and is_assigned(own)
         return not is_prepared or all(map(is_active, earlier))
 
@@ -82,7 +86,8 @@ class Starter:
         may_start = self._may_start(slot, pending)
         if may_start:
             new.desired_state = TaskState.RUNNING
-        # A desired state never goes back, so a pending task that is to run stays pending while it must wait.
+        # A desired state cannot be lowered again, so a task whose desired state is RUNNING must
+        # stay unassigned for as long as it has to wait.
         may_prepare = self.may_prepare and slot.key.number not in self.fixed
         if obstacle:
             new.error = obstacle

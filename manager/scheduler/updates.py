@@ -1,7 +1,7 @@
-"""Rolling updates: which slots are next, and whether the update has failed or is complete. No I/O.
+"""Paces rolling updates, and detects when they fail or complete. This module does no I/O.
 
-An update is identified by its start time, and its progress is in the states of the slots. The service is written only
-when the status changes.
+An update is identified by its start time, and its progress is in the states of the slots. The
+service is written only when the status changes.
 
 Source: SwarmKit ``manager/orchestrator/update``, also for the messages.
 """
@@ -21,7 +21,7 @@ from swarm.specs import update_config_of
 
 
 class Update:
-    """The latest update or rollback of a service, which may be over.
+    """The latest update or rollback of a service, whether in progress or finished.
 
     Attributes:
         config: the settings that apply.
@@ -45,18 +45,21 @@ class Update:
         return SlotState(update=self._id if paced or self.is_active else None, paced=paced)
 
     def moved_state(self, state: SlotState, task_id: str) -> SlotState:
-        """Return the state of a slot whose turn in a rebalance has come; it keeps its restarts."""
+        """Return the state of a slot that a rebalance is moving now. The restart count is kept."""
         return replace(state, paced=True, settled_at=None, start_at=None, moved_task=task_id)
 
     @property
     def _last_monitor(self) -> int:
-        """How long the last tasks are watched: as in Docker, at least for the delay that follows them."""
+        """The monitoring period for the last tasks of an update, in nanoseconds.
+
+        As in Docker, it is at least as long as the update delay.
+        """
         return max(self.config.monitor, self.config.delay)
 
     def observe(self, slot: Slot, *, is_last: bool = False) -> None:
-        """Record that the task which an update gave to a slot has begun to run, or has failed.
+        """Record whether a slot's updated task has started running or has failed.
 
-        ``is_last`` says that no slot waits for its turn.
+        ``is_last`` is true if no other slot is waiting to be updated.
         """
         monitor = self._last_monitor if is_last else self.config.monitor
         head, state = slot.head, slot.state
@@ -107,7 +110,7 @@ class Update:
         return max((self.config.parallelism or len(slots)) - busy, 0)
 
     def completion(self, slots: Sequence[Slot], plan: ServicePlan) -> UpdateStatus | None:
-        """Return the new status if every slot has the new spec, and the monitoring period is over."""
+        """Return the completed status once all slots are updated and monitoring has ended."""
         if not self.is_active or any(slot.is_outdated for slot in slots):
             return None
         end = 0
@@ -124,7 +127,10 @@ class Update:
         )
 
     def _is_member(self, slot: Slot) -> bool:
-        """Return whether this update changed a slot, or an earlier one did and its task does not run yet."""
+        """Return whether a slot counts towards this update.
+
+        It does if this update changed it, or if an earlier one did and its task is not running yet.
+        """
         state = slot.state
         if state.update is None or slot.is_outdated:
             return False
@@ -132,6 +138,6 @@ class Update:
 
 
 def _float32(value: float) -> float:
-    """Round as the spec's ratio is rounded, so that 7 of 10 does not exceed 0.7."""
+    """Round to single precision like the spec's failure ratio, so 7/10 does not exceed 0.7."""
     rounded: float = struct.unpack("f", struct.pack("f", value))[0]
     return rounded

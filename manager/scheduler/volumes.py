@@ -1,4 +1,8 @@
-"""Why a task waits for its data: a removed service still writes it, or its node is away. No I/O."""
+"""Explains why a task must wait for its data.
+
+Either a removed service is still writing to the data, or the node that has it is unavailable. This
+module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from swarm.util.caching import bytes_cache
 def why_wait(
     view: View, service: Service, may_be_running: Callable[[Task], bool]
 ) -> dict[int | None, str]:
-    """Return which tasks of removed services write to this one's volumes or host paths.
+    """Return why slots must wait for removed services that still write to the same storage.
 
     The keys are the slots that must wait; None stands for all. Nodes do not matter, because storage
     may be shared. A service that has been started already was meant to run beside the other one,
@@ -49,7 +53,10 @@ def why_wait(
 
 
 def why_not_home(view: View, service: Service, slot: Slot, explain: Callable[[Node], str]) -> str:
-    """Return why a sticky slot cannot run at home; ``explain`` knows the reasons for a node that is available."""
+    """Return why a sticky slot cannot run on the node that has its data.
+
+    ``explain`` supplies the reason if that node is available but unsuitable.
+    """
     node = view.nodes.get(slot.home)
     home = slot.stored_home
     if home is None or home.node_id != slot.home:
