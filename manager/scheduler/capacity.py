@@ -39,8 +39,11 @@ class Capacity:
     """A node's remaining capacity after its tasks' reservations."""
 
     def __init__(self, node: Node, tasks: Iterable[Task]) -> None:
-        total = (node.description.resources if node.description else None) or Resources()
-        self._cpus, self._memory = total.nano_cpus, total.memory_bytes
+        total = Resources()
+        if node.description and node.description.resources:
+            total = node.description.resources
+        self._cpus = total.nano_cpus
+        self._memory = total.memory_bytes
         self._quantities: Counter[str] = Counter()
         self._named: dict[str, list[GenericResource]] = {}
         self.ports: set[tuple[PortProtocol, int]] = set()
@@ -63,7 +66,9 @@ class Capacity:
                 return None
             counts[request.discrete_resource_spec.kind] += request.discrete_resource_spec.value
         selected: list[GenericResource] = []
-        for kind, count in (+counts).items():
+        for kind, count in counts.items():
+            if count <= 0:
+                continue
             if len(self._named.get(kind, ())) >= count:
                 selected += self._named[kind][:count]
             elif self._quantities[kind] >= count:

@@ -34,8 +34,9 @@ As with cron, this applies only to jobs that run less often than hourly.
 
 def ahead_of(view: View, now: int) -> list[str]:
     """Return the IDs of the tasks and jobs whose stored times lie too far in the future."""
-    tasks = (task.id for task in view.tasks if _task_at(task, now) is not task)
-    return [*tasks, *(job.id for job in view.services if _job_at(job, now) is not job)]
+    task_ids = [task.id for task in view.tasks if _task_at(task, now) is not task]
+    job_ids = [job.id for job in view.services if _job_at(job, now) is not job]
+    return task_ids + job_ids
 
 
 def correct(tx: Transaction, object_id: str) -> None:
@@ -78,7 +79,8 @@ def _job_at(job: Service, now: int) -> Service:
     if status.next_execution is not None:
         with contextlib.suppress(InvalidArgumentError):  # this manager lacks the time zone
             due = next_run(job.spec, now)
-            waited_out = TOLERANCE if next_run(job.spec, due) - due <= HOUR else MAX_REPEATED
-            if status.next_execution > next_run(job.spec, now + waited_out):
+            interval = next_run(job.spec, due) - due
+            tolerance = TOLERANCE if interval <= HOUR else MAX_REPEATED
+            if status.next_execution > next_run(job.spec, now + tolerance):
                 status = replace(status, next_execution=due)
     return job if status is job.job_status else replace(job, job_status=status)

@@ -142,16 +142,15 @@ class NodeChooser:
         """Reserve room for a task on the best node. Return None if no node is suitable."""
         if self._best is None:
             nodes = self._view.nodes.all()
-            for node in nodes if self._spread_keys else ():
-                self._by_group.update(dict.fromkeys(self._groups(node), self._share(node.id)))
+            self._count_groups(nodes)
             self._best = sorted(self._rank(node) for node in nodes if not self._why_not(node))
         while self._best:
-            node = self._view.nodes.require(self._best[0][-1])
+            best_rank = self._best[0]
+            _, _, _, _, node_id = best_rank
+            node = self._view.nodes.require(node_id)
             if self._is_full(node):
                 heapq.heappop(self._best)
-            elif node.id in self._stale or (
-                self._spread_keys and self._rank(node) != self._best[0]
-            ):
+            elif node.id in self._stale or (self._spread_keys and self._rank(node) != best_rank):
                 self._stale.discard(node.id)
                 heapq.heapreplace(self._best, self._rank(node))
             else:
@@ -194,17 +193,21 @@ class NodeChooser:
         where they are.
         """
         nodes = self._view.nodes.all()
-        for node in nodes if self._spread_keys else ():
-            self._by_group.update(dict.fromkeys(self._groups(node), self._share(node.id)))
-        targets = [it for it in nodes if it.id not in self._failures and not self._why_not(it)]
-        sources = [it for it in nodes if it.id in movable and self._why_not(it) != _NOT_AVAILABLE]
+        self._count_groups(nodes)
+        sources, targets = [], []
+        for node in nodes:
+            obstacle = self._why_not(node)
+            if not obstacle and node.id not in self._failures:
+                targets.append(node)
+            if node.id in movable and obstacle != _NOT_AVAILABLE:
+                sources.append(node)
         left = dict(movable)
         moves: list[tuple[str, str]] = []
         while sources and targets and len(moves) < limit:
-            source = max(sources, key=lambda node: self._rank(node)[1:])
+            source = max(sources, key=self._total_load)
             self._add(source, -1)
             target = min(targets, key=self._rank)
-            if self._rank(target)[1:3] < self._rank(source)[1:3]:
+            if self._service_load(target) < self._service_load(source):
                 self._take(target, self._capacity(target))
                 moves.append((source.id, target.id))
                 left[source.id] -= 1
@@ -227,6 +230,22 @@ class NodeChooser:
             self._explanation = _explanation([self._why_not(node) for node in self._view.nodes])
         return self._explanation
 
+    def _count_groups(self, nodes: Collection[Node]) -> None:
+        """Count the service's existing tasks in each spread group."""
+        if not self._spread_keys:
+            return
+        for node in nodes:
+            for group in self._groups(node):
+                self._by_group[group] += self._share(node.id)
+
+    def _service_load(self, node: Node) -> tuple[tuple[int, ...], int]:
+        _, in_groups, on_node, _, _ = self._rank(node)
+        return in_groups, on_node
+
+    def _total_load(self, node: Node) -> tuple[tuple[int, ...], int, int, str]:
+        _, in_groups, on_node, total, node_id = self._rank(node)
+        return in_groups, on_node, total, node_id
+
     def _add(self, node: Node, count: int) -> None:
         self._added[node.id] += count
         if self._spread_keys:
@@ -235,7 +254,9 @@ class NodeChooser:
     def _take(self, node: Node, capacity: Capacity | None) -> Choice:
         self._add(node, 1)
         self._stale.add(node.id)
-        generic = (capacity.select(self._wanted) if capacity else None) or ()
+        generic: tuple[GenericResource, ...] = ()
+        if capacity is not None:
+            generic = capacity.select(self._wanted) or ()
         self._given.setdefault(node.id, []).append(generic)
         if (left := self._capacity(node)) is not None:
             left.take(self._wanted, generic, self._ports)
@@ -248,9 +269,9 @@ class NodeChooser:
         return self._count(node_id) - self._replaced[node_id]
 
     def _rank(self, node: Node) -> _Rank:
-        groups = (
-            tuple(map(self._by_group.__getitem__, self._groups(node))) if self._spread_keys else ()
-        )
+        groups: tuple[int, ...] = ()
+        if self._spread_keys:
+            groups = tuple(self._by_group[group] for group in self._groups(node))
         total = self._view.tasks.count_active(node.id) + self._added[node.id]
         return self._failures.get(node.id, 0), groups, self._share(node.id), total, node.id
 
@@ -308,10 +329,12 @@ class NodeChooser:
 
 
 def _explanation(reasons: list[str]) -> str:
-    text = "; ".join(
-        reason.replace("{}", "1 node" if count == 1 else f"{count} nodes")
-        for reason, count in Counter(filter(None, reasons)).most_common()
-    )
+    counts = Counter(reason for reason in reasons if reason)
+    parts = []
+    for reason, count in counts.most_common():
+        nodes = "1 node" if count == 1 else f"{count} nodes"
+        parts.append(reason.replace("{}", nodes))
+    text = "; ".join(parts)
     return f"no suitable node ({text})" if text else "no suitable node"
 
 
@@ -326,11 +349,13 @@ def _recent_failures(view: View, service: Service, now: int) -> Counter[str]:
 
 def _networks(view: View, service: Service) -> list[Network]:
     """Return a service's networks, skipping any that do not exist."""
-    found = []
+    networks = []
     for config in service_networks(service.spec):
         with contextlib.suppress(NotFoundError, InvalidArgumentError):
-            found.append(view.networks.get(config.target) or view.networks.resolve(config.target))
-    return found
+            networks.append(
+                view.networks.get(config.target) or view.networks.resolve(config.target)
+            )
+    return networks
 
 
 def _plugins(spec: TaskSpec) -> list[tuple[str, str]]:

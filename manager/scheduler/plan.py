@@ -41,13 +41,14 @@ class ServicePlan:
     @property
     def stopped(self) -> list[str]:
         """The ids of the live tasks that this plan shuts down or removes."""
-        return [
-            task.id
-            for slot in self.slots
-            for task in slot.tasks
-            if task.desired_state <= TaskState.RUNNING >= task.status.state
-            and slot.planned(task).desired_state > TaskState.RUNNING
-        ]
+        task_ids = []
+        for slot in self.slots:
+            for task in slot.tasks:
+                if task.desired_state > TaskState.RUNNING or task.status.state > TaskState.RUNNING:
+                    continue
+                if slot.planned(task).desired_state > TaskState.RUNNING:
+                    task_ids.append(task.id)
+        return task_ids
 
     @property
     def created(self) -> int:

@@ -67,7 +67,11 @@ def plan_service(
             tasks has changed.
     """
     planner = _Planner(view, service, now, refused or {})
-    return (planner.plan_slots(only) if only else None) or planner.plan_all()
+    if only:
+        partial_plan = planner.plan_slots(only)
+        if partial_plan is not None:
+            return partial_plan
+    return planner.plan_all()
 
 
 class _Planner:
@@ -102,7 +106,7 @@ class _Planner:
     def _awaits_nodes(self) -> bool:
         """Whether some nodes have not yet reconnected after a change of leader."""
         return any(
-            it.status.state is NodeState.UNKNOWN and it.description for it in self._view.nodes
+            node.status.state is NodeState.UNKNOWN and node.description for node in self._view.nodes
         )
 
     @cached_property
@@ -111,10 +115,10 @@ class _Planner:
 
     def plan_slots(self, numbers: Collection[int]) -> ServicePlan | None:
         """Plan only the given slots. Return None if the whole service must be planned instead."""
-        by_slot = self._view.tasks.by_slot
-        slots = [
-            self._slot(SlotKey(n), list(by_slot(self._service.id, n))) for n in sorted(numbers)
-        ]
+        slots = []
+        for number in sorted(numbers):
+            tasks = self._view.tasks.by_slot(self._service.id, number)
+            slots.append(self._slot(SlotKey(number), list(tasks)))
         if any(slot.head is None or slot.is_outdated for slot in slots):
             return None
         for slot in slots:
@@ -145,9 +149,8 @@ class _Planner:
             self._update.observe(slot, is_last=is_last)
         plan.status = self._update.failure(wanted)
         if plan.status is not None:
-            return (
-                plan  # first, so that no further task gets a spec that is about to be rolled back
-            )
+            # Stop here, so that no further task gets a spec that is about to be rolled back.
+            return plan
         for slot in wanted:
             self._maintain(slot)
         for slot in frozen:
@@ -205,7 +208,8 @@ class _Planner:
             unnumbered.remove(task for task in unnumbered.tasks if self._is_lost(task))
         if has_stable_slots(self._service.spec):
             for slot in used:
-                slot.remove(slot.tasks if slot.key.number > replicated.replicas else ())
+                if slot.key.number > replicated.replicas:
+                    slot.remove(slot.tasks)
             return [slot for slot in used if slot.key.number <= replicated.replicas]
         if len(used) <= replicated.replicas:
             return used
@@ -218,7 +222,10 @@ class _Planner:
             seen[node_id] += 1
             runs = slot.is_running and head is not None and not self._is_lost(head)
             ranks[slot.key] = not runs, not slot.is_occupied, not node_id, seen[node_id], slot.key
-        used.sort(key=lambda slot: slot.key if self._is_sticky else ranks[slot.key])
+        if self._is_sticky:
+            used.sort(key=lambda slot: slot.key)
+        else:
+            used.sort(key=lambda slot: ranks[slot.key])
         for slot in used[replicated.replicas :]:
             slot.remove(slot.tasks)
         return sorted(used[: replicated.replicas], key=lambda slot: slot.key)
@@ -231,8 +238,11 @@ class _Planner:
             job = job_size(spec)
             occupied = sum(slot.is_occupied for slot in used)
             missing = min(job.completions - len(used), job.concurrent - occupied)
-            # Docker counts from 0, and 0.1.0 from 1. An iteration ends as it has begun.
-            first = int(0 not in taken if taken else self._has_old_manager)
+            # Compatibility with 0.1: it numbers a job's slots from 1, whereas Docker starts at 0.
+            # An iteration keeps the numbering that it began with.
+            starts_at_zero = 0 in taken if taken else not self._has_old_manager
+            if starts_at_zero:
+                first = 0
         else:
             missing = (spec.replicated.replicas if spec.replicated else 0) - len(used)
         if missing <= 0:
@@ -271,7 +281,8 @@ class _Planner:
                 or (able and node.id not in able)
                 or not is_well_formed(self._service.spec.task.placement)
             ):
-                frozen += [slots[key]] if key in slots else []
+                if key in slots:
+                    frozen.append(slots[key])
             else:
                 if key not in slots:
                     slots[key] = self._slot(key, [])
@@ -360,7 +371,8 @@ class _Planner:
 
         If it failed before starting, wait out the restart delay first.
         """
-        if ended_unstarted(head) and (retry_at := state.start_at or 0) > self._now:
+        retry_at = state.start_at or 0
+        if ended_unstarted(head) and retry_at > self._now:
             slot.is_backing_off = True
             self._plan.wake(retry_at, slot.key.number)
         else:
@@ -444,7 +456,8 @@ class _Planner:
             and not self._may_update(slot)
             for slot in slots
         )
-        for slot in outdated[: max(self._update.room(slots, self._plan) - stalled, 0)]:
+        room = max(self._update.room(slots, self._plan) - stalled, 0)
+        for slot in outdated[:room]:
             may_stay = self._start_first
             for task in slot.tasks:
                 if may_stay and self._is_serving(slot.planned(task)):
@@ -458,11 +471,10 @@ class _Planner:
                 slot.add_task(self._update.first_state(paced=True))
 
     def _may_update(self, slot: Slot) -> bool:
-        # A slot that has finished runs again only because of an update, and a global one needs its
-        # node.
-        return (slot.is_occupied or self._update.is_active) and (
-            not slot.key.node_id or self._is_reachable(slot)
-        )
+        if not slot.is_occupied and not self._update.is_active:
+            return False  # only an update restarts a slot that has finished
+        # The slot of a global service can be updated only while its node is reachable.
+        return not slot.key.node_id or self._is_reachable(slot)
 
     # Nodes
 

@@ -47,8 +47,12 @@ def plan_moves(view: View, service: Service, now: int) -> list[Move]:
         if key.number and head and is_active(head) and head.status.state is TaskState.RUNNING:
             movable.setdefault(head.node_id, []).append((head, slot.state))
     counts = {node_id: len(heads) for node_id, heads in movable.items()}
-    moves = NodeChooser(view, service, now, {}).even_out(counts, MAX_MOVES)
-    return [Move(*movable[source].pop(), target) for source, target in moves]
+    chooser = NodeChooser(view, service, now, {})
+    moves = []
+    for source, target in chooser.even_out(counts, MAX_MOVES):
+        task, state = movable[source].pop()
+        moves.append(Move(task, state, target))
+    return moves
 
 
 def start_rebalance(tx: Transaction, service: Service) -> list[Move]:

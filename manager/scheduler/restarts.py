@@ -41,7 +41,9 @@ def ended_unstarted(task: Task) -> bool:
     Its replacement is likely to fail just as quickly.
     """
     state = task.status.state
-    return state is TaskState.REJECTED or task.desired_state < TaskState.RUNNING < state
+    if state is TaskState.REJECTED:
+        return True
+    return task.desired_state < TaskState.RUNNING and state > TaskState.RUNNING
 
 
 def delay_start(task: Task, state: SlotState) -> int:
@@ -62,7 +64,8 @@ def after_restart(task: Task, state: SlotState, now: int) -> SlotState | None:
         return None
     if policy.max_attempts:
         recent = [time for time in state.restarted_at if time > ended_at - policy.window]
-        if (len(recent) if policy.window else state.restarts) >= policy.max_attempts:
+        attempts = len(recent) if policy.window else state.restarts
+        if attempts >= policy.max_attempts:
             return None
         # The delay stays as it is: a longer one would push attempts out of the window.
         return replace(
@@ -74,7 +77,8 @@ def after_restart(task: Task, state: SlotState, now: int) -> SlotState | None:
         )
     failures = _quick_failures(task, state)
     delay = max(policy.delay, MIN_RETRY_DELAY if ended_unstarted(task) else 0)
-    doubled = min(delay << min(max(failures - 1, 0), 40), MAX_RESTART_DELAY)
+    doublings = min(max(failures - 1, 0), 40)
+    doubled = min(delay << doublings, MAX_RESTART_DELAY)
     return replace(
         state,
         start_at=delay_start(task, state) + max(policy.delay, doubled),

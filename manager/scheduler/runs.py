@@ -85,7 +85,7 @@ class Runs:
         ends = [status_time(slot.head) for slot in used if slot.head and _is_complete(slot)]
         total = max(len(used), job_size(spec).completions)
         errors = [self._error(slot) for slot in used if not _is_complete(slot)]
-        errors = list(filter(None, errors))[:1]
+        errors = [error for error in errors if error][:1]  # one example is enough
         if is_busy:
             errors.insert(
                 0, f"it exceeded its time limit of {spec.annotations.labels[TIMEOUT_LABEL]}"
@@ -95,7 +95,7 @@ class Runs:
             completed=len(ends),
             total=total,
             error="; ".join(errors) or "a task was stopped, or its node was lost",
-            time=max(ends) if 0 < len(ends) == total else self._now,
+            time=max(ends) if ends and len(ends) == total else self._now,
         )
 
     def _error(self, slot: Slot) -> str:

@@ -72,13 +72,13 @@ class Scheduler:
         loop = asyncio.get_running_loop()
         changes = ChangeFeed(self._store, Cluster, Network, Node, Service, Task)
         while True:
-            found = await changes.next(self._seconds_left())
+            batch = await changes.next(self._seconds_left())
             started = loop.time()
             await self._follow_clock()
-            if found is None:
+            if batch is None:
                 self._plan_all()
             else:
-                self._note(found)
+                self._note(batch)
             for service_id in tuple(self._due):
                 slots = self._take_due(service_id)
                 if not slots:
@@ -140,7 +140,7 @@ class Scheduler:
         """Mark the services and slots that ``changes`` may affect as due for planning."""
         concerns_all = has_freed_room = False
         for change in changes:
-            if _essence(change.old) == _essence(change.new):
+            if _planning_inputs(change.old) == _planning_inputs(change.new):
                 continue
             match change.item:
                 case Task(slot_state=SlotState()) if change.old is None:
@@ -176,14 +176,20 @@ class Scheduler:
                 self._waiting.pop(service_id, None)
                 self._caches.pop(service_id, None)
                 if service is not None and None in slots:
-                    left = [t.id for t in view.tasks.by_service(service_id) if is_waiting(t)]
-                    await transact_in_batches(self._store, left, hand_over)
+                    unstarted = [
+                        task.id for task in view.tasks.by_service(service_id) if is_waiting(task)
+                    ]
+                    await transact_in_batches(self._store, unstarted, hand_over)
                 return
             cache = self._caches.setdefault(service_id, _Cache())
             steady, cache.steady = cache.steady, frozenset()
             only = steady.intersection(slots) if slots <= steady else None
-            cache.refused = {node: why for node, why in cache.refused.items() if why[0] > now}
-            refused = {node: text for node, (_, text) in cache.refused.items()}
+            refused = {}
+            for node_id, (expiry, reason) in list(cache.refused.items()):
+                if expiry > now:
+                    refused[node_id] = reason
+                else:
+                    del cache.refused[node_id]
             plan = plan_service(view, service, now, refused, only)
             if plan.is_waiting:
                 self._waiting[service_id] = None
@@ -243,11 +249,11 @@ class Scheduler:
 def _frees_room(change: Change) -> bool:
     """Return whether a change to a task frees capacity on its node."""
     old, new = change.old, change.new
-    return (
-        isinstance(old, Task)
-        and is_live(old)
-        and not (isinstance(new, Task) and is_live(new) and is_active(new) == is_active(old))
-    )
+    if not isinstance(old, Task) or not is_live(old):
+        return False
+    if not isinstance(new, Task) or not is_live(new):
+        return True
+    return is_active(new) != is_active(old)
 
 
 def _has_same_annotations(change: Change) -> bool:
@@ -259,7 +265,7 @@ def _has_same_annotations(change: Change) -> bool:
     )
 
 
-def _essence(item: StoreObject | None) -> object:
+def _planning_inputs(item: StoreObject | None) -> object:
     """Return the parts of an object that plans depend on."""
     match item:
         case Task(status=status):

@@ -123,14 +123,14 @@ class Slot:
         if stored is not None and stored.node_id:
             self.home = stored.node_id
             return
-        witnesses = [
-            task
-            for task in self.tasks
-            if (has_run(task) or task.status.state is TaskState.STARTING)
-            and (stored is None or is_active(task))  # a release has stopped the earlier tasks
-        ]
-        if witnesses:
-            best = max(witnesses, key=_evidence_of_data)
+        candidates = []
+        for task in self.tasks:
+            if stored is not None and not is_active(task):
+                continue  # the task was stopped when the slot's home was released
+            if has_run(task) or task.status.state is TaskState.STARTING:
+                candidates.append(task)
+        if candidates:
+            best = max(candidates, key=_evidence_of_data)
             self.home, self.has_new_home = best.node_id, has_run(best)
 
     @property
@@ -183,9 +183,9 @@ class Slot:
         if self.new is not None or self.is_backing_off:
             return True
         head = self.head
-        return head is not None and (
-            self.planned(head).desired_state <= TaskState.RUNNING >= head.status.state
-        )
+        if head is None or head.status.state > TaskState.RUNNING:
+            return False
+        return self.planned(head).desired_state <= TaskState.RUNNING
 
 
 def is_global(service: Service) -> bool:
@@ -199,7 +199,8 @@ def group_by_slot(service: Service, tasks: Iterable[Task]) -> dict[SlotKey, list
     slots: dict[SlotKey, list[Task]] = {}
     for task in tasks:
         node_id = task.node_id or (task.slot_state or EMPTY_STATE).node_id
-        slots.setdefault(SlotKey(0, node_id) if by_node else SlotKey(task.slot), []).append(task)
+        key = SlotKey(0, node_id) if by_node else SlotKey(task.slot)
+        slots.setdefault(key, []).append(task)
     return slots
 
 
@@ -216,7 +217,8 @@ def _is_to_move(service: Service, head: Task, state: SlotState) -> bool:
     return (
         status is not None
         and (status.state, status.started_at) == (UpdateState.UPDATING, state.update)
-        and head.status.state is head.desired_state is TaskState.RUNNING
+        and head.status.state is TaskState.RUNNING
+        and head.desired_state is TaskState.RUNNING
         and not is_sticky(service.spec)
     )
 

@@ -100,9 +100,10 @@ class Starter:
                 return
             new.error = self._explain(slot)
         self.plan.is_waiting = True
-        if pending and (pending.desired_state, pending.status.err) == (
-            new.desired_state,
-            new.error,
+        if (
+            pending
+            and pending.desired_state == new.desired_state
+            and pending.status.err == new.error
         ):
             slot.new = None
 
@@ -116,8 +117,11 @@ class Starter:
         only = nodes.get(slot.home or slot.key.node_id)
         if slot.home and only is None:
             return None
-        if (target := nodes.get(slot.move_to)) and (choice := chooser.choose_only(target)):
-            return choice
+        target = nodes.get(slot.move_to)
+        if target is not None:
+            choice = chooser.choose_only(target)
+            if choice is not None:
+                return choice
         choice = chooser.choose() if only is None else chooser.choose_only(only)
         if choice is not None:
             return choice

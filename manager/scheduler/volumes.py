@@ -36,13 +36,12 @@ def why_wait(
     reasons: dict[int | None, str] = {}
     for task in view.tasks.writing_to(sources):
         owner = task.service_annotations.name
-        if (
-            task.service_id
-            and task.service_id not in view.services
-            and (not has_started or owner == service.spec.annotations.name)
-            and may_be_running(task)
-            and (shared := sources & _writable_sources(task.spec.container))
-        ):
+        if not task.service_id or task.service_id in view.services:
+            continue
+        if has_started and owner != service.spec.annotations.name:
+            continue
+        shared = sources & _writable_sources(task.spec.container)
+        if shared and may_be_running(task):
             node = name_of(view.nodes.require(task.node_id)) or task.node_id
             reasons.setdefault(
                 task.slot if has_started else None,
