@@ -1,13 +1,18 @@
-"""This node's session with a manager: receives tasks, keys and the manager list, and sends task states and heartbeats.
+"""This node's session with a manager.
 
-- ``core``: the session as a state machine; ``events``: its inputs and outputs.
-- ``assignments``: the tasks of this node; ``managers``: which manager to contact.
-- ``wire``: checks and converts what a manager sends.
-- ``service``: :class:`Session`, which drives the core and makes its calls over gRPC. All other streams of the managers
-  are read through :meth:`Session.follow`.
+The session receives tasks, keys and the list of managers, and sends task states and heartbeats.
+Start with ``core``.
 
-If any call of a session fails, the whole session ends, and starts again after a random pause with a manager
-chosen at random.
+- ``core``: the session as a state machine.
+- ``events``: the inputs and outputs of the state machine.
+- ``assignments``: the tasks of this node.
+- ``managers``: chooses the manager to contact.
+- ``wire``: validates and converts messages from managers.
+- ``service``: :class:`Session`, which drives the state machine and makes its gRPC calls. All other
+  streams from managers are read through :meth:`Session.follow`.
+
+If any call of a session fails, the whole session ends, and starts again after a random pause with a
+manager chosen at random.
 
 Source: SwarmKit ``agent/session.go``, ``api/dispatcher.proto``.
 """

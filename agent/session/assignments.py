@@ -1,7 +1,7 @@
 """The tasks that managers assigned to this node.
 
-A stream starts with the complete list. Each later message has changes and names the message before it. A gap
-cannot be filled within the stream, so it ends the session.
+A stream starts with the complete list. Each later message has changes and names the message before
+it. A gap cannot be filled within the stream, so it ends the session.
 """
 
 from __future__ import annotations
@@ -24,10 +24,12 @@ AssignmentEvent = TaskAssigned | TaskRemoved | AssignmentsComplete | InputReject
 
 
 class GapError(WireError):
-    """A message does not follow the last one."""
+    """Raised when an assignments message is out of sequence."""
 
 
 class Assignments:
+    """The tasks, secrets and configs currently assigned to this node."""
+
     def __init__(self, node_id: str) -> None:
         self.tasks: dict[str, Task] = {}
         self.files: dict[FileKey, File] = {}
@@ -36,11 +38,11 @@ class Assignments:
         self._position: str | None = None  # ``results_in`` of the stream's last message
 
     def stream_opened(self) -> None:
-        """Expect a complete list next; the tasks stay until then."""
+        """Expect a complete task list next, and keep the current tasks until it arrives."""
         self._position = None
 
     def apply(self, update: AssignmentsUpdate) -> list[AssignmentEvent]:
-        """Apply a message and return what changed.
+        """Apply an assignments message, and return the resulting events.
 
         Raises:
             GapError: the message does not follow the last one.

@@ -1,7 +1,9 @@
-"""The session as a state machine, without I/O, clock or randomness of its own.
+"""The state machine of a node's session with the managers.
 
-Every attempt to register has a number, its ``epoch``. Input of an earlier one is ignored. What the core wants
-done, and what it has to report, is returned by :meth:`SessionCore.take_outputs`, in order.
+This module has no I/O, clock or randomness of its own.
+
+Each registration attempt has a number, its ``epoch``. Input from earlier epochs is ignored.
+:meth:`SessionCore.take_outputs` returns the calls to make and the events to report, in order.
 
 Source: SwarmKit ``agent/agent.go``, ``agent/session.go``, ``api/dispatcher.proto``.
 """
@@ -48,29 +50,32 @@ from swarm.model import (
 )
 
 REGISTER_TIMEOUT = 5.0
-"""Seconds until the first message of a session, as in Docker engines."""
+"""Timeout for the first message of a session, in seconds. Docker engines use the same."""
 
 BACKOFF_BASE, BACKOFF_MAX = 0.1, 8.0
 """After each failure, the backoff doubles and grows by the base; the pause is random below it."""
 
 URGENT_BACKOFF = 0.5
-"""Longest pause while a user waits for the session."""
+"""Maximum reconnection backoff while a user is waiting for the session, in seconds."""
 
 SLOW_ATTEMPT = 1.0
-"""Seconds. After waiting so long for a host in vain, the next attempt follows at once, to notice the end of a partition."""
+"""Duration from which a failed connection attempt resets the backoff, in seconds.
+
+Retrying promptly lets the node notice the end of a network partition.
+"""
 
 MAX_RETRY_AFTER = 60.0
-"""Longest pause that a busy manager may ask for."""
+"""Longest retry delay accepted from a busy manager, in seconds."""
 
 STATUS_BATCH = 64
-"""Most task statuses in one call."""
+"""Maximum number of task statuses in one request."""
 
 STATUS_DELAY, MANY_STARTING = 0.5, 4
 """Seconds for which progress is collected while so many tasks start, because each call costs the
 managers a commit. The end of a task never waits, nor do the last tasks that start."""
 
 CANDIDATES_AFTER = 3
-"""Failed attempts after which nodes that are not known as managers are tried, too."""
+"""Number of failed attempts after which nodes not known to be managers are also tried."""
 
 DEFAULT_HEARTBEAT, MIN_HEARTBEAT, MAX_HEARTBEAT = 5.0, 0.1, 3600.0
 """Seconds until a manager has named the period, and the bounds of what it may ask for."""
@@ -120,9 +125,9 @@ class SessionCore:
         self._outputs: list[SessionOutput] = []
         self._backoff = 0.0
         self._failures = 0  # attempts since the last session
-        self._is_urgent = False  # a user waits
-        self._is_told_to_wait = False  # by a busy manager
-        self._keeps_connection = False  # to that manager, for the next attempt
+        self._is_urgent = False  # a user is waiting for the session
+        self._is_told_to_wait = False  # a busy manager has sent a retry delay
+        self._keeps_connection = False  # the next attempt reuses the connection
         self._candidates: tuple[Peer, ...] = ()
         self._suggested: Peer | None = None
         self._deadline: float | None = None  # end of a pause, or of the time to register
@@ -142,7 +147,7 @@ class SessionCore:
         return outputs
 
     def deadline(self) -> float | None:
-        """Return when :meth:`tick` is due, None for never."""
+        """Return the time at which :meth:`tick` is next due, or None if nothing is scheduled."""
         times = (self._deadline, self._heartbeat_at, self._report_at)
         return min((when for when in times if when is not None), default=None)
 
@@ -159,7 +164,7 @@ class SessionCore:
             self._connect(now)
 
     def close(self) -> None:
-        """End the session for good."""
+        """End the session permanently."""
         self.phase = SessionPhase.CLOSED
         self._deadline = self._heartbeat_at = None
 
@@ -168,7 +173,7 @@ class SessionCore:
         self._candidates = peers
 
     def suggest(self, peer: Peer, now: float) -> None:
-        """Try a node next, and soon, because it is likely a manager at a new address."""
+        """Try ``peer`` next and soon, because it is probably a manager with a new address."""
         if self.phase is SessionPhase.ACTIVE:
             return
         self._suggested, self._backoff = peer, 0.0
@@ -177,13 +182,16 @@ class SessionCore:
             self._deadline = min(self._deadline or now, soon)
 
     def set_urgent(self, urgent: bool, now: float) -> None:
-        """Set whether a user waits for a session. Then pauses are short, except those that a busy manager asks for."""
+        """Set whether a user is waiting for the session, which shortens the reconnection backoff.
+
+        Retry delays from a busy manager still apply.
+        """
         self._is_urgent = urgent
         if urgent and self.phase is SessionPhase.WAITING and not self._is_told_to_wait:
             self._deadline = min(self._deadline or now, now + URGENT_BACKOFF)
 
     def report(self, task_id: str, status: TaskStatus) -> None:
-        """Send a task's status to the manager; one with an earlier state than the last is ignored."""
+        """Queue a task's status for the manager, unless a later state was already reported."""
         known = self._statuses.get(task_id)
         if known is not None and status.state < known.state:
             return
@@ -204,7 +212,7 @@ class SessionCore:
     # -- input -------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        """Handle a deadline that has passed. Also call it after other inputs."""
+        """Handle any expired deadlines. This must also be called after other inputs."""
         if self._deadline is not None and now >= self._deadline:
             if self.phase is SessionPhase.WAITING:
                 self._connect(now)
@@ -266,7 +274,7 @@ class SessionCore:
                 self.forget(event.task_id)
 
     def on_reported(self, epoch: int) -> None:
-        """Handle the end of a status call; send what has changed since."""
+        """Handle a completed status request, and send any statuses that have changed since."""
         if self._is_stale(epoch):
             return
         for task_id, status in self._sending:
@@ -289,10 +297,11 @@ class SessionCore:
         *,
         is_cut_off: bool = False,
     ) -> None:
-        """Handle the end of any call: the whole session ends, and starts again after a pause.
+        """End the session after a call has failed, and schedule the next attempt.
 
-        A manager that is only busy says when to try again, in seconds. That attempt uses the same connection, because
-        a new one would cost the manager more than the session does. ``is_cut_off``: no packet reached the manager.
+        A busy manager supplies ``retry_after``, in seconds. The next attempt then reuses the
+        connection, because a new one would cost the manager more than the session does.
+        ``is_cut_off`` is true if no packet reached the manager.
         """
         if self._is_stale(epoch) or self.phase not in _CONNECTED:
             return
@@ -300,7 +309,7 @@ class SessionCore:
             self.managers.observe(self.peer, FAILURE)
         waited = now + REGISTER_TIMEOUT - (self._deadline or now + REGISTER_TIMEOUT)
         if is_cut_off and waited >= SLOW_ATTEMPT:
-            self._backoff = 0.0  # it was a pause in itself, and no load for the manager
+            self._backoff = 0.0  # the attempt was slow enough, and put no load on the manager
         self._pause(reason, now, retry_after)
 
     # -- transitions -------------------------------------------------------------------------
@@ -327,7 +336,10 @@ class SessionCore:
         self._outputs.append(Connect(epoch=self.epoch, peer=self.peer, reuses_connection=reuses))
 
     def _choose(self) -> Peer | None:
-        """Return the next manager to try; after several failures, every second time a candidate."""
+        """Return the next manager to try.
+
+        After several failures, alternate between known managers and nodes that may be managers.
+        """
         suggested, self._suggested = self._suggested, None
         if suggested is not None:
             return suggested
@@ -349,7 +361,8 @@ class SessionCore:
         self._heartbeat_at = None
         self._sending = ()
         self.phase = SessionPhase.WAITING
-        if self.peer is None or self.peer in self.managers.peers:  # not what a candidate says
+        # Ignore errors from nodes that may not be managers.
+        if self.peer is None or self.peer in self.managers.peers:
             self.last_error = reason
         self._outputs.append(
             SessionLost(
@@ -390,7 +403,7 @@ class SessionCore:
     def _update_node(self, node: Node) -> None:
         old, self.node = self.node, node
         role = node.spec.desired_role
-        # With another CSR, the certificate was renewed since and has to be renewed again.
+        # A different CSR means that a second rotation was requested after the last renewal.
         demanded = node.certificate.status.state is IssuanceState.ROTATE and (
             old is None
             or old.certificate.status.state is not IssuanceState.ROTATE
@@ -426,10 +439,10 @@ class SessionCore:
 
 
 def find_key_problem(keys: tuple[EncryptionKey, ...]) -> str | None:
-    """Return what is wrong with a list of keys, None if nothing is.
+    """Return why a list of network keys is invalid, or None if it is valid.
 
-    Docker engines accept only three keys of 16 bytes for each subsystem. If we accepted other lists, gossip
-    would split into nodes with the old keys and nodes with the new ones.
+    Docker engines accept only three keys of 16 bytes for each subsystem. If we accepted other
+    lists, gossip would split into nodes with the old keys and nodes with the new ones.
     """
     for key in keys:
         if key.subsystem not in KEY_SUBSYSTEMS:

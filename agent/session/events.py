@@ -1,4 +1,4 @@
-"""Inputs and outputs of the session core."""
+"""Inputs and outputs of the session's state machine."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from swarm.model import Driver, EncryptionKey, Node, NodeRole, Peer, Task, TaskS
 class SessionPhase(StrEnum):
     IDLE = "idle"
     WAITING = "waiting"
-    """Pausing before the next attempt."""
+    """The node is pausing before its next attempt to connect."""
     REGISTERING = "registering"
     ACTIVE = "active"
     """A manager has accepted the session."""
@@ -25,7 +25,7 @@ class SessionPhase(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionUpdate:
-    """A message of the Session stream; what is missing has not changed."""
+    """A message of the Session stream. Omitted fields are unchanged."""
 
     session_id: str
     node: Node | None = None
@@ -36,7 +36,7 @@ class SessionUpdate:
 
 
 FileKey: TypeAlias = tuple[str, str]
-"""``secret`` or ``config``, and its id."""
+"""Identifies a secret or config by its kind (``secret`` or ``config``) and its ID."""
 
 
 class File(NamedTuple):
@@ -55,7 +55,7 @@ class AssignmentsUpdate:
     results_in: str
     tasks: Mapping[str, Task | None] = field(default_factory=dict)
     files: Mapping[FileKey, File | None] = field(default_factory=dict)
-    """Secrets and configs that tasks need. In both, None removes one."""
+    """Secrets and configs that tasks need. As in ``tasks``, a value of None is a removal."""
 
 
 # -- outputs: calls to make ----------------------------------------------------------------------
@@ -80,7 +80,7 @@ class SendHeartbeat:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SendStatuses:
-    """Send task statuses; the core expects ``on_reported`` afterwards."""
+    """A request to send task statuses. The caller must then call ``on_reported``."""
 
     statuses: tuple[tuple[str, TaskStatus], ...]
 
@@ -104,7 +104,7 @@ class SessionLost:
     reason: str
     retry_within: float
     keeps_connection: bool = False
-    """The manager has said when to call it again."""
+    """Whether the next attempt reuses the connection, because the manager was only busy."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,7 +128,7 @@ class KeysChanged:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodesRemoved:
-    """Other nodes were recently removed from the cluster; they had these addresses."""
+    """Reports the addresses of nodes that were recently removed from the cluster."""
 
     addresses: frozenset[str]
 
@@ -142,7 +142,7 @@ class RootOffered:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RenewalDemanded:
-    """The manager demands a new certificate, for ``role``."""
+    """The manager requires this node to renew its certificate, with the given role."""
 
     role: NodeRole
 

@@ -1,8 +1,8 @@
 """Tracks the known managers and chooses one.
 
-A manager's weight starts at what the cluster says (usually 10), and drops with failures and rises with
-successes. Managers are chosen at random in proportion to their weights, so that nodes spread over all of them
-and mostly avoid one that fails.
+A manager's weight starts at the value that the cluster advertises, usually 10. It drops with
+failures and rises with successes. Managers are chosen at random in proportion to their weights, so
+that nodes spread over all of them and mostly avoid one that fails.
 
 Source: SwarmKit ``remotes/remotes.go``.
 """
@@ -19,13 +19,16 @@ DEFAULT_WEIGHT: Final = 10.0
 FAILURE: Final = -10.0
 SUCCESS: Final = 10.0
 SMOOTHING: Final = 0.5
-"""Share of an observation in the new weight."""
+"""Smoothing factor of the moving average that updates a manager's weight."""
 
 _MIN_WEIGHT: Final = 1.0
 
 
 class ManagerList:
-    """Managers with weights, in the order given, so that a seeded choice is reproducible."""
+    """The known managers and their weights.
+
+    Their order is preserved, so that a seeded random choice is reproducible.
+    """
 
     def __init__(self, peers: Iterable[Peer] = ()) -> None:
         self._weights: dict[Peer, float] = dict.fromkeys(peers, DEFAULT_WEIGHT)
@@ -40,8 +43,8 @@ class ManagerList:
     def replace(self, listed: Iterable[WeightedPeer]) -> bool:
         """Adopt the cluster's list, and return whether the set of managers changed.
 
-        For a known manager, the new weight is mixed with what this node observed. An empty list is ignored,
-        because it would leave this node without any manager to contact.
+        For a known manager, the new weight is mixed with what this node observed. An empty list is
+        ignored, because it would leave this node without any manager to contact.
         """
         wanted = {entry.peer: float(entry.weight) for entry in listed}
         if not wanted:

@@ -1,7 +1,7 @@
-"""The session over gRPC: a loop that drives the core and makes its calls.
+"""Drives the session's state machine, and makes its gRPC calls.
 
-Each connection has its own tasks for the two streams, heartbeats and status calls. They put their results into
-one queue, from which the loop passes them to the core.
+Each connection has its own tasks for the two streams, heartbeats and status calls. They put their
+results into one queue, from which the loop passes them to the core.
 """
 
 from __future__ import annotations
@@ -58,12 +58,12 @@ from swarm.net.tls import TlsFault
 
 HEARTBEAT_TIMEOUT: Final = 5.0
 HEARTBEAT_ATTEMPTS: Final = 3
-"""How often a heartbeat is sent if it times out while this process is held up; that is not the manager's fault."""
+"""Maximum number of attempts at a heartbeat that times out while this process is stalled."""
 STATUS_TIMEOUT: Final = 20.0
 ATTACH_TIMEOUT: Final = 20.0
-"""Seconds for AttachNetwork and DetachNetwork, as in Docker engines."""
+"""Timeout for AttachNetwork and DetachNetwork, in seconds. Docker engines use the same."""
 STREAM_PAUSE: Final = 1.0
-"""Seconds until a stream that has failed is opened again in the same session."""
+"""Delay before reopening a failed stream within the same session, in seconds."""
 
 _CUT_OFF: Final = frozenset({TlsFault.TIMEOUT, TlsFault.UNREACHABLE})
 _UNREACHABLE: Final = frozenset(
@@ -74,7 +74,7 @@ log = structlog.get_logger(component="session")
 
 
 def manager_error(error: grpc.aio.AioRpcError, manager: str) -> SwarmError:
-    """Return the SwarmError for a failed call to a manager, with the manager's text."""
+    """Convert a failed gRPC call into a SwarmError that keeps the manager's message."""
     text = explain(error, f"manager {manager}")
     if error.code() in _UNREACHABLE:
         return UnavailableError(f"manager {manager}: {explain(error, 'it')}")
@@ -103,7 +103,7 @@ class Session:
         problem: returns why this node cannot run tasks, for the next registration; empty if it can.
 
     Attributes:
-        changes: of the state below.
+        changes: notified whenever the session's state may have changed.
     """
 
     def __init__(
@@ -147,7 +147,7 @@ class Session:
 
     @property
     def last_error(self) -> str:
-        """Why there is no session now; empty while there is one."""
+        """The reason why there is no session, or an empty string while there is one."""
         return self._core.last_error
 
     @property
@@ -165,7 +165,7 @@ class Session:
 
     @property
     def source(self) -> str:
-        """The IP address that the manager has recorded for this node; empty before the first session."""
+        """This node's IP address as the manager recorded it. Empty before the first session."""
         return "" if self._core.node is None else self._core.node.status.addr
 
     def task(self, task_id: str) -> Task | None:
@@ -176,7 +176,7 @@ class Session:
 
     @property
     def has_all_tasks(self) -> bool:
-        """Whether a manager has sent a complete list of this node's tasks since the agent started."""
+        """Whether this node has received its complete task list since the agent started."""
         return self._core.assignments.is_complete
 
     def file(self, kind: str, file_id: str) -> File | None:
@@ -186,7 +186,7 @@ class Session:
     async def active(self, *, urgent: bool = False) -> None:
         """Wait until a manager has accepted the session.
 
-        Managers are tried more often if it is urgent, because a user waits.
+        Set ``urgent`` if a user is waiting. It shortens the reconnection backoff.
         """
         if self.phase is not SessionPhase.ACTIVE:
             with self.urgently() if urgent else contextlib.nullcontext():
@@ -194,7 +194,7 @@ class Session:
 
     @contextlib.contextmanager
     def urgently(self) -> Iterator[None]:
-        """Try managers more often until the block ends."""
+        """Shorten the reconnection backoff for the duration of the ``with`` block."""
         self._users_waiting += 1
         self._inputs.put_nowait(partial(self._core.set_urgent, True))
         try:
@@ -215,7 +215,7 @@ class Session:
         self._inputs.put_nowait(lambda _: self._core.set_candidates(peers))
 
     def suggest(self, peer: Peer) -> None:
-        """Try a node next, and soon, unless there is a session."""
+        """Try ``peer`` as the next manager, unless a session is already active."""
         self._inputs.put_nowait(partial(self._core.suggest, peer))
 
     def forget(self, task_id: str) -> None:
@@ -223,7 +223,7 @@ class Session:
         self._inputs.put_nowait(lambda _: self._core.forget(task_id))
 
     def update_description(self) -> None:
-        """Register again if this node's description or problem has changed since the last registration."""
+        """Register again if this node's description or reported problem has changed."""
         # With an expired certificate there is no description; the next registration says so.
         with contextlib.suppress(CertificateError):
             if self._description is not None and (
@@ -261,12 +261,13 @@ class Session:
         read: Callable[[grpc.aio.Channel], Awaitable[None]],
         ended: Callable[[SwarmError], None] = lambda _: None,
     ) -> None:
-        """Follow a stream of the managers until cancelled, anew with each session and after each failure.
+        """Read a stream from the managers until cancelled, reopening it whenever it ends.
 
         Args:
             read: opens the stream and handles its messages.
-            ended: is told why a stream has ended. After an UnimplementedError, only the next session tries again,
-                because upgrading or replacing a manager ends the session.
+            ended: called with the reason whenever the stream ends. After an UnimplementedError, the
+                stream is not retried until the next session, because upgrading or replacing a
+                manager ends the session.
         """
         while True:
             await self.active()
@@ -284,7 +285,7 @@ class Session:
 
     @contextlib.contextmanager
     def channel(self) -> Iterator[grpc.aio.Channel]:
-        """Yield the connection to the manager, for other calls; their errors become SwarmErrors.
+        """Yield the gRPC channel to the manager, and convert errors in the block to SwarmError.
 
         Raises:
             UnavailableError: there is no session, or it ends.
@@ -307,7 +308,7 @@ class Session:
     # -- the loop ----------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Keep a session until cancelled."""
+        """Maintain a session with the managers until cancelled."""
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.TaskGroup() as group:
@@ -320,7 +321,8 @@ class Session:
                         async with asyncio.timeout_at(self._core.deadline()):
                             handle = await self._inputs.get()
                         handle(loop.time())
-                    # In this order, an answer that is waiting counts, and no input delays a heartbeat.
+                    # Handle all queued input before the timers, so that a queued reply is not
+                    # mistaken for a timeout. Always tick, so that input cannot delay a heartbeat.
                     while not self._inputs.empty():
                         self._inputs.get_nowait()(loop.time())
                     self._core.tick(loop.time())
@@ -387,7 +389,7 @@ class Session:
             task.add_done_callback(connection.tasks.discard)
 
     async def _guard(self, connection: _Connection, call: _Call) -> None:
-        """Make a call; if it fails, the session is lost."""
+        """Make a gRPC call, and end the session if it fails."""
         manager = connection.peer.addr
         retry_after: float | None = None
         is_cut_off = False
@@ -446,7 +448,7 @@ class Session:
         answer = await call
         period = answer.period.ToNanoseconds() / 1e9
         self._inputs.put_nowait(partial(self._core.on_heartbeat, connection.epoch, period))
-        # The registration may have caught a problem that ended before anyone else saw it.
+        # The registration may have reported a brief problem whose end triggered no update.
         self.update_description()
 
     async def _send_statuses(self, output: SendStatuses, connection: _Connection) -> None:
@@ -465,7 +467,7 @@ class Session:
 
 
 async def _was_held_up(work: Awaitable[object], seconds: float) -> bool:
-    """Wait for something; return whether the event loop has meanwhile run late by so many seconds in total."""
+    """Await ``work``, and return whether the event loop lagged by ``seconds`` or more in total."""
     loop, late = asyncio.get_running_loop(), 0.0
 
     async def measure() -> None:

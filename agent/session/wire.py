@@ -1,6 +1,7 @@
 """Validates and converts messages from a manager.
 
-Every size is limited, because a manager is authenticated but may be faulty or another implementation.
+Every size is limited, because a manager is authenticated but may be faulty or another
+implementation.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ MAX_MANAGERS: Final = 64
 MAX_KEYS: Final = 32
 MAX_REMOVED: Final = 65_536
 MAX_ID: Final = 128
-"""Longest session id, task id or sequence number; real ones have at most 25 characters."""
+"""Maximum length of a session ID, task ID or sequence number. Real ones are 25 at most."""
 MAX_ADDRESS: Final = 280
 MAX_CHANGES: Final = 65_536
 MAX_ATTACHMENTS: Final = 4096
@@ -32,7 +33,7 @@ _SECONDS: Final = re.compile(r"[0-9]{1,6}(\.[0-9]{1,6})?", re.ASCII)
 
 
 def retry_after_untrusted(metadata: Iterable[tuple[str, str | bytes]]) -> float | None:
-    """Return the seconds after which a busy manager wants to be called again; None if it is not busy."""
+    """Return a busy manager's retry delay in seconds, or None if it sent no valid one."""
     for key, value in metadata:
         if key == RETRY_AFTER_KEY and _SECONDS.fullmatch(str(value)):
             return float(value)

@@ -1,9 +1,15 @@
-"""The dispatcher: tells each node what to run, and learns whether the node is alive.
+"""The dispatcher: sends each node its tasks, and tracks which nodes are alive.
 
 :class:`~manager.dispatcher.dispatcher.Dispatcher` runs on the leader. Each node opens two streams:
 its session, with the managers, keys and root CA, and its assignments, with its tasks. When
 leadership ends, all streams end and the nodes find the new leader.
 
-``sessions`` (heartbeats and deadlines) and ``assignments`` (what to send a node, in which order)
-have no I/O and no clock. ``admission`` limits how many sessions are opened at once.
+Start with ``dispatcher``. It builds on these modules:
+
+- ``sessions``: heartbeats and deadlines.
+- ``assignments``: which tasks to send to a node, and in which order.
+- ``clones``: detects hosts that use the identity of another node.
+- ``admission``: limits how many sessions are opened at once.
+
+The first three do no I/O and read no clock.
 """

@@ -1,10 +1,12 @@
-"""Opens sessions a few at a time, and asks nodes to retry later when too many call at once.
+"""Limits how many sessions are opened at once, and makes excess nodes retry later.
 
-After a change of leader, all nodes return within a second. Without a limit, the manager would work on all sessions at the
-same time until every node has given up, and then start over. Existing sessions are not affected.
+After a change of leader, all nodes return within a second. Without a limit, the manager would work
+on all sessions at the same time until every node has given up, and then start over. Existing
+sessions are not affected.
 
-In a large swarm, the managers that end the sessions also spread their return (:func:`return_pause`). An agent that is told when
-to call again keeps its connection, which saves a TLS handshake.
+In a large swarm, a manager that ends sessions also staggers the reconnections
+(:func:`return_pause`). An agent that receives a retry delay keeps its connection, which saves a TLS
+handshake.
 """
 
 from __future__ import annotations
@@ -18,25 +20,40 @@ from typing import Final
 from swarm.errors import BusyError, StaleError
 
 AT_ONCE: Final = 16
-"""Sessions opened at the same time. Everything else on the event loop waits for at most so many."""
+"""Maximum number of sessions being opened at the same time.
+
+This bounds the delay of other work on the event loop.
+"""
 
 SECOND: Final = 1_000_000_000
 MAX_WAIT: Final = 2 * SECOND
-"""How long a node may wait. Nodes give up after 5 s, which includes the TLS handshake."""
+"""Longest time that a node may queue for a session, in nanoseconds.
+
+Nodes give up after 5 seconds, including the TLS handshake.
+"""
 
 RETRY_SECONDS: Final = (3, 10)
-"""When a refused node should call again; each gets another time in between."""
+"""Range from which a refused node's retry delay is drawn at random."""
 
 RETURNS_PER_SECOND: Final = 250
-"""Nodes that return to a new leader. This exceeds the rate of heartbeats, so a pause is shorter than their period."""
+"""Target rate at which nodes reconnect to a new leader.
+
+It exceeds the total rate of heartbeats, so no node pauses for a whole heartbeat period.
+"""
 
 MANY_NODES: Final = 2000
-"""From this size on, two heartbeat periods are enough to pause, to call a manager in vain because it is cut off from the
-leader, and to reach another one. In smaller swarms, nodes choose another manager at once."""
+"""Number of nodes from which reconnections after a change of leader are staggered.
+
+At this size, two heartbeat periods leave enough time to pause, try a manager that is cut off from
+the leader, and then reach another. In smaller swarms, nodes try another manager at once.
+"""
 
 
 class TermEndedError(StaleError):
-    """A call has ended with a leader's term, or the next leader does not serve yet; ``retry_after`` is from :func:`return_pause`."""
+    """Raised when the leader's term has ended, or the next leader is not serving yet.
+
+    ``retry_after`` is the result of :func:`return_pause`.
+    """
 
     def __init__(self, text: str, *, retry_after: float | None = None) -> None:
         super().__init__(text)
@@ -44,19 +61,19 @@ class TermEndedError(StaleError):
 
 
 def return_pause(nodes: int, rng: random.Random) -> float | None:
-    """Return after how many seconds a node whose session has ended should call again; None if the swarm is small."""
+    """Return a random delay in seconds before a node reconnects, or None in a small swarm."""
     return rng.uniform(0, nodes / RETURNS_PER_SECOND) if nodes >= MANY_NODES else None
 
 
 class Admission:
-    """The queue of nodes that want to open a session; ``now`` returns monotonic nanoseconds."""
+    """The queue of nodes waiting to open a session. ``now`` returns monotonic nanoseconds."""
 
     def __init__(self, now: Callable[[], int], rng: random.Random) -> None:
         self._now = now
         self._rng = rng
         self._slots = asyncio.Semaphore(AT_ONCE)
         self._waiting: dict[object, int] = {}
-        """When each node called, the first one first."""
+        """The arrival time of each waiting node, oldest first."""
 
     @property
     def busy(self) -> bool:
@@ -65,10 +82,12 @@ class Admission:
 
     @contextlib.asynccontextmanager
     async def slot(self, delay: int = 0) -> AsyncIterator[None]:
-        """Wait for a slot, and hold it while the block runs; calls wait ``delay`` nanoseconds before they get here.
+        """Wait for a turn to open a session, and hold it for the duration of the block.
+
+        ``delay`` is the time that requests already spend in other queues, in nanoseconds.
 
         Raises:
-            BusyError: it would take too long.
+            BusyError: the wait would be too long.
         """
         if delay + self._longest_wait() > MAX_WAIT:
             seconds = self._rng.uniform(*RETRY_SECONDS)

@@ -1,7 +1,9 @@
-"""What one node has been sent, and what to send next. No I/O; times are monotonic nanoseconds.
+"""Tracks the assignments that a node has been sent, and builds its next message.
 
-A node receives itself (with its load-balancer addresses) in its session stream and its tasks in its
-assignments stream. Docker engines depend on the order between the two:
+This module does no I/O. Times are monotonic nanoseconds.
+
+A node receives its node object, with the load-balancer addresses, on the session stream, and its
+tasks on the assignments stream. Docker engines depend on the order of these messages:
 
 - A task must arrive some time after the load-balancer address on its network. The engine configures
   addresses in the background, and rejects a task at once if the address is missing.
@@ -35,16 +37,19 @@ from swarm.settings import balancing
 
 MILLISECOND: Final = 1_000_000
 ADDRESS_DELAY: Final = 150 * MILLISECOND
-"""Time between a new address and the tasks that need it; 150 ms have always been enough for engines."""
+"""Delay between sending a load-balancer address and the tasks that need it, in nanoseconds.
+
+Docker engines need this time to configure the address, and 150 ms has always been enough.
+"""
 
 BATCH_INTERVAL: Final = 10 * MILLISECOND
-"""Shortest time between two incremental messages; changes in it are sent together."""
+"""Minimum interval between two incremental assignment messages, in nanoseconds."""
 
 BATCH_SIZE: Final = 100
-"""Most changes in one message; that many are sent without waiting for the interval."""
+"""Maximum number of changes in one message. A full batch is sent without delay."""
 
 MAX_REMOVAL_WAIT: Final = 500 * MILLISECOND
-"""Longest time that a node object waits for the removal of tasks."""
+"""Longest time that a node update is held back for task removals, in nanoseconds."""
 
 _NO_STATUS: Final = TaskStatus()
 _NO_META: Final = Meta()
@@ -55,9 +60,9 @@ class Assignments:
     """One message of the assignments stream.
 
     Attributes:
-        complete: these are all tasks of the node, instead of changes.
-        applies_to: number of the message before; empty for the first one.
-        results_in: number of this message.
+        complete: the message lists all of the node's tasks, not just the changes.
+        applies_to: the sequence number of the previous message, or empty for the first.
+        results_in: the sequence number of this message.
     """
 
     complete: bool
@@ -66,9 +71,9 @@ class Assignments:
     updates: tuple[Task, ...] = ()
     removals: tuple[str, ...] = ()
     files: tuple[Secret | Config, ...] = ()
-    """Secrets and configs that the node needs from now on, before ``updates``."""
+    """Secrets and configs that the node newly needs. They are sent before ``updates``."""
     released: tuple[FileReference, ...] = ()
-    """Secrets and configs that it needs no longer, after ``removals``."""
+    """Secrets and configs that the node no longer needs. They are sent after ``removals``."""
 
 
 def load_balancers(node: Node) -> dict[str, str]:
@@ -82,12 +87,12 @@ def is_assigned(task: Task | None, node_id: str) -> bool:
 
 
 def live_labels(service: Annotations) -> dict[str, str]:
-    """Return the labels of a service that its running tasks follow."""
+    """Return the service labels whose changes also apply to tasks that are already running."""
     return {key: service.labels[key] for key in balancing.KEYS if key in service.labels}
 
 
 class AssignmentFeed:
-    """Decides what one node is sent on its two streams, and when.
+    """Orders and batches the messages on one node's session and assignments streams.
 
     Args:
         node_id: the node.
@@ -111,7 +116,7 @@ class AssignmentFeed:
         self._addresses: dict[str, tuple[str, int]] = {}  # network -> (address, when it was sent)
         self._sequence = 0  # 0: the stream has had no message yet
         self._sent: dict[str, Task] = {}
-        self._files: set[FileReference] = set()  # which the node has
+        self._files: set[FileReference] = set()  # secrets and configs that the node has received
         self._changed: dict[str, None] = {}  # ids of changed tasks, in order
         self._next_batch = 0
         self._removal_deadline: int | None = None
@@ -128,10 +133,10 @@ class AssignmentFeed:
         self._removal_deadline = None
 
     def delay_node_until(self, node: Node, now: int) -> int | None:
-        """Return when to send the node object; None for now.
+        """Return the time until which to hold back a node update, or None to send it now.
 
-        It waits while it lacks an address that was sent before, and the tasks that used it are not
-        removed yet.
+        An update that removes a load-balancer address waits for the removal of the tasks that use
+        the address.
         """
         lost = self._addresses.keys() - load_balancers(node).keys()
         in_use = (each.network.id in lost for task in self._sent.values() for each in task.networks)
@@ -146,7 +151,7 @@ class AssignmentFeed:
 
     @property
     def started(self) -> bool:
-        """Whether the stream has had its first message."""
+        """Whether the first message of the assignments stream has been sent."""
         return self._sequence > 0
 
     def restart(self) -> None:
@@ -161,13 +166,13 @@ class AssignmentFeed:
         self._changed[task_id] = None
 
     def sent_tasks(self) -> tuple[str, ...]:
-        """Return the ids of the tasks that the node knows."""
+        """Return the IDs of the tasks that have been sent to the node."""
         return tuple(self._sent)
 
     def complete(
         self, tasks: Iterable[Task], addresses: Mapping[str, str], now: int
     ) -> Assignments | int:
-        """Return the first message of the stream, or when to ask again."""
+        """Return the message that lists all tasks, or the time at which to try again."""
         assigned = [task for task in tasks if is_assigned(task, self._node_id)]
         ready = max((self._ready_at(task, addresses, now) for task in assigned), default=now)
         if ready > now:
@@ -178,7 +183,7 @@ class AssignmentFeed:
     def incremental(
         self, task_of: Callable[[str], Task | None], addresses: Mapping[str, str], now: int
     ) -> Assignments | int | None:
-        """Return the next message of the stream, when to ask again, or None if nothing has changed."""
+        """Return the next batch of changes, the time at which to try again, or None if idle."""
         if not self._changed:
             return None
         if len(self._changed) < BATCH_SIZE and now < self._next_batch:
@@ -208,8 +213,8 @@ class AssignmentFeed:
     def _relabelled(self, task: Task) -> Task:
         """Return a task with its service's current :func:`live_labels`.
 
-        The store keeps those from the task's creation, so that a change is one write for any
-        number of tasks. The tasks of a removed service stop with the labels that they last got.
+        A stored task keeps the labels it was created with, so that a label change takes one write
+        for any number of tasks. The tasks of a removed service keep the labels that were last sent.
         """
         own, service = task.service_annotations, self._service_of(task.service_id)
         last = self._sent.get(task.id, task).service_annotations
@@ -220,7 +225,7 @@ class AssignmentFeed:
         return replace(task, service_annotations=replace(own, labels=others | current))
 
     def _ready_at(self, task: Task, addresses: Mapping[str, str], now: int) -> int:
-        """Return when a task can be sent: a while after the addresses it needs.
+        """Return the earliest time to send a task, which must follow its load-balancer addresses.
 
         A task that has already started needs no address any more.
         """
@@ -233,7 +238,7 @@ class AssignmentFeed:
                 continue
             sent, sent_at = self._addresses.get(attachment.network.id, ("", 0))
             if sent != address:
-                # The node object comes first, and then this is asked again.
+                # The node object must be sent first. Check again after that.
                 return now + self._address_delay + BATCH_INTERVAL
             ready = max(ready, sent_at + self._address_delay)
         return ready
@@ -269,7 +274,7 @@ class AssignmentFeed:
 
 
 def _differs(old: Task, new: Task) -> bool:
-    """Return whether a node must be sent a new version; its own status does not count."""
+    """Return whether two versions of a task differ in more than status and metadata."""
     return old is not new and replace(old, status=_NO_STATUS, meta=_NO_META) != replace(
         new, status=_NO_STATUS, meta=_NO_META
     )

@@ -1,11 +1,15 @@
-"""Keeps a node's session with one host, if a copy of that host claims it too. No I/O; times are monotonic nanoseconds.
+"""Detects cloned hosts that share a node's identity, and keeps the session with one of them.
 
-A node that has a new address presents its current session id, and is admitted at once. Any other request from a new
-address comes from a *rival*: either the node after a reboot, or a clone. The holder's heartbeats tell which. If they
-stop, the rival gets the session; if they continue, it is refused until the node is down.
+A node whose address has changed presents its current session ID and is admitted at once. Any other
+request from a new address is a *duplicate*: either the same node after a reboot, or a clone. The
+heartbeats of the host that holds the session show which. If they stop, the duplicate gets the
+session. If they continue, the duplicate is refused until the node is down.
 
-A copy of a running machine has the session id, and a copy behind the same NAT has the address. Both take the session
-once. It then gets a new id, so the other host becomes a rival when it presents the old one.
+A copy of a running machine has the same session ID, and a copy behind the same NAT has the same
+address. Either can take over the session once. The session then gets a new ID, so the other host
+counts as a duplicate when it presents the old one.
+
+This module does no I/O. Times are monotonic nanoseconds.
 """
 
 from __future__ import annotations
@@ -18,42 +22,52 @@ from swarm.contract import CLONE_PREFIX, CLONE_REFUSAL
 from swarm.errors import BusyError, ConflictError
 
 PROOF_HEARTBEATS: Final = 2
-"""Heartbeats of the holder that prove a rival to be another host. One may have been under way."""
+"""Number of heartbeats from a session's holder that prove a second host to be a clone.
+
+One is not enough, because it may already have been in transit.
+"""
 
 FORGET_AFTER: Final = 60 * SECOND
-"""A rival that has not called for so long is gone. Nodes call at least every 8 seconds."""
+"""How long a duplicate of a node is remembered after its last request, in nanoseconds.
+
+Nodes retry at least every 8 seconds.
+"""
 
 MAX_RIVALS: Final = 8
-"""Rivals of one node that are told apart; further ones are only asked to wait."""
+"""Maximum number of duplicates tracked per node. Further ones only get a retry delay."""
 
 _REMEDY: Final = ". Run 'swarm leave --force' there, and join it again"
 
 
 @dataclass(slots=True, kw_only=True)
 class _Rival:
+    """A host that requests the session of a node while another host holds it."""
+
     seen_at: int
     heartbeats: int = 0
-    """Of the holder, since the rival's first call."""
+    """Number of heartbeats from the session's holder since this host's first request."""
     is_clone: bool = False
 
 
 @dataclass(slots=True, kw_only=True)
 class _Holder:
+    """The host that currently holds a node's session."""
+
     address: str
     session_id: str = ""
     previous_id: str = ""
     overdue_at: int = 0
-    """When its next heartbeat is clearly late."""
+    """The time at which the host's next heartbeat counts as overdue."""
 
 
 @dataclass(slots=True)
 class Clones:
-    """The host that holds each node's session, and its rivals by address."""
+    """Tracks which host holds each node's session, and which other hosts request it."""
 
     _holders: dict[str, _Holder] = field(default_factory=dict)
     _rivals: dict[str, dict[str, _Rival]] = field(default_factory=dict)
     changed: set[str] = field(default_factory=set)
-    """Nodes with a new :meth:`report`; the caller removes those that it has stored."""
+    """IDs of the nodes whose :meth:`report` has changed. The caller removes them once stored."""
 
     def restore(self, node_id: str, address: str, report: str, now: int) -> None:
         """Continue to refuse the clones that the previous leader has reported."""
@@ -67,7 +81,9 @@ class Clones:
     def check(
         self, node_id: str, address: str, session_id: str, now: int, *, is_connected: bool
     ) -> None:
-        """Check that a host may open a node's session; ``is_connected`` if the holder's stream is open.
+        """Check that a host may open a node's session.
+
+        ``is_connected`` is true if the current holder's session stream is open.
 
         Raises:
             BusyError: it is not known yet whether the holder is alive.
@@ -112,25 +128,25 @@ class Clones:
         holder.address, holder.session_id, holder.overdue_at = address, session_id, overdue_at
 
     def heartbeat(self, node_id: str, overdue_at: int) -> None:
-        """Record a heartbeat of the holder."""
+        """Record a heartbeat from the host that holds a node's session."""
         self._holders[node_id].overdue_at = overdue_at
         for rival in self._rivals.get(node_id, {}).values():
             rival.heartbeats += 1
 
     def forget(self, node_id: str) -> None:
-        """Let any host have the session of a node that is down or was removed."""
+        """Forget a node that is down or removed, so that any host may open its session."""
         self._holders.pop(node_id, None)
         self._rivals.pop(node_id, None)
 
     def expire(self, now: int) -> None:
-        """Forget the rivals that have stopped calling."""
+        """Forget duplicate hosts that have stopped requesting a session."""
         for node_id, rivals in tuple(self._rivals.items()):
             for address, rival in tuple(rivals.items()):
                 if now - rival.seen_at >= FORGET_AFTER:
                     self._drop_rival(node_id, address)
 
     def report(self, node_id: str) -> str:
-        """Return the status message of a node that has clones; empty if it has none."""
+        """Return a status message that lists a node's clones, or an empty string if it has none."""
         rivals = self._rivals.get(node_id, {})
         addresses = sorted(address for address, rival in rivals.items() if rival.is_clone)
         return f"{CLONE_PREFIX}{', '.join(addresses)}{_REMEDY}" if addresses else ""

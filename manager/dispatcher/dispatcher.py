@@ -1,4 +1,4 @@
-"""The sessions of all nodes, and their streams.
+"""Serves the session and assignments streams of all nodes.
 
 Streams have no queues. A change of the store wakes the streams of the nodes it concerns; they
 compare the current state with what they have sent. A slow node therefore skips intermediate states.
@@ -73,22 +73,25 @@ from swarm.net.pacer import Pacer
 from swarm.net.sockets import split_target
 
 MANAGER_WEIGHT: Final = 10
-"""All managers have the same weight when a node chooses one."""
+"""The weight advertised for every manager, so that nodes choose among them evenly."""
 
 MAX_ASSIGNMENT_STREAMS: Final = 16
-"""Per session. An engine that has lost count reopens the stream until it gets a new session."""
+"""Maximum number of assignments streams opened in one session.
+
+A Docker engine that has missed a message reopens the stream until it gets a new session.
+"""
 
 EXPIRY_SECONDS: Final = 1.0
 """How often the dispatcher looks for nodes that are down."""
 
 MAX_DELAY: Final = 1.0
-"""Seconds by which this manager may be late before nodes get more time for their heartbeats."""
+"""Event loop lag, in seconds, above which nodes get more time for their heartbeats."""
 
 OVERDUE_PERIODS: Final = 1.5
-"""Heartbeat periods of silence after which a host with another address may take over a node's session."""
+"""Number of silent heartbeat periods after which another host may take over a session."""
 
 WOKEN_AT_ONCE: Final = 10
-"""Sessions woken before other work continues, when a change concerns all."""
+"""Number of sessions to wake before yielding to the event loop."""
 
 RETRY_SECONDS: Final = 1.0
 
@@ -97,7 +100,10 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionMessage:
-    """One message of the session stream; always complete, as engines forget what is left out."""
+    """One message of the session stream.
+
+    Every message is complete, because Docker engines discard any state that it omits.
+    """
 
     session_id: str
     node: Node
@@ -107,7 +113,7 @@ class SessionMessage:
     removed_addresses: tuple[str, ...] = ()
 
     def relevant(self) -> SessionMessage:
-        """Return the part whose changes are sent: without the node's own status and description."""
+        """Return a copy for detecting changes, without the node's status, metadata and description."""
         node = replace(self.node, meta=Meta(), status=NodeStatus(), description=None)
         return replace(self, node=node)
 
@@ -124,11 +130,11 @@ class _Streams:
     assignment_streams: int = 0
     """How many assignments streams were opened; only the newest one continues."""
     keys: tuple[EncryptionKey, ...] = ()
-    """The network keys that were sent last, for an engine; the next ones may differ by one only."""
+    """The network keys last sent to a Docker engine. The next set may differ by only one key."""
     older_keys: tuple[EncryptionKey, ...] = ()
-    """Those that had been sent before the last heartbeat."""
+    """The network keys that had been sent before the last heartbeat."""
     closed: SwarmError | None = None
-    """Why the streams end."""
+    """The error that ends the streams, or None while they are open."""
     lost_leadership: bool = False
 
     def wake(self) -> None:
@@ -145,7 +151,7 @@ class _Streams:
 
 
 class Dispatcher:
-    """Serves the nodes while this manager is the leader."""
+    """Handles the nodes' sessions, heartbeats and tasks while this manager is the leader."""
 
     def __init__(
         self,
@@ -165,15 +171,15 @@ class Dispatcher:
         self._streams: dict[str, _Streams] = {}
         self._all_changed = asyncio.Event()
         self.pacer = Pacer()
-        """Paces all work that nodes cause, so that it never delays Raft."""
+        """Paces the work done for nodes, so that it never delays Raft."""
         self._expired: dict[str, Phase] = {}  # nodes whose new phase is not stored yet
         self._engine_keys: dict[str, tuple[EncryptionKey, ...]] = {}  # received by each engine
         self._running = False
         self.ready = asyncio.Event()
-        """Set while the sessions of all nodes are supervised."""
+        """Event that is set while the dispatcher is tracking the sessions of all nodes."""
 
     async def run(self) -> None:
-        """Serve the nodes until cancelled; then all streams end."""
+        """Serve the nodes until cancelled, then close all their streams."""
         self._sessions = Sessions(self._rng)
         self._clones = Clones()
         self._expired = {}
@@ -198,7 +204,7 @@ class Dispatcher:
                 streams.close(self._stopped())
             log.info("dispatcher.stopped")
 
-    # Calls of the nodes
+    # Requests from nodes
 
     async def session(
         self,
@@ -208,9 +214,9 @@ class Dispatcher:
         address: str,
         problem: str = "",
     ) -> AsyncGenerator[SessionMessage]:
-        """Open or continue a node's session; yield a message whenever something in it changes.
+        """Open or resume a node's session, and yield a message whenever its content changes.
 
-        ``problem`` says why the node cannot run tasks, if it cannot.
+        ``problem`` is the reason why the node cannot run tasks, or empty if it can.
         """
         self._check_running()
         self._store.view.nodes.require(node_id)
@@ -225,14 +231,14 @@ class Dispatcher:
             )
             raise PreconditionError(reason)
         if not session_id or runs_own_agent(description):
-            self._engine_keys.pop(node_id, None)  # it takes any keys
+            self._engine_keys.pop(node_id, None)  # this node accepts any set of keys
         streams = await self._open_session(node_id, session_id, description, address, problem)
         try:
             sent: SessionMessage | None = None
             while True:
                 streams.session_changed.clear()
                 if streams.lost_leadership and sent is not None:
-                    yield self._session_message(streams)  # tells the node where the managers are
+                    yield self._session_message(streams)  # send the current managers first
                 streams.check_open()
                 if manager and self._managers().get(node_id, manager).addr != manager.addr:
                     raise StaleError(
@@ -269,7 +275,7 @@ class Dispatcher:
             self._check_running()
             self._check_clone(node_id, session_id, address)  # another host may have come first
             if self._clones.has_moved(node_id, address):
-                session_id = ""  # whoever has stayed at the old address must not share the session
+                session_id = ""  # a host left at the old address must not share the session
             streams = self._open_streams(node_id, session_id, description)
             self._clones.opened(node_id, address, streams.session_id, self._overdue_at())
             streams.keys = streams.older_keys = self._engine_keys.get(node_id, ())
@@ -310,14 +316,15 @@ class Dispatcher:
         self._clones.heartbeat(node_id, self._overdue_at())
         streams = self._streams.get(node_id)
         if streams is not None and streams.older_keys:
-            # What was sent a heartbeat ago has arrived. To repeat what an engine has does no harm.
+            # Keys sent before the previous heartbeat have arrived by now. Sending an engine the
+            # same keys twice is harmless.
             self._engine_keys[node_id] = streams.older_keys
         if streams is not None:
             streams.older_keys = streams.keys
         return period
 
     async def assignments(self, node_id: str, session_id: str) -> AsyncGenerator[Assignments]:
-        """Yield all tasks of a node, then what changes."""
+        """Yield a node's complete assignments, followed by incremental changes."""
         streams, number = self._open_assignments(node_id, session_id)
         while True:
             streams.assignments_changed.clear()
@@ -337,7 +344,10 @@ class Dispatcher:
                 await self._wait(streams.assignments_changed, message)
 
     async def tasks(self, node_id: str, session_id: str) -> AsyncGenerator[list[Task]]:
-        """Yield all tasks of a node whenever one changes; for clients without :meth:`assignments`."""
+        """Yield all tasks of a node whenever one changes.
+
+        This serves clients that do not support :meth:`assignments`.
+        """
         streams, number = self._open_assignments(node_id, session_id)
         sent: list[Task] | None = None
         while True:
@@ -354,7 +364,7 @@ class Dispatcher:
     async def update_task_status(
         self, node_id: str, session_id: str, updates: Sequence[tuple[str, TaskStatus]]
     ) -> None:
-        """Store what a node reports about its tasks; states never go back."""
+        """Store the task statuses that a node reports, ignoring any step back to an earlier state."""
         self.check_session(node_id, session_id)
         tasks = self._store.view.tasks
         known = [(task, status) for task_id, status in updates if (task := tasks.get(task_id))]
@@ -379,15 +389,18 @@ class Dispatcher:
         self._sessions.require(node_id, session_id)
 
     def postpone(self) -> None:
-        """Give all nodes more time, because they cannot connect: too many try at the same time."""
+        """Extend all heartbeat deadlines, because too many nodes are connecting at once."""
         self._sessions.postpone(self._now())
 
     def return_pause(self) -> float | None:
-        """Return when a node should call again whose session has ended with a leader's term; followers ask, too."""
+        """Return a node's reconnection delay after a change of leader, in seconds.
+
+        The result is None in a small swarm. This method also works on a follower.
+        """
         return return_pause(len(self._store.view.nodes), self._rng)
 
     def hold(self, node_id: str) -> None:
-        """Wait longer for a node that changes from Docker to our agent."""
+        """Extend the heartbeat deadline of a node that is migrating from Docker to Overswarm."""
         self._check_running()
         self._sessions.hold(node_id, self._now())
 
@@ -402,7 +415,7 @@ class Dispatcher:
             raise self._stopped()
 
     def _stopped(self) -> TermEndedError:
-        # Engines know this text.
+        # Docker engines match this message.
         return TermEndedError("dispatcher is stopped", retry_after=self.return_pause())
 
     def _open_streams(
@@ -464,7 +477,7 @@ class Dispatcher:
         )
 
     async def _wait(self, event: asyncio.Event, until: int | None) -> None:
-        """Wait for an event, at most until a monotonic time, and then for the pacer."""
+        """Wait for ``event`` or the monotonic time ``until``, and then for a turn from the pacer."""
         seconds = None if until is None else max(until - self._now(), 0) / SECOND
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -594,7 +607,7 @@ class Dispatcher:
             await asyncio.sleep(EXPIRY_SECONDS)
 
     async def _store_clones(self) -> None:
-        """Store which nodes have clones, or have none any more."""
+        """Store the clone reports that have changed."""
         for node_id in sorted(self._clones.changed):
             report = self._clones.report(node_id)
             await self._store.transact(partial(report_clones, node_id=node_id, clones=report))
@@ -604,7 +617,7 @@ class Dispatcher:
                 log.warning("node.cloned", node=node_id, detail=report)
 
     async def _store_expired(self) -> None:
-        """Store which nodes are absent or down, and give up the tasks of those that have been down for long."""
+        """Mark expired nodes as unknown or down, and orphan the tasks of those down for too long."""
         absent = [node_id for node_id, phase in self._expired.items() if phase is Phase.ABSENT]
         await self._set_state(
             absent, NodeState.UNKNOWN, "waiting for the node after a change of leader"
@@ -624,13 +637,13 @@ class Dispatcher:
 
 
 def _is_news(task: Task, status: TaskStatus) -> bool:
-    """Return whether a reported status changes a task; its state never goes back."""
+    """Return whether a reported status changes a task without moving it to an earlier state."""
     current = replace(task.status, applied_by=status.applied_by, applied_at=status.applied_at)
     return status.state >= task.status.state and status != current
 
 
 async def _slowly(streams: Iterable[_Streams]) -> AsyncIterator[_Streams]:
-    """Yield the streams of thousands of nodes, and let other work continue in between."""
+    """Iterate over sessions, yielding to the event loop after every few."""
     for number, each in enumerate(tuple(streams), 1):
         yield each
         if number % WOKEN_AT_ONCE == 0:

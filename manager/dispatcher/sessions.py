@@ -1,6 +1,6 @@
-"""Which nodes have a session, and when each is considered down.
+"""Tracks the nodes' sessions, and decides when a node is considered down.
 
-No I/O; times are monotonic nanoseconds.
+This module does no I/O. Times are monotonic nanoseconds.
 
 Source: SwarmKit ``manager/dispatcher/dispatcher.go``.
 """
@@ -19,37 +19,43 @@ from swarm.identity.ids import new_id
 SECOND: Final = 1_000_000_000
 DEFAULT_PERIOD: Final = 5 * SECOND
 MAX_HEARTBEATS: Final = 200
-"""Heartbeats of all nodes per second. With more nodes, each sends them less often."""
+"""Maximum total heartbeats per second. In larger swarms, each node sends them less often."""
 
 JITTER: Final = 10
-"""Each heartbeat period is changed randomly by up to a tenth of it, so that heartbeats spread out."""
+"""Divisor for heartbeat jitter: each period varies randomly by up to ``period / JITTER``."""
 
 MISSED_HEARTBEATS: Final = 3
-"""Periods without a heartbeat after which a node is down."""
+"""Number of missed heartbeats after which a node is considered down."""
 
 ABSENT_PERIODS: Final = 1
-"""Periods after a change of leader in which a node that has not returned keeps its state."""
+"""Number of heartbeat periods for which nodes keep their state after a change of leader."""
 
 RETURN_GAP: Final = SECOND
-"""While nodes return at shorter intervals, the others keep their state for longer: up to :data:`MISSED_HEARTBEATS` periods.
-They are probably waiting for their turn, and to store two changes for each would make them wait longer still."""
+"""Longest gap between reconnections that counts as nodes still returning, in nanoseconds.
+
+While nodes are returning to a new leader, the others keep their state for up to
+:data:`MISSED_HEARTBEATS` periods. They are probably queuing, and storing two state changes for each
+would delay them further.
+"""
 
 RECONNECT_PERIODS: Final = 6
-"""Periods a node has to reconnect after a change of leader."""
+"""Number of heartbeat periods that a node has to reconnect after a change of leader."""
 
 RATE_WINDOW: Final = 8 * SECOND
 RATE_LIMIT: Final = 3
-"""New sessions per node within the window."""
+"""Maximum number of new sessions per node within :data:`RATE_WINDOW`."""
 
 MAX_POSTPONED: Final = 300 * SECOND
-"""How much more time nodes get at most while managers are busy. Otherwise a flood of connections from anybody could hide
-for ever that a node is down."""
+"""Longest extension of a heartbeat deadline while managers are busy, in nanoseconds.
+
+Without this limit, a connection flood could hide a node's failure indefinitely.
+"""
 
 MAX_HOLD: Final = 300 * SECOND
-"""How long a node may be silent while it changes from Docker to our agent."""
+"""How long a node may be silent while it migrates from Docker to Overswarm, in nanoseconds."""
 
 ORPHAN_AFTER: Final = 24 * 3600 * SECOND
-"""How long a node is down before its tasks are given up."""
+"""How long a node must be down before its tasks are orphaned, in nanoseconds."""
 
 
 class Phase(Enum):
@@ -60,18 +66,18 @@ class Phase(Enum):
     EXPECTED = auto()
     """The node was connected to the previous leader."""
     ABSENT = auto()
-    """The same, but most nodes have returned meanwhile."""
+    """The node was connected to the previous leader, and is late in reconnecting."""
     REGISTERED = auto()
     DOWN = auto()
     ORPHANED = auto()
-    """Down for so long that its tasks were given up."""
+    """The node has been down for so long that its tasks were orphaned."""
 
 
 _RETURNING: Final = frozenset({Phase.EXPECTED, Phase.ABSENT})
 
 
 def heartbeat_period(configured: int | None, nodes: int) -> int:
-    """Return the time between the heartbeats of a node; ``configured`` is the shortest."""
+    """Return the heartbeat period for a swarm of ``nodes``, which is at least ``configured``."""
     return max(configured or DEFAULT_PERIOD, nodes * SECOND // MAX_HEARTBEATS)
 
 
@@ -82,9 +88,9 @@ class _Entry:
     period: int = 0
     """The heartbeat period last sent to the node."""
     deadline: int | None = None
-    """When the next phase begins; None for never."""
+    """The time at which the node moves to its next phase, or None if it never does."""
     held_until: int = 0
-    """The node is not down before this time, unless it opens another session."""
+    """The earliest time at which the node may be declared down. A new session resets it."""
     registrations: deque[int] = field(default_factory=lambda: deque(maxlen=RATE_LIMIT))
     """When the last sessions were opened."""
 
@@ -92,8 +98,9 @@ class _Entry:
 class Sessions:
     """The session table of a leader.
 
-    A node is only declared down if it had the chance to report. Nodes that were connected to the previous leader
-    therefore get more time while others are still returning, and all nodes do while managers are too busy to hear them.
+    A node is only declared down if it had the chance to report. Nodes that were connected to the
+    previous leader therefore get more time while others are still returning, and all nodes do while
+    managers are too busy to hear them.
     """
 
     def __init__(self, rng: random.Random, *, period: int = DEFAULT_PERIOD) -> None:
@@ -101,19 +108,19 @@ class Sessions:
         self._rng = rng
         self._entries: dict[str, _Entry] = {}
         self._postponed_to = 0
-        """No node is down before this time."""
+        """The earliest time at which any node may be declared down."""
         self._return_until = 0
-        """The same for nodes that were connected to the previous leader."""
+        """The earliest time at which a node of the previous leader may be declared down."""
         self._expected_until = 0
-        """None of these is absent before this time."""
+        """The earliest time at which a node of the previous leader may be declared absent."""
 
     def expect(self, node_id: str, now: int) -> None:
-        """Wait for a node that was connected to the previous leader."""
+        """Set a reconnection deadline for a node that was connected to the previous leader."""
         deadline = now + ABSENT_PERIODS * self.period
         self._entries.setdefault(node_id, _Entry(phase=Phase.EXPECTED, deadline=deadline))
 
     def expect_new(self, node_id: str, now: int) -> None:
-        """Wait for a node that has just joined, unless it is known."""
+        """Set a deadline for the first session of a new node, unless it is already tracked."""
         deadline = now + RECONNECT_PERIODS * self.period
         self._entries.setdefault(node_id, _Entry(phase=Phase.JOINED, deadline=deadline))
 
@@ -122,7 +129,7 @@ class Sessions:
         self._entries.setdefault(node_id, _Entry(phase=Phase.DOWN, deadline=now + ORPHAN_AFTER))
 
     def postpone(self, now: int) -> None:
-        """Declare no node down for a while, because this manager is too busy to hear from all."""
+        """Extend all deadlines, because this manager is too busy to receive every heartbeat."""
         self._postponed_to = now + MISSED_HEARTBEATS * self.period
 
     def hold(self, node_id: str, now: int) -> None:
@@ -166,12 +173,13 @@ class Sessions:
         return entry.period
 
     def expire(self, now: int) -> list[tuple[str, Phase]]:
-        """Return the nodes whose time has run out, each once, with their new phase."""
+        """Advance the nodes whose deadline has passed, and return them with their new phase."""
         expired = []
         shortest = self.period - self.period // JITTER
         for node_id, entry in self._entries.items():
             if entry.phase is Phase.REGISTERED and entry.deadline and entry.period < shortest:
-                # Whoever raises the period before some maintenance need not wait for the next heartbeat.
+                # Apply a longer period at once, so that an operator who raises it before
+                # maintenance need not wait for the next heartbeat.
                 entry.deadline += MISSED_HEARTBEATS * (shortest - entry.period)
                 entry.period = shortest
             if entry.deadline is None or now < max(entry.deadline, entry.held_until):
