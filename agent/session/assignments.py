@@ -52,10 +52,14 @@ class Assignments:
                 raise GapError("a complete assignment list claims to follow another message")
         elif self._position is None or update.applies_to != self._position:
             raise GapError(
-                f"assignments follow {update.applies_to!r:.40}, this node is at {self._position!r:.40}"
+                f"assignments follow {update.applies_to!r:.40},"
+                f" this node is at {self._position!r:.40}"
             )
         self._position = update.results_in
-        files = {**({} if update.complete else self.files), **update.files}
+        files: dict[FileKey, File | None] = {}
+        if not update.complete:
+            files.update(self.files)
+        files.update(update.files)
         self.files = {key: file for key, file in files.items() if file is not None}
         events: list[AssignmentEvent] = []
         for task_id, task in update.tasks.items():
@@ -68,7 +72,9 @@ class Assignments:
         return events
 
     def _remove(self, task_id: str) -> list[AssignmentEvent]:
-        return [TaskRemoved(task_id=task_id)] if self.tasks.pop(task_id, None) else []
+        if self.tasks.pop(task_id, None) is None:
+            return []
+        return [TaskRemoved(task_id=task_id)]
 
     def _put(self, task: Task) -> list[AssignmentEvent]:
         if task.node_id not in {"", self._node_id}:

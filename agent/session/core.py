@@ -52,8 +52,11 @@ from swarm.model import (
 REGISTER_TIMEOUT = 5.0
 """Timeout for the first message of a session, in seconds. Docker engines use the same."""
 
-BACKOFF_BASE, BACKOFF_MAX = 0.1, 8.0
-"""After each failure, the backoff doubles and grows by the base; the pause is random below it."""
+BACKOFF_BASE = 0.1
+"""Seconds added to the reconnection backoff after each failure, in addition to doubling it."""
+
+BACKOFF_MAX = 8.0
+"""Maximum reconnection backoff, in seconds. Each pause is a random fraction of the backoff."""
 
 URGENT_BACKOFF = 0.5
 """Maximum reconnection backoff while a user is waiting for the session, in seconds."""
@@ -70,15 +73,24 @@ MAX_RETRY_AFTER = 60.0
 STATUS_BATCH = 64
 """Maximum number of task statuses in one request."""
 
-STATUS_DELAY, MANY_STARTING = 0.5, 4
-"""Seconds for which progress is collected while so many tasks start, because each call costs the
-managers a commit. The end of a task never waits, nor do the last tasks that start."""
+STATUS_DELAY = 0.5
+"""How long status updates are batched while many tasks are starting, in seconds.
+
+Each request costs the managers a commit. The end of a task is always reported at once.
+"""
+
+MANY_STARTING = 4
+"""Number of tasks that must be starting at once for their status updates to be batched."""
 
 CANDIDATES_AFTER = 3
 """Number of failed attempts after which nodes not known to be managers are also tried."""
 
-DEFAULT_HEARTBEAT, MIN_HEARTBEAT, MAX_HEARTBEAT = 5.0, 0.1, 3600.0
-"""Seconds until a manager has named the period, and the bounds of what it may ask for."""
+DEFAULT_HEARTBEAT = 5.0
+"""The heartbeat period assumed until a manager has sent one, in seconds."""
+
+# Bounds on the heartbeat period that a manager may set, in seconds.
+MIN_HEARTBEAT = 0.1
+MAX_HEARTBEAT = 3600.0
 
 NO_MANAGER = (
     "no manager is known: run 'swarm node reconnect MANAGER' with the address of one, "
@@ -246,7 +258,8 @@ class SessionCore:
             self._root_pem = update.root_ca
             self._outputs.append(RootOffered(root_pem=update.root_ca))
         self._update_keys(update.keys)
-        if (removed := frozenset(update.removed_addresses)) != self.removed:
+        removed = frozenset(update.removed_addresses)
+        if removed != self.removed:
             self.removed = removed
             self._outputs.append(NodesRemoved(addresses=removed))
         if update.node is not None:
@@ -307,7 +320,9 @@ class SessionCore:
             return
         if self.peer is not None and retry_after is None:
             self.managers.observe(self.peer, FAILURE)
-        waited = now + REGISTER_TIMEOUT - (self._deadline or now + REGISTER_TIMEOUT)
+        waited = 0.0
+        if self._deadline:
+            waited = now + REGISTER_TIMEOUT - self._deadline
         if is_cut_off and waited >= SLOW_ATTEMPT:
             self._backoff = 0.0  # the attempt was slow enough, and put no load on the manager
         self._pause(reason, now, retry_after)
@@ -323,7 +338,8 @@ class SessionCore:
     def _connect(self, now: float) -> None:
         self._heartbeat_at = None
         self._sending = ()
-        reuses, self._keeps_connection = self._keeps_connection and not self._suggested, False
+        reuses = self._keeps_connection and not self._suggested
+        self._keeps_connection = False
         if not reuses:
             self.peer = self._choose()
         if self.peer is None:
@@ -390,9 +406,9 @@ class SessionCore:
     # -- parts of a session message ----------------------------------------------------------
 
     def _update_keys(self, keys: tuple[EncryptionKey, ...]) -> None:
-        if not keys or {key.lamport_time for key in keys} == {
-            key.lamport_time for key in self.keys
-        }:
+        new_times = {key.lamport_time for key in keys}
+        old_times = {key.lamport_time for key in self.keys}
+        if not keys or new_times == old_times:
             return
         if (problem := find_key_problem(keys)) is not None:
             self._reject(problem)

@@ -50,12 +50,10 @@ class ManagerList:
         if not wanted:
             return False
         changed = wanted.keys() != self._weights.keys()
-        self._weights = {
-            peer: _mix(self._weights[peer], min(weight, DEFAULT_WEIGHT))
-            if peer in self._weights
-            else weight
-            for peer, weight in wanted.items()
-        }
+        for peer, weight in wanted.items():
+            if peer in self._weights:
+                wanted[peer] = _mix(self._weights[peer], min(weight, DEFAULT_WEIGHT))
+        self._weights = wanted
         return changed
 
     def observe(self, peer: Peer, observation: float) -> None:

@@ -224,11 +224,12 @@ class Session:
 
     def update_description(self) -> None:
         """Register again if this node's description or reported problem has changed."""
-        # With an expired certificate there is no description; the next registration says so.
+        if self._description is None:
+            return
+        # Describing the node fails if its certificate has expired. The next registration reports
+        # that error.
         with contextlib.suppress(CertificateError):
-            if self._description is not None and (
-                self._problem() != self._reported_problem or self._describe() != self._description
-            ):
+            if self._problem() != self._reported_problem or self._describe() != self._description:
                 self._inputs.put_nowait(self._core.restart)
 
     async def attach_network(
@@ -324,7 +325,8 @@ class Session:
                     # Handle all queued input before the timers, so that a queued reply is not
                     # mistaken for a timeout. Always tick, so that input cannot delay a heartbeat.
                     while not self._inputs.empty():
-                        self._inputs.get_nowait()(loop.time())
+                        handle = self._inputs.get_nowait()
+                        handle(loop.time())
                     self._core.tick(loop.time())
         finally:
             self._core.close()

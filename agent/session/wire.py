@@ -46,27 +46,27 @@ def session_untrusted(message: dispatcher_pb2.SessionMessage) -> SessionUpdate:
     Raises:
         WireError: a limit is exceeded, the session id is missing, or an enum value is unknown.
     """
-    session_id = _text("session id", message.session_id, MAX_ID)
+    session_id = _check_length("session id", message.session_id, MAX_ID)
     if not session_id:
         raise WireError("the manager sent no session id")
-    _count("managers", len(message.managers), MAX_MANAGERS)
-    _count("keys", len(message.network_bootstrap_keys), MAX_KEYS)
+    _check_count("managers", len(message.managers), MAX_MANAGERS)
+    _check_count("keys", len(message.network_bootstrap_keys), MAX_KEYS)
     if len(message.root_ca) > MAX_PEM:
         raise WireError(f"the root certificate is larger than {MAX_PEM} bytes")
-    _count("removed nodes", len(message.removed_addresses), MAX_REMOVED)
+    _check_count("removed nodes", len(message.removed_addresses), MAX_REMOVED)
     node = None
     if message.HasField("node"):
-        _count("attachments", len(message.node.attachments), MAX_ATTACHMENTS)
+        _check_count("attachments", len(message.node.attachments), MAX_ATTACHMENTS)
         node = codec.decode(Node, message.node)
-    managers = tuple(codec.decode(WeightedPeer, each) for each in message.managers)
+    managers = tuple(codec.decode(WeightedPeer, peer) for peer in message.managers)
     for entry in managers:
-        _text("manager address", entry.peer.addr, MAX_ADDRESS)
-        _text("manager id", entry.peer.node_id, MAX_ID)
+        _check_length("manager address", entry.peer.addr, MAX_ADDRESS)
+        _check_length("manager id", entry.peer.node_id, MAX_ID)
     return SessionUpdate(
         session_id=session_id,
         node=node,
         managers=tuple(entry for entry in managers if entry.peer.addr),
-        keys=tuple(codec.decode(EncryptionKey, each) for each in message.network_bootstrap_keys),
+        keys=tuple(codec.decode(EncryptionKey, key) for key in message.network_bootstrap_keys),
         root_ca=message.root_ca,
         removed_addresses=tuple(message.removed_addresses),
     )
@@ -78,7 +78,7 @@ def assignments_untrusted(message: dispatcher_pb2.AssignmentsMessage) -> Assignm
     Raises:
         WireError: a limit is exceeded, a task has no id, or an enum value is unknown.
     """
-    _count("changes", len(message.changes), MAX_CHANGES)
+    _check_count("changes", len(message.changes), MAX_CHANGES)
     if message.type not in {
         dispatcher_pb2.AssignmentsMessage.COMPLETE,
         dispatcher_pb2.AssignmentsMessage.INCREMENTAL,
@@ -91,7 +91,7 @@ def assignments_untrusted(message: dispatcher_pb2.AssignmentsMessage) -> Assignm
         if kind not in {"task", "secret", "config"}:
             continue
         item = getattr(change.assignment, kind)
-        item_id = _text(f"{kind} id", item.id, MAX_ID)
+        item_id = _check_length(f"{kind} id", item.id, MAX_ID)
         is_removed = change.action == dispatcher_pb2.AssignmentChange.REMOVE
         if kind != "task":
             driver = Driver(name=item.spec.templating.name) if item.spec.templating.name else None
@@ -102,8 +102,8 @@ def assignments_untrusted(message: dispatcher_pb2.AssignmentsMessage) -> Assignm
             raise WireError("an assigned task has no id")
     return AssignmentsUpdate(
         complete=message.type == dispatcher_pb2.AssignmentsMessage.COMPLETE,
-        applies_to=_text("sequence number", message.applies_to, MAX_ID),
-        results_in=_text("sequence number", message.results_in, MAX_ID),
+        applies_to=_check_length("sequence number", message.applies_to, MAX_ID),
+        results_in=_check_length("sequence number", message.results_in, MAX_ID),
         tasks=tasks,
         files=files,
     )
@@ -115,16 +115,16 @@ def networks_untrusted(message: networks_pb2.WatchNetworksResponse) -> tuple[Net
     Raises:
         WireError: there are too many, or one is malformed.
     """
-    _count("networks", len(message.networks), MAX_NETWORKS)
-    return tuple(codec.decode(Network, each) for each in message.networks)
+    _check_count("networks", len(message.networks), MAX_NETWORKS)
+    return tuple(codec.decode(Network, network) for network in message.networks)
 
 
-def _count(what: str, count: int, limit: int) -> None:
+def _check_count(what: str, count: int, limit: int) -> None:
     if count > limit:
         raise WireError(f"the manager sent {count} {what}, at most {limit} are accepted")
 
 
-def _text(what: str, text: str, limit: int) -> str:
+def _check_length(what: str, text: str, limit: int) -> str:
     if len(text) > limit:
         raise WireError(f"the manager sent a {what} of {len(text)} characters")
     return text

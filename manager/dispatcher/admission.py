@@ -91,8 +91,11 @@ class Admission:
         """
         if delay + self._longest_wait() > MAX_WAIT:
             seconds = self._rng.uniform(*RETRY_SECONDS)
-            text = f"too many nodes are connecting at the same time; try again in {seconds:.0f} seconds"
-            raise BusyError(text, retry_after=seconds)
+            raise BusyError(
+                "too many nodes are connecting at the same time;"
+                f" try again in {seconds:.0f} seconds",
+                retry_after=seconds,
+            )
         ticket = object()
         self._waiting[ticket] = self._now()
         try:

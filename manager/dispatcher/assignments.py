@@ -78,7 +78,11 @@ class Assignments:
 
 def load_balancers(node: Node) -> dict[str, str]:
     """Return a node's load-balancer address on each network, by network id."""
-    return {each.network.id: each.addresses[0] for each in node.attachments if each.addresses}
+    addresses = {}
+    for attachment in node.attachments:
+        if attachment.addresses:
+            addresses[attachment.network.id] = attachment.addresses[0]
+    return addresses
 
 
 def is_assigned(task: Task | None, node_id: str) -> bool:
@@ -127,8 +131,10 @@ class AssignmentFeed:
         """Record that the node object was sent."""
         sent = {}
         for network, address in load_balancers(node).items():
-            known = self._addresses.get(network)
-            sent[network] = known if known and known[0] == address else (address, now)
+            old_address, sent_at = self._addresses.get(network, (None, now))
+            if address != old_address:
+                sent_at = now
+            sent[network] = (address, sent_at)
         self._addresses = sent
         self._removal_deadline = None
 
@@ -139,13 +145,18 @@ class AssignmentFeed:
         the address.
         """
         lost = self._addresses.keys() - load_balancers(node).keys()
-        in_use = (each.network.id in lost for task in self._sent.values() for each in task.networks)
-        if not lost or not any(in_use):
+        if not lost or not self._has_task_on(lost):
             self._removal_deadline = None
             return None
         if self._removal_deadline is None:
             self._removal_deadline = now + MAX_REMOVAL_WAIT
         return None if now >= self._removal_deadline else self._removal_deadline
+
+    def _has_task_on(self, network_ids: set[str]) -> bool:
+        for task in self._sent.values():
+            if any(attachment.network.id in network_ids for attachment in task.networks):
+                return True
+        return False
 
     # Assignments stream
 
@@ -192,7 +203,9 @@ class AssignmentFeed:
         removals: list[str] = []
         delayed: dict[str, int] = {}  # task -> when it can be sent
         for task_id in self._changed:
-            task = (stored := task_of(task_id)) and self._relabelled(stored)
+            task = task_of(task_id)
+            if task is not None:
+                task = self._relabelled(task)
             if len(updates) + len(removals) == BATCH_SIZE:
                 delayed[task_id] = now
             elif task is None or not is_assigned(task, self._node_id):
@@ -247,26 +260,23 @@ class AssignmentFeed:
         updates, removals = tuple(updates), tuple(removals)
         sent = {task_id: task for task_id, task in self._sent.items() if task_id not in removals}
         sent.update((task.id, task) for task in updates)
-        needed = {
-            each
-            for task in sent.values()
-            if task.status.state <= TaskState.RUNNING
-            for each in files_of(task.spec)
-        }
-        found = map(self._file_of, sorted(needed - self._files))
-        ids = {
-            (each.kind, each.id) for each in needed
-        }  # tasks may give the same file different names
+        needed: set[FileReference] = set()
+        for task in sent.values():
+            if task.status.state <= TaskState.RUNNING:
+                needed.update(files_of(task.spec))
+        new_files = [self._file_of(reference) for reference in sorted(needed - self._files)]
+        # Compare by ID, because tasks may refer to the same file by different names.
+        needed_ids = {(reference.kind, reference.id) for reference in needed}
+        unused = sorted(self._files - needed)
+        released = [file for file in unused if (file.kind, file.id) not in needed_ids]
         message = Assignments(
             complete=not self._sequence,
             applies_to=str(self._sequence or ""),
             results_in=str(self._sequence + 1),
             updates=updates,
             removals=removals,
-            files=tuple(each for each in found if each is not None),
-            released=tuple(
-                sorted(each for each in self._files - needed if (each.kind, each.id) not in ids)
-            ),
+            files=tuple(file for file in new_files if file is not None),
+            released=tuple(released),
         )
         self._sequence += 1
         self._sent, self._files = sent, needed
@@ -275,6 +285,8 @@ class AssignmentFeed:
 
 def _differs(old: Task, new: Task) -> bool:
     """Return whether two versions of a task differ in more than status and metadata."""
-    return old is not new and replace(old, status=_NO_STATUS, meta=_NO_META) != replace(
-        new, status=_NO_STATUS, meta=_NO_META
-    )
+    if old is new:
+        return False
+    old = replace(old, status=_NO_STATUS, meta=_NO_META)
+    new = replace(new, status=_NO_STATUS, meta=_NO_META)
+    return old != new

@@ -33,14 +33,14 @@ FORGET_AFTER: Final = 60 * SECOND
 Nodes retry at least every 8 seconds.
 """
 
-MAX_RIVALS: Final = 8
+MAX_DUPLICATES: Final = 8
 """Maximum number of duplicates tracked per node. Further ones only get a retry delay."""
 
 _REMEDY: Final = ". Run 'swarm leave --force' there, and join it again"
 
 
 @dataclass(slots=True, kw_only=True)
-class _Rival:
+class _DuplicateNode:
     """A host that requests the session of a node while another host holds it."""
 
     seen_at: int
@@ -65,17 +65,19 @@ class Clones:
     """Tracks which host holds each node's session, and which other hosts request it."""
 
     _holders: dict[str, _Holder] = field(default_factory=dict)
-    _rivals: dict[str, dict[str, _Rival]] = field(default_factory=dict)
+    _duplicates: dict[str, dict[str, _DuplicateNode]] = field(default_factory=dict)
     changed: set[str] = field(default_factory=set)
     """IDs of the nodes whose :meth:`report` has changed. The caller removes them once stored."""
 
     def restore(self, node_id: str, address: str, report: str, now: int) -> None:
         """Continue to refuse the clones that the previous leader has reported."""
         if report.startswith(CLONE_PREFIX):
-            addresses = report.removeprefix(CLONE_PREFIX).partition(". ")[0].split(", ")
+            address_list, _, _ = report.removeprefix(CLONE_PREFIX).partition(". ")
+            addresses = address_list.split(", ")
             self._holders[node_id] = _Holder(address=address)
-            self._rivals[node_id] = {
-                each: _Rival(seen_at=now, is_clone=True) for each in addresses[:MAX_RIVALS]
+            self._duplicates[node_id] = {
+                clone: _DuplicateNode(seen_at=now, is_clone=True)
+                for clone in addresses[:MAX_DUPLICATES]
             }
 
     def check(
@@ -92,21 +94,22 @@ class Clones:
         holder = self._holders.get(node_id)
         if holder is None or (session_id and session_id == holder.session_id):
             return
-        if address == holder.address and not (session_id and session_id == holder.previous_id):
+        has_superseded_id = bool(session_id) and session_id == holder.previous_id
+        if address == holder.address and not has_superseded_id:
             return
-        rival = self._rivals.get(node_id, {}).get(address) or _Rival(seen_at=now)
-        rival.seen_at = now
-        if not rival.is_clone:
+        duplicate = self._duplicates.get(node_id, {}).get(address) or _DuplicateNode(seen_at=now)
+        duplicate.seen_at = now
+        if not duplicate.is_clone:
             if not is_connected or now >= holder.overdue_at:
                 return
-            rivals = self._rivals.setdefault(node_id, {})
-            if len(rivals) < MAX_RIVALS:
-                rivals[address] = rival
-            if rival.heartbeats < PROOF_HEARTBEATS:
+            duplicates = self._duplicates.setdefault(node_id, {})
+            if len(duplicates) < MAX_DUPLICATES:
+                duplicates[address] = duplicate
+            if duplicate.heartbeats < PROOF_HEARTBEATS:
                 raise BusyError(
                     f"node {node_id} still has a session from {holder.address}", retry_after=1
                 )
-            rival.is_clone = True
+            duplicate.is_clone = True
             self.changed.add(node_id)
         raise ConflictError(
             f"{CLONE_REFUSAL}{node_id}, which runs at {holder.address}: run"
@@ -122,7 +125,7 @@ class Clones:
         """Record that a host has opened or continued a node's session."""
         holder = self._holders.setdefault(node_id, _Holder(address=address))
         if address != holder.address:
-            self._drop_rival(node_id, address)
+            self._drop_duplicate(node_id, address)
         if session_id != holder.session_id:
             holder.previous_id = holder.session_id
         holder.address, holder.session_id, holder.overdue_at = address, session_id, overdue_at
@@ -130,31 +133,33 @@ class Clones:
     def heartbeat(self, node_id: str, overdue_at: int) -> None:
         """Record a heartbeat from the host that holds a node's session."""
         self._holders[node_id].overdue_at = overdue_at
-        for rival in self._rivals.get(node_id, {}).values():
-            rival.heartbeats += 1
+        for duplicate in self._duplicates.get(node_id, {}).values():
+            duplicate.heartbeats += 1
 
     def forget(self, node_id: str) -> None:
         """Forget a node that is down or removed, so that any host may open its session."""
         self._holders.pop(node_id, None)
-        self._rivals.pop(node_id, None)
+        self._duplicates.pop(node_id, None)
 
     def expire(self, now: int) -> None:
         """Forget duplicate hosts that have stopped requesting a session."""
-        for node_id, rivals in tuple(self._rivals.items()):
-            for address, rival in tuple(rivals.items()):
-                if now - rival.seen_at >= FORGET_AFTER:
-                    self._drop_rival(node_id, address)
+        for node_id, duplicates in tuple(self._duplicates.items()):
+            for address, duplicate in tuple(duplicates.items()):
+                if now - duplicate.seen_at >= FORGET_AFTER:
+                    self._drop_duplicate(node_id, address)
 
     def report(self, node_id: str) -> str:
         """Return a status message that lists a node's clones, or an empty string if it has none."""
-        rivals = self._rivals.get(node_id, {})
-        addresses = sorted(address for address, rival in rivals.items() if rival.is_clone)
+        duplicates = self._duplicates.get(node_id, {})
+        addresses = sorted(
+            address for address, duplicate in duplicates.items() if duplicate.is_clone
+        )
         return f"{CLONE_PREFIX}{', '.join(addresses)}{_REMEDY}" if addresses else ""
 
-    def _drop_rival(self, node_id: str, address: str) -> None:
-        rivals = self._rivals.get(node_id, {})
-        rival = rivals.pop(address, None)
-        if rival is not None and rival.is_clone:
+    def _drop_duplicate(self, node_id: str, address: str) -> None:
+        duplicates = self._duplicates.get(node_id, {})
+        duplicate = duplicates.pop(address, None)
+        if duplicate is not None and duplicate.is_clone:
             self.changed.add(node_id)
-        if not rivals:
-            self._rivals.pop(node_id, None)
+        if not duplicates:
+            self._duplicates.pop(node_id, None)

@@ -113,7 +113,7 @@ class SessionMessage:
     removed_addresses: tuple[str, ...] = ()
 
     def relevant(self) -> SessionMessage:
-        """Return a copy for detecting changes, without the node's status, metadata and description."""
+        """Return a copy to compare, without the node's status, metadata and description."""
         node = replace(self.node, meta=Meta(), status=NodeStatus(), description=None)
         return replace(self, node=node)
 
@@ -200,7 +200,7 @@ class Dispatcher:
             open_streams, self._streams = self._streams, {}
             for streams in open_streams.values():
                 streams.lost_leadership = True
-            async for streams in _slowly(open_streams.values()):
+            async for streams in _paced(open_streams.values()):
                 streams.close(self._stopped())
             log.info("dispatcher.stopped")
 
@@ -222,7 +222,7 @@ class Dispatcher:
         self._store.view.nodes.require(node_id)
         manager = self._managers().get(node_id)
         if manager is not None:  # its agent may connect over loopback or the local socket
-            address = split_target(manager.addr)[0]
+            address, _ = split_target(manager.addr)
         self._check_clone(node_id, session_id, address)
         check_version("this node", description)
         if reason := why_refused(self._store.view, node_id, description):
@@ -241,9 +241,8 @@ class Dispatcher:
                     yield self._session_message(streams)  # send the current managers first
                 streams.check_open()
                 if manager and self._managers().get(node_id, manager).addr != manager.addr:
-                    raise StaleError(
-                        "the manager has a new address"
-                    )  # which the next session stores
+                    # The next session stores the new address.
+                    raise StaleError("the manager has a new address")
                 message = self._session_message(streams)
                 wake_at = None
                 if sent is None or message.relevant() != sent.relevant():
@@ -364,20 +363,25 @@ class Dispatcher:
     async def update_task_status(
         self, node_id: str, session_id: str, updates: Sequence[tuple[str, TaskStatus]]
     ) -> None:
-        """Store the task statuses that a node reports, ignoring any step back to an earlier state."""
+        """Store the task statuses that a node reports. A task's state only advances."""
         self.check_session(node_id, session_id)
         tasks = self._store.view.tasks
-        known = [(task, status) for task_id, status in updates if (task := tasks.get(task_id))]
-        for task, _ in known:
+        has_changes = False
+        for task_id, status in updates:
+            task = tasks.get(task_id)
+            if task is None:
+                continue
             if task.node_id != node_id:
                 raise PermissionDeniedError(f"cannot update a task of another node: {task.id}")
-        if not any(_is_news(task, status) for task, status in known):
+            has_changes = has_changes or _is_newer_status(task, status)
+        if not has_changes:
             return  # saves a log entry
         applied_by = ", ".join(sorted(self._managers()))
 
         def build(tx: Transaction, update: tuple[str, TaskStatus]) -> None:
-            task, status = tx.tasks.get(update[0]), update[1]
-            if task is not None and task.node_id == node_id and _is_news(task, status):
+            task_id, status = update
+            task = tx.tasks.get(task_id)
+            if task is not None and task.node_id == node_id and _is_newer_status(task, status):
                 stored = replace(status, applied_by=applied_by, applied_at=tx.now)
                 tx.update(replace(task, status=stored))
 
@@ -464,20 +468,21 @@ class Dispatcher:
         if node is None:
             raise _removed(streams.node_id)
         cluster = view.clusters.only()
+        managers = []
+        for manager_id, status in sorted(self._managers().items()):
+            peer = Peer(node_id=manager_id, addr=status.addr)
+            managers.append(WeightedPeer(peer=peer, weight=MANAGER_WEIGHT))
         return SessionMessage(
             session_id=streams.session_id,
             node=node,
-            managers=tuple(
-                WeightedPeer(peer=Peer(node_id=each, addr=status.addr), weight=MANAGER_WEIGHT)
-                for each, status in sorted(self._managers().items())
-            ),
+            managers=tuple(managers),
             keys=next_keys(streams.keys, cluster.network_bootstrap_keys),
             root=cluster.root_ca.ca_cert,
             removed_addresses=removed_addresses(view, self._wall()),
         )
 
     async def _wait(self, event: asyncio.Event, until: int | None) -> None:
-        """Wait for ``event`` or the monotonic time ``until``, and then for a turn from the pacer."""
+        """Wait for ``event`` or the monotonic time ``until``, and then for the pacer."""
         seconds = None if until is None else max(until - self._now(), 0) / SECOND
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -488,11 +493,11 @@ class Dispatcher:
 
     async def _follow(self, changes: ChangeFeed) -> None:
         while True:
-            found = await changes.next()
-            if found is None:
+            batch = await changes.next()
+            if batch is None:
                 await self._read_all()
             nodes = 0
-            for change in found or ():
+            for change in batch or ():
                 self._handle(change)
                 nodes += isinstance(change.item, Node)
                 if nodes == WOKEN_AT_ONCE:  # a network that grows changes all its nodes
@@ -504,12 +509,12 @@ class Dispatcher:
         while True:
             await self._all_changed.wait()
             self._all_changed.clear()
-            async for streams in _slowly(self._streams.values()):
+            async for streams in _paced(self._streams.values()):
                 streams.session_changed.set()
 
     async def _read_all(self) -> None:
         self._apply_heartbeat_period()
-        async for streams in _slowly(self._streams.values()):
+        async for streams in _paced(self._streams.values()):
             for task in self._store.view.tasks.by_node(streams.node_id):
                 streams.feed.task_changed(task.id)
             for task_id in streams.feed.sent_tasks():
@@ -617,7 +622,7 @@ class Dispatcher:
                 log.warning("node.cloned", node=node_id, detail=report)
 
     async def _store_expired(self) -> None:
-        """Mark expired nodes as unknown or down, and orphan the tasks of those down for too long."""
+        """Mark expired nodes as unknown or down, and orphan the tasks of long-dead nodes."""
         absent = [node_id for node_id, phase in self._expired.items() if phase is Phase.ABSENT]
         await self._set_state(
             absent, NodeState.UNKNOWN, "waiting for the node after a change of leader"
@@ -636,16 +641,16 @@ class Dispatcher:
             log.warning("node.tasks_given_up", node=node_id)
 
 
-def _is_news(task: Task, status: TaskStatus) -> bool:
+def _is_newer_status(task: Task, status: TaskStatus) -> bool:
     """Return whether a reported status changes a task without moving it to an earlier state."""
     current = replace(task.status, applied_by=status.applied_by, applied_at=status.applied_at)
     return status.state >= task.status.state and status != current
 
 
-async def _slowly(streams: Iterable[_Streams]) -> AsyncIterator[_Streams]:
+async def _paced(streams: Iterable[_Streams]) -> AsyncIterator[_Streams]:
     """Iterate over sessions, yielding to the event loop after every few."""
-    for number, each in enumerate(tuple(streams), 1):
-        yield each
+    for number, session in enumerate(tuple(streams), 1):
+        yield session
         if number % WOKEN_AT_ONCE == 0:
             await asyncio.sleep(0)
 

@@ -11,7 +11,7 @@ from support.managers.clock import VirtualClock
 from support.managers.loop import VirtualLoop
 
 from manager.clock import Clock
-from manager.dispatcher.clones import MAX_RIVALS
+from manager.dispatcher.clones import MAX_DUPLICATES
 from manager.dispatcher.dispatcher import Dispatcher
 from manager.dispatcher.sessions import SECOND
 from manager.store import Store
@@ -172,7 +172,7 @@ def test_a_node_that_reboots_with_a_new_address_is_never_down(leader):
 
 def test_the_number_of_reported_clones_is_limited(leader):
     leader.host(FIRST)
-    clones = [leader.host(f"198.51.100.{n}", seconds=0) for n in range(MAX_RIVALS + 1)]
+    clones = [leader.host(f"198.51.100.{n}", seconds=0) for n in range(MAX_DUPLICATES + 1)]
     leader.run(20)
     assert not any(clone.sessions for clone in clones)
-    assert leader.node.status.message.count("198.51.100.") == MAX_RIVALS
+    assert leader.node.status.message.count("198.51.100.") == MAX_DUPLICATES
