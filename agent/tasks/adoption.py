@@ -1,8 +1,9 @@
 """Takes over a container that was started before this agent, possibly by Docker's swarm mode.
 
-``swarm migrate`` leaves such a container running without its overlay networks. If it holds the
-engine's socket, the command also renames it, and the task gets a new container with our socket.
-The old one is deleted last, because only it knows the names of the task's anonymous volumes.
+``swarm migrate`` leaves such a container running without its overlay networks. If the container
+mounts the engine's socket, the command also renames it, and the task gets a new container with
+Overswarm's socket. The old container is deleted last, because it is the only record of the names of
+the task's anonymous volumes.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ ROLE_POLL: Final = 0.5
 
 
 class AdoptedContainer(ImageContainer):
-    """The container of a task that was already under way when this agent heard of it."""
+    """The container of a task that was started by an earlier agent or by Docker's swarm mode."""
 
     _was_healthy = False
     _is_outdated = False
@@ -82,9 +83,10 @@ class AdoptedContainer(ImageContainer):
             await self._host.session.changes.changed(ROLE_POLL)
 
     async def _has_final_role(self) -> bool:
-        """Return whether our socket serves what it is going to.
+        """Return whether this node has its final role, and its Docker API is ready for that role.
 
-        A proxy on a demoted manager keeps the routes that it has, but a new one would have none.
+        Until then, a container that uses the API is not replaced. A running proxy on a demoted
+        manager keeps its routes, but a new one would have none.
         """
         node = self._host.session.node
         if node is None or FORMER_MANAGER_LABEL in node.spec.annotations.labels:
@@ -134,7 +136,7 @@ class AdoptedContainer(ImageContainer):
         await self._delete_spare()
 
     async def _delete_spare(self) -> None:
-        """Its volumes stay."""
+        """Delete the unused container of a replacement, but keep its volumes."""
         if self._spare_id:
             path = f"/containers/{self._spare_id}"
             try:
@@ -146,7 +148,7 @@ class AdoptedContainer(ImageContainer):
 
 
 def _reuse_anonymous_volumes(spec: specs_pb2.ContainerSpec, mounts: list[dict[str, Any]]) -> None:
-    """Name the volumes among a container's ``mounts`` in the spec of its successor."""
+    """Add an old container's anonymous volumes to the spec of its replacement, by name."""
     named = {mount.target for mount in spec.mounts if mount.source}
     volumes = {
         mount["Destination"]: mount["Name"]

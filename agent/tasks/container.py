@@ -13,15 +13,19 @@ from swarm.model import PortConfig
 
 
 class ContainerLostError(Exception):
-    """The container was ended by its engine or its host, or can no longer be observed. That is not the task's fault."""
+    """Raised when a container is lost because its engine or host has failed.
+
+    The container has either been stopped or can no longer be observed. This does not count as a
+    failure of the task.
+    """
 
 
 class ResumeAgainError(Exception):
-    """Raised by ``guard``: take the task over once more, as after a restart of the agent."""
+    """Raised by ``guard`` to have the task adopted again, as after a restart of the agent."""
 
 
 class ContainerRestartedError(Exception):
-    """A user has restarted the container. It is connected again, but does not serve yet."""
+    """Raised when a user has restarted the container. It is reconnected, but not yet serving."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,12 +33,12 @@ class Observed:
     """A snapshot of a container's state.
 
     Attributes:
-        container_id: as its runtime knows it.
-        pid: pid of its command; 0 unless it is running.
+        container_id: the container's ID in its runtime.
+        pid: the command's PID, or 0 if it is not running.
         message: why the command could not be started, or has ended.
-        healthy: False before the first successful health check, and after too many that failed.
-        unhealthy: too many health checks have failed; the task has to be replaced.
-        ports: the ports that its runtime publishes on this host.
+        healthy: False before the first successful health check, and after too many failures.
+        unhealthy: too many health checks have failed, so the task must be replaced.
+        ports: the ports that the runtime publishes on this host.
     """
 
     state: State
@@ -49,7 +53,7 @@ class Observed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogOptions:
-    """Which part of a log to read.
+    """Selects the part of a container's log to read.
 
     Attributes:
         follow: continue until the command ends.
@@ -64,7 +68,10 @@ class LogOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Command:
-    """An additional command in a container; see :meth:`agent.runtime.runtime.Runtime.exec`."""
+    """A command to execute in a running container.
+
+    See :meth:`agent.runtime.runtime.Runtime.exec` for the fields.
+    """
 
     argv: Sequence[str]
     env: Mapping[str, str]
@@ -80,20 +87,26 @@ class TaskContainer(Protocol):
 
     @property
     def observed(self) -> Observed | None:
-        """The container as last seen; None if there is none."""
+        """The container's last observed state, or None if there is no container."""
 
     @property
     def grace(self) -> float | None:
-        """Seconds between the request to stop and the end by force; None for the default."""
+        """Seconds between the stop signal and SIGKILL, or None for the default."""
 
     async def observe(self, *, patient: bool = False) -> Observed | None:
-        """Look at the container, which an earlier agent may have created; if patient, wait for its runtime."""
+        """Fetch the current state of the container, which an earlier agent may have created.
+
+        If ``patient`` is true, wait for an unavailable runtime instead of failing.
+        """
 
     async def fetch(self) -> None:
-        """Get what the container is made of. This may take long, and be cancelled."""
+        """Pull the container's image, if it has one. This may be slow, and can be cancelled."""
 
     async def create(self) -> None:
-        """Create the container. It holds no address or port yet, because its predecessor may still run."""
+        """Create the container.
+
+        It gets no address or port yet, because its predecessor may still be running.
+        """
 
     async def connect(self) -> None:
         """Connect the container to its networks, unless its runtime does that in :meth:`start`."""
@@ -106,33 +119,42 @@ class TaskContainer(Protocol):
         """
 
     async def resume(self) -> None:
-        """Take over a running container from an earlier agent, which may have ended in :meth:`start`."""
+        """Take over a running container from an earlier agent.
+
+        That agent may have been interrupted in :meth:`start`.
+        """
 
     async def healthy(self) -> None:
-        """Wait until the command is healthy, or :meth:`wait` would return. Raises as that."""
+        """Wait until the container is healthy, has become unhealthy, or has exited.
+
+        Raises the same errors as :meth:`wait`.
+        """
 
     async def wait(self) -> None:
         """Wait until the command has ended, or is unhealthy.
 
         Raises:
-            ContainerLostError: it was interrupted.
-            ContainerRestartedError: it runs anew.
+            ContainerLostError: the engine or host stopped the container.
+            ContainerRestartedError: a user restarted the container.
         """
 
     async def guard(self) -> None:
-        """Run beside the other methods until cancelled; raise ContainerLostError if the runtime fails for too long."""
+        """Monitor the runtime until cancelled, and raise ContainerLostError after a long outage.
+
+        This runs concurrently with the other methods.
+        """
 
     async def stop(self, grace: float) -> None:
-        """Ask the command to end, and kill it after ``grace`` seconds."""
+        """Send the command its stop signal, and kill it after ``grace`` seconds."""
 
     async def disconnect(self) -> None:
-        """End what only keeps the network of a command that has ended."""
+        """Release the resources that keep the container's network alive after it has exited."""
 
     def logs(self, options: LogOptions) -> AsyncIterator[Sequence[LogLine]]:
-        """Yield what the command has written, as many lines at a time as are available."""
+        """Yield the container's log lines, in batches of as many as are available."""
 
     async def exec(self, command: Command) -> CommandSession:
-        """Run an additional command."""
+        """Execute an additional command in the running container."""
 
     async def remove(self) -> None:
         """Remove the container, if there is one, and everything that belongs to it."""

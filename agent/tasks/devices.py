@@ -1,4 +1,7 @@
-"""The devices and privileges that this node offers to tasks: those that it has, and that ``daemon.toml`` allows."""
+"""Finds the devices and privileges that this node offers to tasks.
+
+A device is offered if it exists and ``daemon.toml`` allows it.
+"""
 
 from __future__ import annotations
 
@@ -20,21 +23,27 @@ from swarm.settings import devices
 SCAN_SECONDS: Final = 5.0
 
 MAX_OFFER: Final = 64 * 1024
-"""Bytes of paths in this node's description, which all managers store."""
+"""Maximum size of the device list in this node's description, in bytes.
+
+Every manager stores that description.
+"""
 
 _NEVER: Final = ("/dev/shm/", "/dev/mqueue/", "/dev/pts/", "/dev/fd/", "/dev/std")  # noqa: S108
-"""Users create the entries there, or they differ between processes."""
+"""Path prefixes that are never offered as devices.
+
+Their entries are created by users, or differ between processes.
+"""
 
 log = structlog.get_logger(component="tasks")
 
 
 class DeviceWatcher:
-    """Keeps ``labels``, the offer in this node's description."""
+    """Maintains the node labels that advertise this host's devices and privileges."""
 
     def __init__(self, settings: Options) -> None:
         self._settings = settings
         self._is_cut = False
-        # Not later: managers replace the tasks whose devices a description lacks.
+        # Scan at once, because managers replace tasks whose devices the node does not list.
         self.labels = self._read()
 
     async def run(self, changed: Callable[[], None]) -> None:
@@ -57,7 +66,10 @@ class DeviceWatcher:
 
 
 async def check_offered(settings: Options, task: Task) -> None:
-    """Raise a SwarmError if a task asks for more than this node offers, whatever the managers believe."""
+    """Raise SwarmError if a task requests devices or privileges that this node does not offer.
+
+    The node checks this itself instead of trusting the managers.
+    """
     access = devices.parse(task.service_annotations.labels)
     found = await asyncio.to_thread(find_devices, settings.allow_devices) if access.devices else ()
     if reason := access.why_refused(found, privileged=settings.allow_privileged):
@@ -65,7 +77,11 @@ async def check_offered(settings: Options, task: Task) -> None:
 
 
 def find_devices(patterns: Iterable[str]) -> set[str]:
-    """Return the devices that match a pattern or are in a directory that does, links to them, and such directories."""
+    """Return the paths of the devices that match any of the glob patterns.
+
+    Matching directories are searched recursively. The result includes symbolic links to devices,
+    and directories that contain devices.
+    """
     matches = (Path(each) for pattern in patterns for each in glob.iglob(pattern))  # noqa: PTH207
     found = (str(path) for match in matches for path in _walk(match))
     return {path for path in found if path.isascii() and devices.is_path(path) and path != "/dev"}

@@ -32,7 +32,10 @@ def overlays(task: Task) -> list[NetworkAttachment]:
 
 
 def own_addresses(task: Task) -> list[str]:
-    """Return the addresses that a task's hostname stands for. Peers cannot reach its ingress address."""
+    """Return the addresses that a task's hostname resolves to.
+
+    The ingress address is used only if there is no other, because peers cannot reach it.
+    """
     networks = overlays(task)
     shared = [assigned for assigned in networks if not assigned.network.spec.ingress]
     return [
@@ -45,7 +48,7 @@ def own_addresses(task: Task) -> list[str]:
 def task_endpoints(
     task: Task, container_id: str, *, hostname: str, name_servers: Sequence[str] = ()
 ) -> list[TaskEndpoint]:
-    """Return a task's endpoints, still without a namespace and without outbound access."""
+    """Build a task's endpoints. The caller adds the network namespace and outbound access."""
     limits = {key: text for key, text in task.service_annotations.labels.items() if key == OUTBOUND}
     return [
         TaskEndpoint(

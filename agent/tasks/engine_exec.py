@@ -1,4 +1,4 @@
-"""An additional command in a container of Docker or Podman."""
+"""Executes commands in running Docker and Podman containers."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from swarm.docker.upgrade import RawStream, upgrade
 from swarm.errors import HostError, SwarmError, UnavailableError
 
 STATE_TIMEOUT: Final = 30.0
-"""Seconds by which the engine's description of a command may lag behind its streams."""
+"""How long to wait for the engine to report a command's PID or exit code, in seconds."""
 
 POLL: Final = 0.05
 
 
 async def execute(engine: Adapter, container_id: str, command: Command) -> CommandSession:
-    """Start a command; raise a SwarmError if the engine refuses."""
+    """Start a command in a running container. Raise SwarmError if the engine refuses."""
     request = {
         "Cmd": list(command.argv),
         "Env": [f"{name}={value}" for name, value in command.env.items()],
@@ -61,7 +61,7 @@ class _EngineExec(CommandSession):
         self._path = f"/exec/{exec_id}"
         self._stream = stream
         self._tty = tty
-        self._rest = b""  # of an incomplete frame
+        self._rest = b""  # the start of an incomplete frame
         self._output = OutputBuffer(stream, self._has_ended)
         self._result = asyncio.create_task(self._finish())
 
@@ -82,7 +82,10 @@ class _EngineExec(CommandSession):
         self.exit_code = exit_code
 
     async def _finish(self) -> tuple[int, bool]:
-        """Get the result without waiting for the client, because the engine forgets it."""
+        """Return the command's exit code, and whether its output was read in full.
+
+        This does not wait for the client, because the engine soon discards the result.
+        """
         was_in_time = await self._output.fill()
         try:
             state = await self._state(_is_over)
@@ -119,7 +122,10 @@ class _EngineExec(CommandSession):
             await hang_up(await self._pid())
 
     async def _pid(self) -> int:
-        """Find the command through the engine's ``/proc``: engines have no call for signals."""
+        """Return the command's PID in the agent's namespace, using the engine's ``/proc``.
+
+        Engines have no API for sending a signal to an executed command.
+        """
         state = await self._state(lambda it: it["Pid"] or it["ExitCode"] is not None)
         if not state["Running"]:
             raise ProcessLookupError

@@ -14,21 +14,22 @@ from swarm.docker.frames import split_frames
 from swarm.errors import HostError
 
 MAX_LINE: Final = 1 << 20
-"""Bytes of a terminal's output without a line break after which they are passed on anyway."""
+"""Maximum number of bytes of terminal output to buffer while waiting for a line break."""
 
 PART_BYTES: Final = 16 << 10
-"""Docker stores longer lines in several parts."""
+"""Size of the parts into which Docker splits long log lines."""
 
 _TIME: Final = re.compile(rb"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(Z|[+-]\d\d:\d\d) ")
-"""Docker writes UTC, and Podman the host's time zone."""
+"""Matches the timestamp of a log line. Docker uses UTC, and Podman the host's time zone."""
 
 
 async def read_lines(
     chunks: AsyncIterable[bytes], *, tty: bool, details: bool
 ) -> AsyncIterator[list[LogLine]]:
-    """Yield the lines that each chunk completes. With a terminal, there are no frames and only one stream.
+    """Parse an engine's log stream, and yield the lines that each chunk completes.
 
-    A line without a time, such as an error of the engine, has that of the line before it.
+    With a terminal, the stream has no frames and no separate stderr. A line without a timestamp,
+    such as an error from the engine, inherits that of the previous line.
     """
     rest, parser = b"", _Parser(details=details)
     async for chunk in chunks:
@@ -49,19 +50,22 @@ def _split_lines(data: bytes) -> tuple[list[tuple[str, bytes]], bytes]:
 
 
 def _parts(line: bytes) -> list[bytes]:
-    """Split a line that Docker has stored in parts. Each begins with the time of the first."""
+    """Split a long line into the parts that Docker stored, which all repeat its timestamp."""
     if len(line) <= PART_BYTES or (time := _TIME.match(line)) is None:
         return [line]
     return [time[0] + part for part in line.split(time[0])[1:]]
 
 
 class _Parser:
-    """Parses consecutive lines. In a busy log, most begin like the one before, except for the nanoseconds."""
+    """Parses consecutive log lines, reusing the previous line's prefix where possible.
+
+    In a busy log, most prefixes differ only in their nanoseconds, which are bytes 20 to 28.
+    """
 
     def __init__(self, *, details: bool) -> None:
         self._details = details
         self._last = LogLine("stdout", 0, 0, b"")
-        self._before = self._after = b""  # what the last line has around its nine digits
+        self._before = self._after = b""  # the last prefix, before and after its nanoseconds
 
     def parse(self, frames: Iterable[tuple[str, bytes]]) -> list[LogLine]:
         lines = []

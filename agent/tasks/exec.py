@@ -1,4 +1,4 @@
-"""Runs the commands of ``swarm service exec`` in this node's tasks, with input and output through a manager."""
+"""Runs ``swarm service exec`` commands in this node's tasks, relaying I/O through a manager."""
 
 from __future__ import annotations
 
@@ -22,10 +22,13 @@ from swarm.contract import INPUT_WINDOW
 from swarm.errors import InvalidArgumentError, SwarmError
 
 HANGUP_TIMEOUT: Final = 3.0
-"""Seconds for a command to end after SIGHUP. Only then is its input closed, which it could take for complete."""
+"""How long a command has to exit after SIGHUP, in seconds.
+
+Its input is closed only afterwards, so that it cannot mistake truncated input for complete.
+"""
 
 Start: TypeAlias = Callable[[str, Command], Awaitable[CommandSession]]
-"""Starts a command in the task with an id."""
+"""A function that starts a command in the task with the given ID."""
 
 log = structlog.get_logger(component="tasks")
 
@@ -51,13 +54,16 @@ async def serve_commands(session: Session, start: Start) -> None:
 
 
 class _Stream:
-    """The call for one command. It is always being read, so its end is noticed even if the command takes no input."""
+    """The gRPC stream of one executed command.
+
+    The stream is read continuously, so a disconnect is noticed even if the command reads no input.
+    """
 
     def __init__(self, call: Any) -> None:
         self._call = call
         self._writing = asyncio.Lock()
         self._input: asyncio.Queue[bytes | None] = asyncio.Queue(INPUT_WINDOW + 1)
-        """None is its end."""
+        """Data waiting for the command's stdin. None marks the end of the input."""
 
     async def run(self, command_id: str, start: Start) -> None:
         try:
@@ -84,7 +90,7 @@ class _Stream:
             pass
 
     async def _copy(self, command: CommandSession) -> None:
-        """Copy both ways until the manager ends the call, which it does when it has the result."""
+        """Relay input and output until the manager has the result and closes the stream."""
         reading = asyncio.create_task(self._read(command))
         others = [
             asyncio.create_task(self._reporting(work(command)))
@@ -138,7 +144,7 @@ class _Stream:
         await self._send(StreamResponse(exit_code=command.exit_code or 0))
 
     async def _reporting(self, work: Awaitable[None]) -> None:
-        """Tell the client if a part fails."""
+        """Await ``work``, and send any error that it raises to the client."""
         try:
             await work
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):

@@ -16,21 +16,30 @@ from swarm.docker.upgrade import READ_SIZE, RawStream
 from swarm.errors import SwarmError
 
 ENGINE_GRACE: Final = 2.0
-"""Seconds from a command's end until Docker drops output."""
+"""How long Docker keeps a command's unread output after it has exited, in seconds."""
 
 ENGINE_BACKLOG: Final = 512 * 1024
-"""Docker drops output only if its buffer of 1 MB is full, so more than this arrives afterwards."""
+"""Number of late bytes from which a command's output is considered truncated.
+
+Docker drops output only if its 1 MB buffer is full, so at least this much arrives after a loss.
+"""
 
 MAX_BUFFERED: Final = 8 << 20
-"""Bytes that wait for the client; more than the engine and the kernel can hold for a command."""
+"""Maximum number of output bytes buffered for a slow client.
+
+This is more than the engine and the kernel can hold for one command.
+"""
 
 CHECK_INTERVAL: Final = 0.2
 CHECK_VALIDITY: Final = 0.5
-"""Seconds for which a check holds. Docker may leave the next one unanswered until it is too late."""
+"""How long a command is assumed to be still running after a check, in seconds.
+
+Docker may not answer the next check until it has already dropped output.
+"""
 
 
 class OutputBuffer:
-    """The output of one command; :meth:`fill` must be running."""
+    """Buffers the output of one command. :meth:`fill` must run concurrently with the reader."""
 
     def __init__(self, stream: RawStream, has_ended: Callable[[], Awaitable[bool]]) -> None:
         self._stream = stream
@@ -41,12 +50,12 @@ class OutputBuffer:
         self._has_data, self._has_room = asyncio.Event(), asyncio.Event()
         self._reading_since: float | None = None
         self._safe_at = self._now()
-        """When the command last ran, or the engine last had no output waiting."""
+        """The last time at which the command was running or the engine had no pending output."""
         self._late_bytes = 0
-        """Read after the engine may have dropped output."""
+        """Number of bytes received after the engine may have dropped output."""
 
     async def read(self) -> bytes:
-        """Return some output; nothing at its end."""
+        """Return the next chunk of output, or an empty bytes object at the end."""
         while not self._data and not self._is_closed:
             self._has_data.clear()
             await self._has_data.wait()
@@ -56,7 +65,7 @@ class OutputBuffer:
         return data
 
     async def fill(self) -> bool:
-        """Read the stream to its end, and return whether that was in time to get all of it."""
+        """Read the stream to its end. Return False if the engine may have dropped some output."""
         checking = asyncio.create_task(self._check())
         try:
             while data := await self._receive():
@@ -89,7 +98,7 @@ class OutputBuffer:
             began = self._now()
             await asyncio.sleep(CHECK_INTERVAL)
             if self._reading_since is not None and self._reading_since <= began:
-                self._safe_at = began  # a silent command costs no calls
+                self._safe_at = began  # no need to poll the engine for a silent command
                 continue
             asked = self._now()
             with contextlib.suppress(SwarmError):  # without an answer, the last check expires

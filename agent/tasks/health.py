@@ -35,13 +35,14 @@ class Health:
         self.interval: float = check.get("Interval", 0) / 1e9 or DEFAULT_INTERVAL
         status = state.get("Status") or "none"
         self.is_healthy: bool = status in {"none", "healthy"}
-        # Docker also shows "unhealthy" from a pause, such as that of "docker commit", until the next check.
+        # Docker also reports "unhealthy" between a pause, as in "docker commit", and the next
+        # check. Count the failures to rule that out.
         retries = check.get("Retries") or DEFAULT_RETRIES
         self.has_failed: bool = status == "unhealthy" and state.get("FailingStreak", 0) >= retries
 
 
 class StartChecks:
-    """Runs a health check at its start interval, for engines that only know the normal interval.
+    """Runs health checks at the start interval, for engines that do not support that setting.
 
     Args:
         interval: seconds from the end of one check to the next.
@@ -51,12 +52,15 @@ class StartChecks:
     def __init__(self, interval: float, period: float) -> None:
         self._interval = interval
         self._period = period
-        self._exec_id = ""  # of the check that is running
+        self._exec_id = ""  # the exec ID of the check in progress
         self._last_end = 0.0
         self._has_passed = False
 
     async def have_passed(self, engine: Engine, container: Mapping[str, Any]) -> bool:
-        """Return whether a check has passed, and start the next one if it is due. This does not wait for it."""
+        """Return whether a health check has passed, and start the next one if it is due.
+
+        This does not wait for the new check to finish.
+        """
         try:
             if self._exec_id:
                 await self._collect(engine)

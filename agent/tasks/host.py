@@ -1,4 +1,4 @@
-"""What the containers of all image tasks on this host share."""
+"""Resources shared by all image tasks on this host."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from swarm.model import Task
 
 @dataclass(kw_only=True)
 class ImageHost:
-    """This node, as an image task sees it.
+    """The settings and components of this node that image tasks use.
 
     Attributes:
         former_nodes: ids that this host has had, whose tasks no manager can reach any more.
@@ -32,7 +32,7 @@ class ImageHost:
     engine: HostEngine
 
     async def found_tasks(self) -> list[Task]:
-        """Return the tasks that have a container, with no more than their labels say."""
+        """Return the tasks that have a container in the engine, reconstructed from its labels."""
         if not self.engine.can_run:
             return []
         engine, nodes = await self.engine.require(), [self.node_id]

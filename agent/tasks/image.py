@@ -1,4 +1,4 @@
-"""A task that runs an image: one ordinary container of this host's engine, Docker or Podman."""
+"""Runs an image task as an ordinary container of this host's Docker or Podman."""
 
 from __future__ import annotations
 
@@ -48,25 +48,32 @@ from swarm.errors import SwarmError, UnavailableError
 from swarm.model import PortConfig, PortProtocol, PublishMode, Task, TaskState
 
 PAUSE_LABEL: Final = "overswarm.network"
-"""Label of the second container with which release 0.1.0 held a task's network namespace."""
+"""Label of the pause container that holds a task's network namespace.
+
+Compatibility with 0.1: only that release created pause containers.
+"""
 
 NOT_FOUND: Final = 404
 RETRY_SECONDS: Final = 1.0
 NOTICE_SECONDS: Final = 5.0
-"""Time in which the engine's state shows an outage that has broken a call."""
+"""How long to wait after a failed request for an engine outage to be detected."""
 
 MAX_OUTAGES: Final = 3
-"""Restarts of the engine that one step of a task's preparation outlasts."""
+"""Maximum number of attempts at a preparation step that engine outages keep interrupting."""
 
 CREATE_TIMEOUT: Final = 300.0
-"""Seconds to create, start or remove a container. A busy engine that copies large images is slow."""
+"""Timeout for creating, starting or removing a container, in seconds.
+
+A busy engine is slow to copy large images.
+"""
 
 STOP_TIMEOUT: Final = 30.0
 """Seconds that an engine may take to stop a container, in addition to the grace period."""
 
 START_POLL: Final = 0.5
+"""Polling interval while a container is becoming healthy without events, in seconds."""
 MIN_HEALTH_INTERVAL: Final = 1.0
-"""Seconds between two looks at a health that no event reports: until it is healthy, and at least afterwards."""
+"""Minimum interval for polling the health of a running container, in seconds."""
 
 _Step: TypeAlias = Callable[[], Awaitable[None]]
 
@@ -80,20 +87,20 @@ _STATES: Final = {
 
 
 class ImageContainer:
-    """See :class:`agent.tasks.container.TaskContainer`."""
+    """A :class:`~agent.tasks.container.TaskContainer` that runs an image in Docker or Podman."""
 
     def __init__(self, host: ImageHost, task: Task) -> None:
         self.observed: Observed | None = None
         self._host = host
         self._task = task
         self._key = workload_id(task.id)
-        self._id = ""  # of the container in the engine
+        self._id = ""  # the container's ID in the engine
         self._pause_id = ""
         self._secrets = TaskFiles(host.settings.run_dir, self._key, self._read_file)
         self._engine = host.engine
         self._guard = OutageGuard(host, task)
         self._restarts = RestartWatch(host)
-        self._health_interval = 0.0  # without a check
+        self._health_interval = 0.0  # 0 if there is no health check
         self._finished_at = ""
 
     @cached_property
@@ -106,12 +113,15 @@ class ImageContainer:
 
     @cached_property
     def _wiring(self) -> Wiring:
-        """It is first needed after the engine has answered, or to clean up."""
+        """The container's network setup, for Docker or Podman.
+
+        It is created lazily, because the kind of engine is unknown until the engine has responded.
+        """
         is_podman = self._engine.last is not None and self._engine.last.version.podman
         return (PodmanWiring if is_podman else Wiring)(self._host, self._task)
 
     def _read_file(self, kind: str, file_id: str) -> bytes | None:
-        """Return a secret or config as the container sees it."""
+        """Return the content of a secret or config, with any template expanded."""
         session = self._host.session
         if (file := session.file(kind, file_id)) is None:
             return None
@@ -137,7 +147,7 @@ class ImageContainer:
             await self._engine.up()
             try:
                 return await self.observe()
-            except UnavailableError:  # the engine's state follows
+            except UnavailableError:  # the outage will be detected shortly
                 await asyncio.sleep(RETRY_SECONDS)
         if not self._id and not self._pause_id:
             await self._find()
@@ -174,7 +184,7 @@ class ImageContainer:
 
     @property
     def _leftover(self) -> Observed:
-        """What remains when the container was never created, or is gone."""
+        """The state to report for a container that was never created or has been removed."""
         started = self.observed is not None and self.observed.state is not State.CREATED
         return Observed(
             state=State.DEAD if started else State.CREATED,
@@ -206,7 +216,10 @@ class ImageContainer:
             await self._recreate()  # its image or a network has just been pruned
 
     async def _despite_outages(self, step: _Step, again: _Step) -> None:
-        """Take a step, and another attempt after each outage that breaks it. :meth:`guard` limits the wait."""
+        """Run ``step``, and retry with ``again`` whenever an engine outage interrupts it.
+
+        :meth:`guard` limits the wait for the engine.
+        """
         for attempt in range(MAX_OUTAGES):
             await (self._engine.up() if attempt else self._engine.require())
             before = self._engine.state.value
@@ -259,7 +272,7 @@ class ImageContainer:
         await self._wiring.add_networks(self._id, network)
 
     async def connect(self) -> None:
-        """The engine connects the container when it starts."""
+        """Do nothing, because the engine connects the container when it starts."""
 
     async def start(self) -> None:
         await self._engine.up()
@@ -332,7 +345,7 @@ class ImageContainer:
                         )
                     else:
                         await engine.next_change(self._id, events, self._health_interval)
-                except SwarmError:  # the next look tells what is gone
+                except SwarmError:  # the next inspection reveals the cause
                     await asyncio.sleep(RETRY_SECONDS)
         if self._finished_at and observed is not None and observed.exit_code is not None:
             finished_at, engine = datetime.fromisoformat(self._finished_at), await self._engine.up()
@@ -340,7 +353,7 @@ class ImageContainer:
                 raise ContainerLostError("the container was stopped with its engine or its host")
 
     async def _observe_run(self) -> Observed | None:
-        """Look at the container; raise ContainerRestartedError if its command runs anew."""
+        """Inspect the container, and raise ContainerRestartedError if it has been restarted."""
         observed = await self.observe(patient=True)
         if observed and observed.state is State.EXITED and self._restarts.may_return:
             await asyncio.sleep(RESTART_SECONDS)
@@ -353,7 +366,7 @@ class ImageContainer:
         return observed
 
     def _has_silent_start(self, version: EngineVersion) -> bool:
-        """Return whether no event will say that the container has become healthy."""
+        """Return whether the engine sends no event when the container first becomes healthy."""
         return version.podman or (self._start_checks is not None and not version.has_start_interval)
 
     async def stop(self, grace: float) -> None:
@@ -383,12 +396,13 @@ class ImageContainer:
         self._restarts.end()
         if not self._pause_id:
             return
-        path = f"/containers/{self._pause_id}/kill"  # Podman does not remove it before the other
+        # Podman cannot remove the pause container before the task's container, so only kill it.
+        path = f"/containers/{self._pause_id}/kill"
         with contextlib.suppress(EngineError):  # it has ended already
             await self._engine.call("POST", path)
 
     async def logs(self, options: LogOptions) -> AsyncIterator[Sequence[LogLine]]:
-        """A log that is followed continues after a restart of the engine or the container."""
+        """Yield the container's log lines, following across restarts of engine or container."""
         if not self._id:
             await self._find()
         last: tuple[int, ...] = ()  # seconds and nanoseconds of the last line
@@ -413,7 +427,7 @@ class ImageContainer:
                 options = replace(options, tail=None, since=last[0] if last else asked_at)
 
     async def _has_restarted(self, engine_state: EngineState, restarts: int | None) -> bool:
-        """Wait until it is known whether a log has ended with a restart, or with the task."""
+        """Return whether a log stream ended because of a restart, waiting until that is known."""
         state, count = self._engine.state, self._restarts.count
         await first_of(
             state.until(lambda: state.value != engine_state),
@@ -462,7 +476,8 @@ class ImageContainer:
         self._id = self._pause_id = ""
         self.observed = None
         await asyncio.to_thread(self._secrets.remove)
-        name_files = self._host.settings.state_dir / "tasks" / self._key  # of release 0.1.0
+        # Compatibility with 0.1: it kept each task's name resolution files here.
+        name_files = self._host.settings.state_dir / "tasks" / self._key
         await asyncio.to_thread(shutil.rmtree, name_files, ignore_errors=True)
         await self._wiring.remove()
 
@@ -471,7 +486,7 @@ class ImageContainer:
 
 
 def _observed(found: Mapping[str, Any], health: Health) -> Observed:
-    """Read the engine's description of a container."""
+    """Convert the engine's description of a container into a state snapshot."""
     state = found["State"]
     code = state["ExitCode"]
     message = state.get("Error") or ""
@@ -491,7 +506,7 @@ def _observed(found: Mapping[str, Any], health: Health) -> Observed:
 
 
 def _ports(bindings: Mapping[str, Any]) -> Iterator[PortConfig]:
-    """Yield the ports that the engine publishes; one for IPv4 and IPv6 together."""
+    """Yield the ports that the engine publishes, merging their IPv4 and IPv6 bindings."""
     for target, hosts in bindings.items():
         number, _, protocol = target.partition("/")
         for published in {each["HostPort"] for each in hosts or ()}:

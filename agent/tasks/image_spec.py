@@ -1,4 +1,4 @@
-"""Builds the engine's container configuration for a task with an image. Pure.
+"""Builds the engine's container configuration for an image task. This module does no I/O.
 
 Source: moby ``daemon/cluster/executor/container/container.go``.
 """
@@ -23,17 +23,20 @@ from swarm.model import NodeDescription, Platform, PortProtocol, PublishMode, Ta
 from swarm.settings import devices
 
 CPU_PERIOD: Final = 100_000
-"""Microseconds."""
+"""The scheduler period to which a container's CPU quota applies, in microseconds."""
 
 _SUBPATH_SINCE: Final = (1, 45)
 _FORCE_RECURSIVE_SINCE: Final = (1, 44)
 _TMPFS_OPTIONS_SINCE: Final = (1, 46)
-"""API versions. Older engines ignore these fields, which would mount something else than the user asked for."""
+"""API versions.
+
+Older engines ignore these fields, which would mount something else than the user asked for.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkSettings:
-    """How an engine connects a container.
+    """The network settings with which an engine creates a container.
 
     Attributes:
         mode: the engine's ``NetworkMode``.
@@ -51,13 +54,15 @@ class NetworkSettings:
 
 
 def node_description(hostname: str) -> NodeDescription:
-    """Return what templates can say about this node."""
+    """Return the description of this node that is available to templates."""
     machine = Platform(architecture=platform.machine(), os=platform.system().lower())
     return NodeDescription(hostname=hostname, platform=machine)
 
 
 def container_spec(task: Task, node: str) -> specs_pb2.ContainerSpec:
-    """Return the container of a task with its templates expanded; ``node`` is this node's hostname.
+    """Return a task's container spec with its templates expanded.
+
+    ``node`` is this node's hostname.
 
     Raises:
         InvalidArgumentError: it is malformed.
@@ -70,7 +75,10 @@ def container_spec(task: Task, node: str) -> specs_pb2.ContainerSpec:
 
 
 def redirect_sockets(spec: specs_pb2.ContainerSpec, engines: Collection[str], api: Path) -> None:
-    """Replace mounts of the engine's socket by the daemon's Docker API, which knows the swarm as well as the engine."""
+    """Redirect bind mounts of the engine's socket to the daemon's Docker API socket.
+
+    That API serves both the swarm and the engine.
+    """
     sockets = set(map(_canonical, engines))
     for mount in spec.mounts:
         if mount.type == specs_pb2.MOUNT_TYPE_BIND and _canonical(mount.source) in sockets:
@@ -120,7 +128,10 @@ def check_supported(task: Task, spec: specs_pb2.ContainerSpec, engine: EngineVer
 
 
 def volume_requests(spec: specs_pb2.ContainerSpec) -> list[dict[str, Any]]:
-    """Return the volumes to create before a container of Podman, which ignores the options of a mount."""
+    """Return requests that create a container's named volumes in advance.
+
+    Podman needs this, because it ignores the volume options of a mount.
+    """
     return [
         {
             "Name": mount.source,
@@ -225,7 +236,7 @@ def container_request(
 
 
 def _limits(task: Task, spec: specs_pb2.ContainerSpec) -> dict[str, Any]:
-    """Return the limits of a container; without any, the engine's defaults apply."""
+    """Return a container's resource limits. Unset limits are left to the engine's defaults."""
     needs = specs.resources_of(task.spec)
     limits: dict[str, Any] = {}
     if memory := needs.limits.memory_bytes:
@@ -233,7 +244,8 @@ def _limits(task: Task, spec: specs_pb2.ContainerSpec) -> dict[str, Any]:
         if (swap := needs.swap_bytes) is not None:
             limits["MemorySwap"] = -1 if swap < 0 else memory + swap  # -1 is unlimited
     if needs.limits.nano_cpus:
-        # Engines refuse NanoCpus above the host's number of CPUs, and a service may run on small nodes, too.
+        # Engines refuse NanoCpus above the host's number of CPUs, and a service may run on small
+        # nodes, too.
         limits["CpuPeriod"] = CPU_PERIOD
         limits["CpuQuota"] = needs.limits.nano_cpus * CPU_PERIOD // 1_000_000_000
     if needs.memory_swappiness is not None:

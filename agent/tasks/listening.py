@@ -1,4 +1,4 @@
-"""Whether a command accepts connections yet.
+"""Detects whether a task has started to accept connections.
 
 A backend that is announced before its first ``listen()`` would refuse connections.
 """
@@ -14,13 +14,17 @@ from swarm.errors import SwarmError
 from swarm.linux.netns import in_netns
 
 EPHEMERAL_PORTS: Final = range(32768, 61000)
-"""A UDP socket on one of these is usually a client's, such as that of musl's resolver."""
+"""The ephemeral port range, whose UDP sockets are not treated as servers.
+
+They usually belong to clients, such as musl's resolver.
+"""
 
 
 def listening_versions(netns: str, ports: Collection[tuple[str, int]] = ()) -> set[int]:
-    """Return the IP versions in which a server listens in a namespace. Call it in a worker thread.
+    """Return the IP versions on which a server is listening in a network namespace.
 
-    If ``ports`` are given, as protocol and number, only they count.
+    If ``ports`` are given, as (protocol, number) pairs, only those count. Call this function in a
+    worker thread.
     """
 
     def is_server(listener: Listener) -> bool:

@@ -22,15 +22,18 @@ from swarm.errors import SwarmError
 from swarm.model import Task
 
 MAX_SUBSCRIPTIONS: Final = 64
-"""Subscriptions that are served at the same time; others wait."""
+"""Maximum number of log subscriptions served at once. Further ones wait."""
 
 NEW_TASKS_INTERVAL: Final = 1.0
 
 BATCH_BYTES: Final = 128 << 10
-"""A message to the manager ends with the line that reaches this size."""
+"""Size at which a batch of log lines is sent to the manager without further delay."""
 
 GATHER_SECONDS: Final = 0.01
-"""How long a smaller message waits for more lines. Every message costs CPU time in each process on its way."""
+"""How long an incomplete batch waits for more log lines.
+
+Every message costs CPU time in each process that relays it.
+"""
 
 _STREAMS: Final = {"stdout": pb.LOG_STREAM_STDOUT, "stderr": pb.LOG_STREAM_STDERR}
 
@@ -38,11 +41,11 @@ log = structlog.get_logger(component="tasks")
 
 
 Containers: TypeAlias = Callable[[], Iterable[tuple[Task, TaskContainer]]]
-"""Returns the tasks that have a container, each with its container."""
+"""A function that returns this node's started tasks, paired with their containers."""
 
 
 async def publish_logs(session: Session, containers: Containers) -> None:
-    """Serve subscriptions while there is a session, until cancelled."""
+    """Serve the managers' log subscriptions until cancelled."""
     running: dict[str, asyncio.Task[None]] = {}
     free = asyncio.Semaphore(MAX_SUBSCRIPTIONS)
 
@@ -71,7 +74,7 @@ async def publish_logs(session: Session, containers: Containers) -> None:
 async def _messages(
     message: pb.SubscriptionMessage, containers: Containers
 ) -> AsyncIterator[pb.PublishLogsMessage]:
-    """Yield the log of all tasks that a subscription names; with ``follow`` also of new ones."""
+    """Yield the logs of the tasks that a subscription selects, including new ones if following."""
     batches = _Batches(message.id)
     readers: dict[str, asyncio.Task[None]] = {}
     try:
@@ -96,7 +99,10 @@ async def _messages(
 
 
 class _Batches(Changes):
-    """Collects the lines that arrive while the previous message is being sent. Readers wait if it is full."""
+    """Collects log lines while the previous batch is being sent.
+
+    Adding lines blocks while the batch is full.
+    """
 
     def __init__(self, subscription_id: str) -> None:
         super().__init__()
@@ -105,7 +111,7 @@ class _Batches(Changes):
         self._lines: list[bytes] = []
 
     async def add(self, lines: Iterable[bytes]) -> None:
-        """Add lines from :func:`_encode`."""
+        """Add serialized log lines to the batch, waiting whenever it is full."""
         for line in lines:
             if self.size >= BATCH_BYTES:
                 self.notify()
@@ -125,7 +131,7 @@ class _Batches(Changes):
 def _encode(
     context: pb.LogContext, lines: Iterable[LogLine], streams: Container[str]
 ) -> Iterator[bytes]:
-    """Yield each line of these streams as a serialized batch; concatenated, they are one batch.
+    """Serialize each line of the selected streams, so that the results concatenate to a batch.
 
     Reusing one message takes a third of the time of building one for each line.
     """

@@ -1,4 +1,4 @@
-"""Decides when a task is lost because its container engine does not answer, or has missed its end."""
+"""Gives up a task when its engine stops responding or misses the exit of its container."""
 
 from __future__ import annotations
 
@@ -15,20 +15,26 @@ from swarm.model import Task
 from swarm.specs import restart_policy_of
 
 MISSED_HEARTBEATS: Final = 3
-"""After this many heartbeat periods, managers give up a silent node, and a node gives up a silent engine."""
+"""Number of heartbeat periods after which the tasks of an unresponsive engine are given up.
+
+Managers wait just as long for an unresponsive node.
+"""
 
 MIN_OUTAGE: Final = 12.0
-"""Seconds that an engine gets with any heartbeat period; more than one unanswered check takes."""
+"""Minimum length of an engine outage before its tasks are given up, in seconds.
+
+This is longer than a single unanswered health check of the engine.
+"""
 
 POLL: Final = 0.25
 
 LOOK_INTERVAL: Final = 15.0
 MAX_LOOKS: Final = 3
-"""An engine that is up has missed the end of a process if that is still unreported after this many looks."""
+"""Number of polls that must find a process dead before its engine is assumed to have missed it."""
 
 
 class OutageGuard:
-    """Watches one task while the engine cannot say what becomes of its container."""
+    """Monitors a task's process directly, in case its container engine fails."""
 
     def __init__(self, host: ImageHost, task: Task) -> None:
         self._host = host
@@ -36,7 +42,10 @@ class OutageGuard:
         self._process: int | None = None  # a file in /proc, which outlives the engine and its pid
 
     def note_process(self, root: Path, pid: int, container_id: str) -> None:
-        """Remember the container's first process; ``pid`` counts in the namespace of the engine with this root."""
+        """Start tracking the container's init process.
+
+        ``pid`` is in the engine's PID namespace, and ``root`` is the engine's root directory.
+        """
         if self._process is None or self._has_ended():  # a user may have restarted the container
             with contextlib.suppress(OSError), (root / f"proc/{pid}/cgroup").open("rb") as file:
                 if container_id.encode() in file.read():
@@ -49,7 +58,7 @@ class OutageGuard:
             self._process = None
 
     async def run(self) -> None:
-        """Raise ContainerLostError when the container ends without the engine's report, or an outage has taken too long."""
+        """Raise ContainerLostError after a long engine outage or an unreported container exit."""
         engine, session, loop = self._host.engine, self._host.session, asyncio.get_running_loop()
         while True:
             await self._await_outage()
@@ -65,7 +74,10 @@ class OutageGuard:
                 )
 
     async def _await_outage(self) -> None:
-        """Meanwhile look at the process: if it ends while containerd restarts, Docker shows it as running for ever."""
+        """Wait for an engine outage, polling the container's process meanwhile.
+
+        If the process exits while containerd restarts, Docker shows it as running forever.
+        """
         engine, looks = self._host.engine, 0
         while looks < MAX_LOOKS:
             with contextlib.suppress(TimeoutError):
@@ -84,7 +96,7 @@ class OutageGuard:
         return False
 
     def _needs_exit_code(self) -> bool:
-        """Return whether the command may have finished its work, so that it must not run again."""
+        """Return whether to wait for the exit code, to avoid rerunning a command that succeeded."""
         task, engine = self._task, self._host.engine
         may_finish = (
             task.job_iteration is not None or not restart_policy_of(task.spec).after_success

@@ -1,6 +1,7 @@
-"""How Podman differs from Docker in connecting the container of a task.
+"""Connects a task's container to its networks when the engine is Podman.
 
-Podman before 4.5 has no plugins if it uses netavark. There, the container joins a namespace that the agent has connected.
+Podman before 4.5 has no plugins if it uses netavark. There, the container joins a namespace that
+the agent has connected.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ class PodmanWiring(Wiring):
     """The networks of one task's container in Podman."""
 
     _engine_routes_ipv6 = True
-    _netns = ""  # if the agent has created it
+    _netns = ""  # the path of the network namespace, if the agent has created one
 
     async def prepare(self, container: specs_pb2.ContainerSpec) -> NetworkSettings:
         if not self._task.networks:

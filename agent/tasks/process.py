@@ -1,4 +1,4 @@
-"""Tasks that run a command of this host (:mod:`agent.runtime`)."""
+"""Runs tasks that consist of a host command instead of an image (:mod:`agent.runtime`)."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from swarm.model import Task
 
 
 def found_tasks(runtime: Runtime) -> list[Task]:
-    """Return the tasks that have a container, with no more than their labels say."""
+    """Return the tasks that have a container in the runtime, reconstructed from its labels."""
     labelled = {each.spec.id: spec.labelled_task(each.spec.labels) for each in runtime.list()}
     # A user can set the label, but not the id.
     return [task for key, task in labelled.items() if key == spec.workload_id(task.id)]
 
 
 class ProcessContainer:
-    """See :class:`agent.tasks.container.TaskContainer`."""
+    """A :class:`~agent.tasks.container.TaskContainer` that runs a command of this host."""
 
     grace = None
 
@@ -53,7 +53,7 @@ class ProcessContainer:
         return self.observed
 
     async def fetch(self) -> None:
-        """Commands are on this host already."""
+        """Do nothing, because a host command has no image to pull."""
 
     async def create(self) -> None:
         await self._runtime.create(spec.workload_spec(self._task, created_at=time.time()))
@@ -69,16 +69,16 @@ class ProcessContainer:
         await endpoints.connect_namespace(self._networks, self._task, container.netns_path, wanted)
 
     async def resume(self) -> None:
-        """A command starts only after it is connected."""
+        """Do nothing, because a host command is fully connected before it starts."""
 
     async def start(self) -> None:
         await self._runtime.start(self._id)
 
     async def healthy(self) -> None:
-        """Commands have no health check."""
+        """Return at once, because a host command has no health check."""
 
     async def guard(self) -> None:
-        """The runtime is a part of this process."""
+        """Wait forever, because the runtime is part of this process and has no outages."""
         await asyncio.get_running_loop().create_future()
 
     async def wait(self) -> None:
@@ -88,7 +88,7 @@ class ProcessContainer:
         await self._runtime.stop(self._id, grace=grace)
 
     async def disconnect(self) -> None:
-        """Nothing but a file keeps the network."""
+        """Do nothing, because no helper process holds the network namespace."""
 
     async def logs(self, options: LogOptions) -> AsyncIterator[Sequence[LogLine]]:
         async for line in self._runtime.logs(self._id, follow=options.follow, tail=options.tail):

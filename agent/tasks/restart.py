@@ -1,6 +1,6 @@
 """Lets users and their tools restart the container of a task, which keeps its addresses.
 
-An engine announces a restart only when it is over. Until then, it looks like the command's end,
+An engine reports a restart only once it is complete. Until then, it looks like an ordinary exit,
 except that the engine was asked to send a signal first.
 """
 
@@ -16,12 +16,14 @@ from agent.tasks.host import ImageHost
 from agent.watched import Watched
 
 RESTART_SECONDS: Final = 1.0
-"""Time for an engine to begin starting a container that it has stopped. It needs milliseconds,
-and then does not describe the container until the start is over."""
+"""How long to wait for the engine to restart a container that it has stopped.
+
+The engine begins within milliseconds, and then blocks inspection until the start is complete.
+"""
 
 
 class RestartWatch:
-    """Tells the restart of one container from its end.
+    """Distinguishes the restart of a container from its exit.
 
     Attributes:
         count: the restarts that were noticed; None once the task has ended.
@@ -41,7 +43,10 @@ class RestartWatch:
         return self._events is not None
 
     def begin(self, container_id: str, *needs: contextlib.AbstractContextManager[None]) -> None:
-        """Watch a started container, and hold what another start needs until :meth:`end`."""
+        """Start watching a container for restarts.
+
+        ``needs`` are the contexts that a restart requires. They stay entered until :meth:`end`.
+        """
         self._events = self._held.enter_context(self._host.engine.events(container_id))
         for need in needs:
             self._held.enter_context(need)
@@ -51,14 +56,14 @@ class RestartWatch:
         self.count.set(None)
 
     def note(self, state: Mapping[str, Any]) -> None:
-        """Take in the ``State`` of the engine's latest description."""
+        """Record the ``State`` from the engine's latest description of the container."""
         self._state = {key: state.get(key) for key in ("StartedAt", "StoppedByUser")}
         while self._events is not None and not self._events.empty():
             self._was_signalled |= self._events.get_nowait().action == "kill"
 
     @property
     def may_return(self) -> bool:
-        """Whether the container was stopped through its engine."""
+        """Whether the container was stopped through its engine, possibly as part of a restart."""
         return self._was_signalled or bool(self._state.get("StoppedByUser"))  # Podman
 
     def take_restart(self) -> bool:

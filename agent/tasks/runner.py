@@ -28,10 +28,10 @@ log = structlog.get_logger(component="tasks")
 
 
 CLEANUP_SECONDS: Final = 60.0
-"""Interval at which containers of tasks that are gone are looked for, and also when the engine returns."""
+"""Interval between searches for orphaned containers, which also follow each engine outage."""
 
 ADOPT_SECONDS: Final = 10.0
-"""How long a command waits for the assignments of an agent that has just started."""
+"""How long ``service exec`` waits for a newly started agent to receive its assignments."""
 
 
 class TaskRunner:
@@ -55,7 +55,7 @@ class TaskRunner:
         self._group = asyncio.TaskGroup()
 
     async def run(self) -> None:
-        """Run tasks until cancelled; their commands continue.
+        """Manage the assigned tasks until cancelled. Their containers keep running afterwards.
 
         Raises:
             InvariantError: a bug was found.
@@ -100,7 +100,10 @@ class TaskRunner:
             self._start(task, has_image=task.spec.container is not None)
 
     def _containers(self) -> list[tuple[Task, TaskContainer]]:
-        """Return the containers that have been started; a log that is followed earlier would end at once."""
+        """Return the tasks whose containers have been started, paired with those containers.
+
+        Following the log of an unstarted container would end at once.
+        """
         return [
             (each.task, each.container)
             for each in self._tasks.values()
@@ -120,7 +123,7 @@ class TaskRunner:
         return await known.container.exec(command)
 
     async def _delete_orphans(self) -> None:
-        """Stop and delete the containers of tasks that no longer exist, now and whenever the engine may show others."""
+        """Delete the containers of unassigned tasks, periodically and after engine outages."""
         session, engine = self._session, self._host.engine.state
         await session.changes.until(lambda: session.has_all_tasks)
         while True:
@@ -140,7 +143,7 @@ class TaskRunner:
                 await engine.changed(CLEANUP_SECONDS)
 
     async def _found(self) -> list[tuple[Task, bool]]:
-        """Return the tasks that have a container, each with whether that is the engine's."""
+        """Return the tasks that have a container on this host, as (task, has_image) pairs."""
         found = [(task, False) for task in found_tasks(self._runtime)]
         try:
             found += [(task, True) for task in await self._host.found_tasks()]
@@ -151,7 +154,7 @@ class TaskRunner:
     def _service_task(self, task: Task, *, has_image: bool) -> ServiceTask:
         container: TaskContainer = ProcessContainer(self._runtime, self._host.networks, task)
         if has_image:
-            # Other hosts never load the HTTP library.
+            # Imported lazily, so that hosts without image tasks never load the HTTP library.
             from agent.tasks.adoption import AdoptedContainer
             from agent.tasks.image import ImageContainer
 

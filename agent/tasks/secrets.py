@@ -1,7 +1,10 @@
-"""Secrets and configs as files for containers.
+"""Writes secrets and configs to files that containers can mount.
 
-They are in memory, below the run directory, and only while their task has a container. A task from
-before release 0.4.0 keeps its files in ``/dev/shm``, where its container's mounts refer to them.
+The files are kept in memory below the run directory, and exist only while their task has a
+container.
+
+Compatibility with 0.3 and earlier: tasks of those releases keep their files in ``/dev/shm``, where
+their containers' mounts refer to them.
 """
 
 from __future__ import annotations
@@ -23,17 +26,17 @@ from swarm.linux.mounts import is_on_tmpfs
 from swarm.util.files import legacy_memory_dir, memory_dir, private_directory
 
 SECRETS: Final = PurePosixPath("/run/secrets")
-"""Where containers find secrets whose target is only a name."""
+"""The directory in a container for secrets whose target is a relative path."""
 
 MAX_ID: Final = 2**32 - 2
-"""Of a user or group."""
+"""The highest valid user or group ID."""
 
 _MOUNTING: Final = threading.Lock()
-"""A second mount would hide the files in the first."""
+"""Lock for mounting the tmpfs. A second mount would hide the files in the first."""
 
 
 class TaskFiles:
-    """The files of one task.
+    """The secret and config files of one task.
 
     Args:
         run_dir: the daemon's run directory.
@@ -53,7 +56,9 @@ class TaskFiles:
         groups: IdMap,
         engine_root: Path = Path("/"),
     ) -> dict[str, Path]:
-        """Write what a container needs, for its users and groups; return the files by their path in the container.
+        """Write a container's secrets and configs, and return their host paths by target path.
+
+        ``users`` and ``groups`` map the files' owners from the container to the host.
 
         Raises:
             PreconditionError: the managers have not sent a file.
@@ -106,7 +111,10 @@ class TaskFiles:
 
 
 def remove_others(run_dir: Path, keys: Collection[str]) -> None:
-    """Remove the files of all other tasks. Nothing else refers to them once somebody has removed their container."""
+    """Remove the secret and config files of all tasks except those in ``keys``.
+
+    Otherwise, the files would be left behind when a user removes a task's container.
+    """
     _remove(run_dir, lambda key: key not in keys)
 
 
@@ -136,7 +144,7 @@ def _references(
 
 
 def _id(text: str) -> int:
-    """Parse the owner of a file; only the image knows names of users."""
+    """Parse a numeric user or group ID. Names are refused, as only the image defines them."""
     if text and not (text.isdecimal() and len(text) <= 20 and int(text) <= MAX_ID):
         raise InvalidArgumentError(
             f"the owner {text!r:.80} of a secret or config is not a number from 0 to {MAX_ID}"

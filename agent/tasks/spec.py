@@ -1,4 +1,4 @@
-"""What a service task runs, and what its endpoints are called. Pure.
+"""Derives a task's command, labels, ports and service settings. This module does no I/O.
 
 Source: ``overswarm.v1.Process`` in ``proto/overswarm/v1/scheduler.proto``, swarmkit ``api/naming``.
 """
@@ -28,7 +28,7 @@ from swarm.settings import addressing, balancing
 from swarm.util.ip import IPNetwork, parse_interface
 
 MAX_PAYLOAD: Final = 512 * 1024
-"""Bytes; longer command lines are not possible anyway."""
+"""Maximum size of a command task's payload, in bytes."""
 
 NODE_LABEL: Final = "com.docker.swarm.node.id"
 SERVICE_LABEL: Final = "com.docker.swarm.service.id"
@@ -40,7 +40,7 @@ def workload_id(task_id: str) -> str:
 
 
 def task_labels(task: Task) -> dict[str, str]:
-    """Return the labels by which containers of tasks are found, as in Docker engines."""
+    """Return the labels that identify a task's container. Docker engines use the same."""
     return {
         NODE_LABEL: task.node_id,
         SERVICE_LABEL: task.service_id,
@@ -52,7 +52,7 @@ def task_labels(task: Task) -> dict[str, str]:
 
 
 def labelled_task(labels: Mapping[str, str]) -> Task:
-    """Return what a container's labels say about its task."""
+    """Return a minimal task with the task and service IDs from a container's labels."""
     return Task(id=labels.get(TASK_LABEL, ""), service_id=labels.get(SERVICE_LABEL, ""))
 
 
@@ -106,7 +106,10 @@ def _process(payload: bytes) -> scheduler_pb2.Process:
 
 
 def resource_variables(task: Task) -> list[str]:
-    """Return a task's generic resources as ``DOCKER_RESOURCE_GPU=ID,ID``, which NVIDIA's runtime reads."""
+    """Return environment variables that list a task's generic resources.
+
+    An example is ``DOCKER_RESOURCE_GPU=ID,ID``, which NVIDIA's runtime reads.
+    """
     values: dict[str, list[str]] = {}
     for resource in specs.assigned_resources_of(task):
         if (found := resource.named_resource_spec or resource.discrete_resource_spec) is not None:
@@ -115,7 +118,7 @@ def resource_variables(task: Task) -> list[str]:
 
 
 def published_ports(task: Task, mode: PublishMode) -> tuple[str, ...]:
-    """Return the ports that a task publishes in a mode, as ``[PREFIXES:]PUBLISHED:TARGET/PROTOCOL``."""
+    """Return a task's ports in one publish mode, as ``[PREFIXES:]PUBLISHED:TARGET/PROTOCOL``."""
     return tuple(
         (f"{','.join(map(str, prefixes))}:" if prefixes else "")
         + f"{port.published_port}:{port.target_port}/{port.protocol.name.lower()}"
@@ -125,20 +128,26 @@ def published_ports(task: Task, mode: PublishMode) -> tuple[str, ...]:
 
 
 def target_ports(task: Task) -> set[tuple[str, int]]:
-    """Return the protocol and number of the TCP and UDP ports that published ports lead to."""
+    """Return the targets of a task's published TCP and UDP ports, as (protocol, number)."""
     ports = {(port.protocol.name.lower(), port.target_port) for port, _ in _ports(task)}
     return {port for port in ports if port[0] != "sctp"}
 
 
 def has_restricted_host_port(task: Task) -> bool:
-    """Return whether a host-mode port is published on some addresses only, which engines cannot do for us."""
+    """Return whether a task publishes a host-mode port on only some of the host's addresses.
+
+    The agent must publish such a port itself, because engines cannot.
+    """
     return any(
         port.publish_mode is PublishMode.HOST and prefixes for port, prefixes in _ports(task)
     )
 
 
 def _ports(task: Task) -> list[tuple[PortConfig, tuple[IPNetwork, ...]]]:
-    """Return a task's ports with their prefixes. Invalid labels raise InvalidArgumentError, and so open nothing."""
+    """Return a task's ports, each with the address prefixes that it is published on.
+
+    Invalid labels raise InvalidArgumentError, so that no port is opened by mistake.
+    """
     if task.endpoint is None or not task.endpoint.ports:
         return []
     settings = addressing.parse(task.service_annotations.labels)

@@ -38,7 +38,10 @@ _MESSAGES: Final = {
     TaskState.COMPLETE: "finished",
     TaskState.SHUTDOWN: "shutdown",
 }
-"""SwarmKit's status messages. A task that fails keeps its last one, which shows how far it came."""
+"""SwarmKit's status message for each task state.
+
+A failed task keeps its last message, which shows how far it got.
+"""
 
 log = structlog.get_logger(component="tasks")
 
@@ -48,17 +51,19 @@ class TaskTiming:
     """Timeouts and intervals of the task lifecycle, in seconds.
 
     Attributes:
-        listen: a task that does not listen is announced after this time. Less would announce slow
-            commands too early, more would delay commands that never listen.
-        takeover: replaces ``listen`` for a task with published ports whose predecessor still
-            serves, as with start-first. It is expected to listen, and no client waits for it.
-        poll: between two checks whether it listens.
-        propagation: from the announcement that a backend drains until it is stopped, at least. Other nodes
-            need this time to notice; Docker engines wait 2 s too.
-        successor: how long a task that is the only backend waits to hear of another, while it still serves. With
+        listen: how long to wait for a task to listen before announcing it anyway. Less would
+            announce slow commands too early, and more would delay commands that never listen.
+        takeover: replaces ``listen`` for a task with published ports whose predecessor is still
+            serving, as with start-first. It is expected to listen, and no client is waiting for it.
+        poll: the interval between checks for a listening socket.
+        propagation: the minimum time between announcing that a backend is draining and stopping it.
+            Other nodes need this time to notice. Docker engines also wait 2 seconds.
+        successor: how long the only backend keeps serving while it waits for another. With
             start-first, the order to stop can arrive before the gossip about the new task.
-        drain: for connections to end after the propagation, unless the label ``overswarm.grace`` says otherwise.
-        grace: for the command after SIGTERM, unless the service has a stop grace period.
+        drain: how long connections have to finish after the propagation time. The label
+            ``overswarm.grace`` overrides it.
+        grace: how long the command has to exit after SIGTERM, unless the service sets a stop grace
+            period.
     """
 
     listen: float = 3.0
@@ -102,7 +107,7 @@ class ServiceTask:
         self._message = task.status.message
 
     def update(self, task: Task | None) -> None:
-        """Handle the current assignment; None if the manager has removed the task."""
+        """Apply the latest version of the task, which is None if the manager has removed it."""
         if task is not self.task or self.removed:
             self.removed, self.task = task is None, task or self.task
             is_given_up = self.removed or self.task.status.state is TaskState.ORPHANED
@@ -147,7 +152,10 @@ class ServiceTask:
             await self._abandon(f"internal error: {type(error).__name__}")
 
     async def _give_up(self, reason: str) -> None:
-        """Have the task replaced like one of a Down node: whatever its exit code, and without using up an attempt."""
+        """Report the task as lost, so that it is replaced like a task on a node that is down.
+
+        Its exit code is ignored, and no restart attempt is used up.
+        """
         log.warning("task.lost", task=self.task.id, reason=reason)
         self.is_stray.set(True)
         with self._cleaning_up():
@@ -155,7 +163,7 @@ class ServiceTask:
         self._report(TaskState.SHUTDOWN, reason)
 
     async def _stop_stray(self) -> None:
-        """Make sure that the command has ended, as soon as its runtime answers."""
+        """Stop the container of a task that was given up, as soon as its runtime responds."""
         with self._cleaning_up():
             observed = await self.container.observe(patient=True)
             if observed is not None and observed.state is State.CREATED:
@@ -167,7 +175,10 @@ class ServiceTask:
         self.is_stray.set(False)
 
     async def _abandon(self, reason: str) -> None:
-        """End the command after a failure that is not its own. Report that last, because managers then start a replacement."""
+        """Stop the container after an error in the agent or engine, and mark the task failed.
+
+        The report comes last, because it makes the managers start a replacement.
+        """
         with self._cleaning_up():
             await self.container.stop(self._grace)
             await self._disconnect()
@@ -181,7 +192,7 @@ class ServiceTask:
 
     @contextlib.contextmanager
     def _cleaning_up(self) -> Iterator[None]:
-        """A failure to clean up must not keep the task from its next state."""
+        """Log and suppress cleanup errors, so that the task still reaches its next state."""
         try:
             yield
         except SwarmError as error:
@@ -190,7 +201,7 @@ class ServiceTask:
     # -- start ---------------------------------------------------------------------------------
 
     async def _start(self) -> bool:
-        """Start the command if an earlier agent has not; return False if it is not going to run."""
+        """Start the container or adopt an existing one. Return False if the task will not run."""
         observed = await self._find_container()
         if observed is not None and observed.state is not State.CREATED:
             self._message = _MESSAGES[TaskState.RUNNING]
@@ -199,7 +210,7 @@ class ServiceTask:
                 await self.container.resume()
             return True
         if observed is not None:
-            await self._delete_container()  # the earlier agent was interrupted, nobody knows where
+            await self._delete_container()  # an earlier agent may have left it half set up
         state = self.task.status.state
         if state >= TaskState.COMPLETE:
             return False
@@ -233,7 +244,10 @@ class ServiceTask:
         return True
 
     async def _find_container(self) -> Observed | None:
-        """Return the container of an earlier agent; wait for its engine if there must be one."""
+        """Return the state of a container that an earlier agent created for this task, if any.
+
+        If the task has already started, wait for an unavailable engine.
+        """
         with contextlib.suppress(UnavailableError):
             return await self.container.observe(
                 patient=self.task.status.state >= TaskState.STARTING
@@ -241,7 +255,10 @@ class ServiceTask:
         return None
 
     async def _strays_stopped(self) -> None:
-        """Wait until no replaced task of the service runs here; it would have the same volumes and host ports."""
+        """Wait until the service's replaced tasks on this node have stopped.
+
+        They would use the same volumes and host ports as this task.
+        """
         name = self.task.service_annotations.name  # the service may have been created again
         for other in list(self._others()):
             while other.task.service_annotations.name == name and other.is_stray.value:
@@ -267,13 +284,13 @@ class ServiceTask:
         self._report(TaskState.REJECTED, str(error))
 
     async def _unless_stopping(self, work: Awaitable[None]) -> bool:
-        """Do something that may take long; return False if the task has to stop before it is done."""
+        """Await ``work``, but cancel it and return False if the task must stop first."""
         return await first_of(work, self._changes.until(lambda: self._should_stop)) == 0
 
     # -- running -------------------------------------------------------------------------------
 
     async def _serve(self) -> None:
-        """Serve until the task ends. A restarted container has to become healthy and listen again."""
+        """Serve until the task ends, repeating the readiness checks after each restart."""
         while True:
             try:
                 await self._unless_stopping(self.container.healthy())
@@ -282,7 +299,7 @@ class ServiceTask:
                 log.info("task.restarted", task=self.task.id)
 
     async def _announce(self, ended: asyncio.Future[None]) -> None:
-        """Announce the names of a healthy task, make it a backend as soon as it listens, and report that it runs."""
+        """Announce a healthy task's names, make it a backend once it listens, and report it."""
         loop = asyncio.get_running_loop()
         began, ports = loop.time(), spec.target_ports(self.task)
 
@@ -299,7 +316,7 @@ class ServiceTask:
                 versions = await asyncio.to_thread(listening_versions, attachments[0].netns, ports)
             if versions or self._is_overdue(loop.time() - began):
                 if not versions:
-                    await self.container.observe(patient=True)  # nothing else shows that it lives
+                    await self.container.observe(patient=True)  # check that it is still running
                 if is_well():
                     self._networks.set_stage(self._id, Stage.SERVING, ipv4_only=versions == {4})
                 break
@@ -309,7 +326,7 @@ class ServiceTask:
             self.report_container()
 
     def _is_overdue(self, seconds: float) -> bool:
-        """Return whether a command that has not listened for so long counts as running anyway."""
+        """Return whether to stop waiting for the task to listen, and treat it as running."""
         if seconds <= self._timing.listen:
             return False
         if seconds > self._timing.takeover or not spec.target_ports(self.task):
@@ -321,7 +338,7 @@ class ServiceTask:
         return next((service.stage for service in services if service is not None), None)
 
     async def _finish(self) -> None:
-        """Serve until the command exits, or stop it when the manager says so or it is unhealthy."""
+        """Serve until the command exits, becomes unhealthy, or is shut down by the manager."""
         ended: asyncio.Future[None] = asyncio.ensure_future(self.container.wait())
         ended.add_done_callback(lambda _: self._changes.notify())
         try:
@@ -357,7 +374,8 @@ class ServiceTask:
     async def _drain(self, ended: asyncio.Future[None]) -> None:
         """Send new connections to other backends, and wait until the existing ones have ended.
 
-        Without another backend, waiting would only prolong the outage, so it takes the label ``overswarm.grace``.
+        Without another backend, waiting would only prolong the outage. In that case, wait only if
+        the label ``overswarm.grace`` is set.
         """
         container_id, timing = self._id, self._timing
         attachments = self._networks.attachments(container_id)
@@ -386,14 +404,17 @@ class ServiceTask:
 
     @property
     def _grace(self) -> float:
-        """Seconds between SIGTERM and SIGKILL. Commands have no stop grace period, only the label."""
+        """Seconds between SIGTERM and SIGKILL.
+
+        Host commands have no stop grace period, so only ``overswarm.grace`` changes this for them.
+        """
         for grace in (self.container.grace, spec.balancing_options(self.task).grace):
             if grace is not None:
                 return float(grace)
         return self._timing.grace
 
     async def _disconnect(self) -> None:
-        """Give back what an ended command does not need; its log stays until managers remove the task."""
+        """Release the network resources of an exited container, but keep its log."""
         await self._networks.detach_container(self._id)
         await self.container.disconnect()
         self._networks.clients.remove_task(self.task.id)
@@ -406,7 +427,7 @@ class ServiceTask:
         self._networks.clients.remove_task(self.task.id)
 
     def report_container(self) -> None:
-        """Report that the command runs, or how it has ended."""
+        """Report to the managers that the container is running, or how it has exited."""
         observed = self.container.observed
         if observed is None or observed.state is State.CREATED:
             return

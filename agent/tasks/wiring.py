@@ -1,7 +1,8 @@
 """Connects the container of an image task to the task's networks.
 
-The engine does it, through the same plugin as for ``docker run``: the container is created on the engine's copies of the
-networks, and the plugin recognises it while it starts (:mod:`agent.networks.expected`).
+The engine does it, through the same plugin as for ``docker run``: the container is created on the
+engine's copies of the networks, and the plugin recognises it while it starts
+(:mod:`agent.networks.expected`).
 """
 
 from __future__ import annotations
@@ -31,14 +32,14 @@ from swarm.settings.policy import OUTBOUND
 from swarm.util.ip import parse_interface
 
 SETTLE_SECONDS: Final = 30.0
-"""Longest time from the start of a container until all its interfaces are configured."""
+"""Timeout for configuring all interfaces of a container after it has started."""
 
 
 class Wiring:
-    """The networks of one task's container in Docker."""
+    """Connects one task's Docker container to its networks."""
 
     is_adopted = False
-    """The task comes from Docker's swarm mode, and keeps the MAC addresses that it had there."""
+    """Whether the task came from Docker's swarm mode, and so must keep its MAC addresses."""
 
     _engine_routes_ipv6 = False
 
@@ -51,7 +52,10 @@ class Wiring:
 
     @property
     def _bypassed(self) -> NetworkAttachment | None:
-        """The ingress network, if the agent connects it and not the engine; see :data:`INGRESS_INTERFACE`."""
+        """The task's ingress attachment if the agent connects it without the engine, or None.
+
+        See :data:`INGRESS_INTERFACE`.
+        """
         overlays = endpoints.overlays(self._task)
         return overlays[-1] if len(overlays) > 1 and overlays[-1].network.spec.ingress else None
 
@@ -65,9 +69,12 @@ class Wiring:
     def _gateway(self) -> NetworkAttachment | None:
         """The network through which the agent provides outbound access, if the engine cannot.
 
-        Docker's gateway bridge has no IPv6, and no engine connects a container that it sees on internal networks only.
-        Nor do engines follow the host's addresses for a port that is published on some of them, and outbound rules
-        recognise a container by our interface.
+        The agent takes over in these cases:
+
+        - The task needs IPv6, which Docker's gateway bridge lacks.
+        - The engine sees only internal networks, and so provides no gateway.
+        - A port is published on only some of the host's addresses, which engines do not track.
+        - The task has outbound rules, which recognise a container by the agent's interface.
         """
         external = [each for each in self._through_engine if not each.network.spec.internal]
         if not external:
@@ -82,7 +89,7 @@ class Wiring:
         return next((each for each in external if overlay_network(each.network).has_ipv6), None)
 
     async def prepare(self, container: specs_pb2.ContainerSpec) -> NetworkSettings:  # noqa: ARG002
-        """Create what the engine needs, and return the network settings for the container."""
+        """Create the task's networks in the engine, and return the container's settings."""
         if not self._task.networks:
             return NetworkSettings()
         plugins = self._host.plugins
@@ -113,14 +120,17 @@ class Wiring:
         }
 
     async def add_networks(self, container_id: str, settings: NetworkSettings) -> None:
-        """Add the networks after the first to a new container; older engines take only one at creation."""
+        """Connect a new container to all of its networks after the first.
+
+        Older engines accept only one network when they create a container.
+        """
         for name, endpoint in list(settings.endpoints.items())[1:]:
             await self._connect(container_id, name, endpoint)
 
     async def adopt(
         self, container_id: str, container: specs_pb2.ContainerSpec, connected: Collection[str]
     ) -> None:
-        """Connect a running container that Docker's swarm mode has left, except to the ``connected`` networks."""
+        """Connect a running container left by Docker's swarm mode to the networks it lacks."""
         settings = await self.prepare(container)
         async with self.starting(container_id, container):
             for name, endpoint in settings.endpoints.items():
@@ -141,7 +151,10 @@ class Wiring:
     async def starting(
         self, container_id: str, container: specs_pb2.ContainerSpec
     ) -> AsyncIterator[None]:
-        """Connect a container that is started in the block; all its endpoints work when the block has ended."""
+        """Connect a container that is started inside the ``with`` block.
+
+        All of its endpoints work once the block has exited.
+        """
         with self.expecting(container_id, container):
             yield
             await self.complete(container_id)
@@ -149,13 +162,13 @@ class Wiring:
     def expecting(
         self, container_id: str, container: specs_pb2.ContainerSpec
     ) -> contextlib.AbstractContextManager[None]:
-        """Give the container the task's addresses whenever the engine starts it in the block."""
+        """Return a context in which the container gets the task's addresses on every start."""
         gateway, wanted = self._gateway, self._endpoints(container_id, container)
         adapted = [self._for_engine(endpoint, gateway) for endpoint in wanted]
         return self._networks.expected.expecting(container_id, adapted)
 
     async def complete(self, container_id: str) -> None:
-        """Add what the engine does not provide to an expected container that has started."""
+        """Give a started container the interfaces and ports that the engine does not set up."""
         await self._settled(container_id)
         await self._networks.attach_expected(container_id)
         ports = spec.published_ports(self._task, PublishMode.HOST)
@@ -191,11 +204,11 @@ class Wiring:
             )
 
     async def refresh(self) -> None:
-        """Have the engine know the networks that this node's tasks need now."""
+        """Update the engine's networks to match the current tasks of this node."""
         self._host.plugins.tasks_changed()
 
     async def remove(self) -> None:
-        """Remove what :meth:`prepare` has created, unless other tasks need it."""
-        # Release 0.1.0 has kept a namespace for Docker's tasks, too.
+        """Remove the task's namespace, and any engine networks that no other task needs."""
+        # Compatibility with 0.1: it also created a namespace for tasks that run in Docker.
         await asyncio.to_thread(self._namespaces.remove, self._key)
         await self.refresh()
