@@ -114,7 +114,8 @@ class AdoptedContainer(ImageContainer):
         self._is_outdated = self._was_healthy = False
         self._wiring.is_adopted = True
         old_id = self._id
-        _reuse_anonymous_volumes(self._spec, (await self._call("GET", "json"))["Mounts"])
+        description = await self._call("GET", "json")
+        _reuse_anonymous_volumes(self._spec, description["Mounts"])
         await self._delete_spare()  # it may lack some of its networks
         try:
             await self._create()
@@ -150,11 +151,10 @@ class AdoptedContainer(ImageContainer):
 def _reuse_anonymous_volumes(spec: specs_pb2.ContainerSpec, mounts: list[dict[str, Any]]) -> None:
     """Add an old container's anonymous volumes to the spec of its replacement, by name."""
     named = {mount.target for mount in spec.mounts if mount.source}
-    volumes = {
-        mount["Destination"]: mount["Name"]
-        for mount in mounts
-        if mount["Type"] == "volume" and mount["Destination"] not in named
-    }
+    volumes = {}
+    for old_mount in mounts:
+        if old_mount["Type"] == "volume" and old_mount["Destination"] not in named:
+            volumes[old_mount["Destination"]] = old_mount["Name"]
     for mount in spec.mounts:
         mount.source = volumes.pop(mount.target, mount.source)
     for target, name in volumes.items():

@@ -62,7 +62,9 @@ class DeviceWatcher:
             if not was_cut:
                 log.warning("devices.too_many", advice="name fewer in allow-devices")
         labels = {devices.DEVICES: paths} if paths else {}
-        return labels | ({devices.PRIVILEGED: "true"} if self._settings.allow_privileged else {})
+        if self._settings.allow_privileged:
+            labels[devices.PRIVILEGED] = "true"
+        return labels
 
 
 async def check_offered(settings: Options, task: Task) -> None:
@@ -71,8 +73,10 @@ async def check_offered(settings: Options, task: Task) -> None:
     The node checks this itself instead of trusting the managers.
     """
     access = devices.parse(task.service_annotations.labels)
-    found = await asyncio.to_thread(find_devices, settings.allow_devices) if access.devices else ()
-    if reason := access.why_refused(found, privileged=settings.allow_privileged):
+    offered: set[str] = set()
+    if access.devices:
+        offered = await asyncio.to_thread(find_devices, settings.allow_devices)
+    if reason := access.why_refused(offered, privileged=settings.allow_privileged):
         raise PermissionDeniedError(f"this node {reason}")
 
 
@@ -82,9 +86,12 @@ def find_devices(patterns: Iterable[str]) -> set[str]:
     Matching directories are searched recursively. The result includes symbolic links to devices,
     and directories that contain devices.
     """
-    matches = (Path(each) for pattern in patterns for each in glob.iglob(pattern))  # noqa: PTH207
-    found = (str(path) for match in matches for path in _walk(match))
-    return {path for path in found if path.isascii() and devices.is_path(path) and path != "/dev"}
+    paths: set[str] = set()
+    for pattern in patterns:
+        for match in glob.iglob(pattern):  # noqa: PTH207
+            paths.update(str(path) for path in _walk(Path(match)))
+    paths.discard("/dev")
+    return {path for path in paths if path.isascii() and devices.is_path(path)}
 
 
 def _walk(path: Path) -> Iterator[Path]:
@@ -94,9 +101,11 @@ def _walk(path: Path) -> Iterator[Path]:
         if stat.S_IFMT(os.stat(path).st_mode) in {stat.S_IFCHR, stat.S_IFBLK}:  # noqa: PTH116
             yield path
         elif not path.is_symlink():
-            inside = [found for child in path.iterdir() for found in _walk(child)]
+            inside: list[Path] = []
+            for child in path.iterdir():
+                inside.extend(_walk(child))
             yield from inside
-            if not all(each.is_symlink() for each in inside):  # engines leave out links
+            if not all(entry.is_symlink() for entry in inside):  # engines leave out links
                 yield path
     except OSError:
         return  # it is another kind of file, or has just disappeared

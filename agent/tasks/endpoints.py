@@ -27,8 +27,8 @@ def overlays(task: Task) -> list[NetworkAttachment]:
     """
     if len(task.networks) > MAX_NETWORKS:
         raise InvalidArgumentError(f"a task can be on at most {MAX_NETWORKS} networks")
-    found = (assigned for assigned in task.networks if is_overlay(assigned.network))
-    return sorted(found, key=lambda assigned: assigned.network.spec.ingress)
+    attachments = (assigned for assigned in task.networks if is_overlay(assigned.network))
+    return sorted(attachments, key=lambda assigned: assigned.network.spec.ingress)
 
 
 def own_addresses(task: Task) -> list[str]:
@@ -38,11 +38,12 @@ def own_addresses(task: Task) -> list[str]:
     """
     networks = overlays(task)
     shared = [assigned for assigned in networks if not assigned.network.spec.ingress]
-    return [
-        address.partition("/")[0]
-        for assigned in shared or networks
-        for address in allocated_addresses(assigned)
-    ]
+    ips = []
+    for assigned in shared or networks:
+        for address in allocated_addresses(assigned):
+            ip, _, _ = address.partition("/")
+            ips.append(ip)
+    return ips
 
 
 def task_endpoints(
@@ -50,24 +51,21 @@ def task_endpoints(
 ) -> list[TaskEndpoint]:
     """Build a task's endpoints. The caller adds the network namespace and outbound access."""
     limits = {key: text for key, text in task.service_annotations.labels.items() if key == OUTBOUND}
-    return [
-        TaskEndpoint(
-            task_id=task.id,
-            assigned=assigned,
-            request=AttachRequest(
-                target=assigned.network.id,
-                container_id=container_id,
-                container_name=container_name(task),
-                netns="",
-                aliases=(hostname,) if hostname else (),
-                outbound=False,
-                upstreams=tuple(name_servers),
-                service=spec.service_config(task, assigned),
-                labels=limits,
-            ),
+    endpoints = []
+    for assigned in overlays(task):
+        request = AttachRequest(
+            target=assigned.network.id,
+            container_id=container_id,
+            container_name=container_name(task),
+            netns="",
+            aliases=(hostname,) if hostname else (),
+            outbound=False,
+            upstreams=tuple(name_servers),
+            service=spec.service_config(task, assigned),
+            labels=limits,
         )
-        for assigned in overlays(task)
-    ]
+        endpoints.append(TaskEndpoint(task_id=task.id, assigned=assigned, request=request))
+    return endpoints
 
 
 async def connect_namespace(
@@ -84,5 +82,8 @@ async def connect_namespace(
     for endpoint in endpoints:
         request = replace(endpoint.request, netns=netns, outbound=True)
         await networks.attach_task(request, task.id, endpoint.assigned)
-    if endpoints and (ports := spec.published_ports(task, PublishMode.HOST)):
+    if not endpoints:
+        return
+    ports = spec.published_ports(task, PublishMode.HOST)
+    if ports:
         await networks.publish(endpoints[0].request.container_id, ports)

@@ -40,7 +40,8 @@ async def execute(engine: Adapter, container_id: str, command: Command) -> Comma
     start: dict[str, Any] = {"Tty": command.tty}
     has_size = command.tty and all(command.size)
     if has_size:  # for Docker from API 1.42 on, and for Podman
-        start |= {"ConsoleSize": list(command.size), "h": command.size[0], "w": command.size[1]}
+        rows, columns = command.size
+        start |= {"ConsoleSize": [rows, columns], "h": rows, "w": columns}
     stream = await upgrade(engine.path, f"/exec/{exec_id}/start", start)
     session = _EngineExec(engine, container_id, exec_id, stream, tty=command.tty)
     try:
@@ -91,7 +92,8 @@ class _EngineExec(CommandSession):
             state = await self._state(_is_over)
         except SwarmError as error:
             raise UnavailableError(
-                f"the task or its container engine has stopped, so the result of the command is unknown: {error}"
+                "the task or its container engine has stopped,"
+                f" so the result of the command is unknown: {error}"
             ) from error
         return state["ExitCode"], was_in_time
 
@@ -126,7 +128,7 @@ class _EngineExec(CommandSession):
 
         Engines have no API for sending a signal to an executed command.
         """
-        state = await self._state(lambda it: it["Pid"] or it["ExitCode"] is not None)
+        state = await self._state(_has_started)
         if not state["Running"]:
             raise ProcessLookupError
         directory = self._engine.root / f"proc/{state['Pid']}"
@@ -143,7 +145,7 @@ class _EngineExec(CommandSession):
             if is_settled(state):
                 return state
             if now() > deadline:
-                raise UnavailableError("the engine does not report what became of it")
+                raise UnavailableError("the engine does not report the state of the command")
             await asyncio.sleep(POLL)
 
     async def __aexit__(self, *_: object) -> None:
@@ -152,6 +154,10 @@ class _EngineExec(CommandSession):
             await asyncio.gather(self._result, return_exceptions=True)
         finally:
             self._stream.close()
+
+
+def _has_started(state: Mapping[str, Any]) -> bool:
+    return bool(state["Pid"]) or state["ExitCode"] is not None
 
 
 def _is_over(state: Mapping[str, Any]) -> bool:

@@ -51,9 +51,13 @@ def _split_lines(data: bytes) -> tuple[list[tuple[str, bytes]], bytes]:
 
 def _parts(line: bytes) -> list[bytes]:
     """Split a long line into the parts that Docker stored, which all repeat its timestamp."""
-    if len(line) <= PART_BYTES or (time := _TIME.match(line)) is None:
+    if len(line) <= PART_BYTES:
         return [line]
-    return [time[0] + part for part in line.split(time[0])[1:]]
+    match = _TIME.match(line)
+    if match is None:
+        return [line]
+    timestamp = match.group()
+    return [timestamp + part for part in line.removeprefix(timestamp).split(timestamp)]
 
 
 class _Parser:

@@ -93,8 +93,8 @@ class _Stream:
         """Relay input and output until the manager has the result and closes the stream."""
         reading = asyncio.create_task(self._read(command))
         others = [
-            asyncio.create_task(self._reporting(work(command)))
-            for work in (self._write_output, self._write_input)
+            asyncio.create_task(self._reporting(self._write_output(command))),
+            asyncio.create_task(self._reporting(self._write_input(command))),
         ]
         try:
             await asyncio.wait([reading])
@@ -113,11 +113,13 @@ class _Stream:
             await self._reporting(self._take(request, command))
 
     async def _take(self, request: Any, command: CommandSession) -> None:
-        match kind := request.WhichOneof("kind"):
+        kind = request.WhichOneof("kind")
+        match kind:
             case "stdin" | "close_stdin":
                 if self._input.full():
                     raise InvalidArgumentError(
-                        f"the client sent more than {INPUT_WINDOW} messages without waiting for input_taken"
+                        f"the client sent more than {INPUT_WINDOW} messages"
+                        " without waiting for input_taken"
                     )
                 self._input.put_nowait(request.stdin if kind == "stdin" else None)
             case "resize":
@@ -138,9 +140,10 @@ class _Stream:
     async def _write_output(self, command: CommandSession) -> None:
         await self._send(StreamResponse(attached=True))
         async for stream, data in command:
-            await self._send(
-                StreamResponse(stderr=data) if stream == "stderr" else StreamResponse(stdout=data)
-            )
+            if stream == "stderr":
+                await self._send(StreamResponse(stderr=data))
+            else:
+                await self._send(StreamResponse(stdout=data))
         await self._send(StreamResponse(exit_code=command.exit_code or 0))
 
     async def _reporting(self, work: Awaitable[None]) -> None:

@@ -30,8 +30,12 @@ class Health:
         config, state = container["Config"], container["State"].get("Health") or {}
         check = config.get("Healthcheck") or {}
         kind, *words = check.get("Test") or ["NONE"]
-        shell = (config.get("Shell") or ["/bin/sh", "-c"]) if kind == "CMD-SHELL" else []
-        self.command: list[str] = [] if kind == "NONE" else [*shell, *words]
+        self.command: list[str] = words
+        if kind == "NONE":
+            self.command = []
+        elif kind == "CMD-SHELL":
+            shell = config.get("Shell") or ["/bin/sh", "-c"]
+            self.command = [*shell, *words]
         self.interval: float = check.get("Interval", 0) / 1e9 or DEFAULT_INTERVAL
         status = state.get("Status") or "none"
         self.is_healthy: bool = status in {"none", "healthy"}
@@ -72,16 +76,18 @@ class StartChecks:
 
     def _is_due(self, container: Mapping[str, Any]) -> bool:
         started = datetime.fromisoformat(container["State"]["StartedAt"]).timestamp()
-        return max(started, self._last_end) + self._interval <= time.time() < started + self._period
+        next_check = max(started, self._last_end) + self._interval
+        period_end = started + self._period
+        return next_check <= time.time() < period_end
 
     async def _start(self, engine: Engine, container: Mapping[str, Any]) -> None:
         request = {"Cmd": Health(container).command}
-        made = await engine.call("POST", f"/containers/{container['Id']}/exec", request)
-        await engine.call("POST", f"/exec/{made['Id']}/start", {"Detach": True})
-        self._exec_id = made["Id"]
+        created = await engine.call("POST", f"/containers/{container['Id']}/exec", request)
+        await engine.call("POST", f"/exec/{created['Id']}/start", {"Detach": True})
+        self._exec_id = created["Id"]
 
     async def _collect(self, engine: Engine) -> None:
-        found = await engine.call("GET", f"/exec/{self._exec_id}/json")
-        if not found["Running"] and found["ExitCode"] is not None:
+        state = await engine.call("GET", f"/exec/{self._exec_id}/json")
+        if not state["Running"] and state["ExitCode"] is not None:
             self._exec_id, self._last_end = "", time.time()
-            self._has_passed = found["ExitCode"] == 0
+            self._has_passed = state["ExitCode"] == 0

@@ -35,13 +35,13 @@ class ImageHost:
         """Return the tasks that have a container in the engine, reconstructed from its labels."""
         if not self.engine.can_run:
             return []
-        engine, nodes = await self.engine.require(), [self.node_id]
-        if (
-            self.former_nodes and not await engine.is_in_swarm_mode()
-        ):  # else it may be that node now
-            nodes += self.former_nodes
-        return [
-            labelled_task(container["Labels"])
-            for node_id in nodes
-            for container in await engine.containers(f"{NODE_LABEL}={node_id}")
-        ]
+        engine = await self.engine.require()
+        node_ids = [self.node_id]
+        # An engine in swarm mode may now be using one of the former IDs itself.
+        if self.former_nodes and not await engine.is_in_swarm_mode():
+            node_ids += self.former_nodes
+        tasks: list[Task] = []
+        for node_id in node_ids:
+            containers = await engine.containers(f"{NODE_LABEL}={node_id}")
+            tasks.extend(labelled_task(container["Labels"]) for container in containers)
+        return tasks

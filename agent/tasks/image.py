@@ -118,13 +118,20 @@ class ImageContainer:
         It is created lazily, because the kind of engine is unknown until the engine has responded.
         """
         is_podman = self._engine.last is not None and self._engine.last.version.podman
-        return (PodmanWiring if is_podman else Wiring)(self._host, self._task)
+        if is_podman:
+            return PodmanWiring(self._host, self._task)
+        return Wiring(self._host, self._task)
 
     def _read_file(self, kind: str, file_id: str) -> bytes | None:
         """Return the content of a secret or config, with any template expanded."""
         session = self._host.session
         if (file := session.file(kind, file_id)) is None:
             return None
+
+        def read_included(included_kind: str, included_id: str) -> bytes | None:
+            included = session.file(included_kind, included_id)
+            return None if included is None else included.data
+
         return expand_payload(
             file.data,
             file.templating,
@@ -132,7 +139,7 @@ class ImageContainer:
             spec=specs.container_of(self._task.spec),
             task=self._task,
             node=image_spec.node_description(self._host.settings.node_name),
-            read=lambda *key: included.data if (included := session.file(*key)) else None,
+            read=read_included,
         )
 
     @property
@@ -155,18 +162,18 @@ class ImageContainer:
             self.observed = self._leftover if self._pause_id else None
             return self.observed
         try:
-            found = await self._call("GET", "json")
+            description = await self._call("GET", "json")
         except EngineError as error:
             if error.code != NOT_FOUND:
                 raise
             self.observed = self._leftover  # somebody has removed it
             return self.observed
-        self._restarts.note(found["State"])
-        health, self._finished_at = Health(found), found["State"].get("FinishedAt", "")
+        self._restarts.note(description["State"])
+        health, self._finished_at = Health(description), description["State"].get("FinishedAt", "")
         self._health_interval = max(health.interval, MIN_HEALTH_INTERVAL) if health.command else 0
-        observed = _observed(found, health)
+        observed = _observed(description, health)
         if observed.state is State.RUNNING and not observed.healthy and not observed.unhealthy:
-            observed = replace(observed, healthy=await self._has_passed_start_check(found))
+            observed = replace(observed, healthy=await self._has_passed_start_check(description))
         self.observed = observed
         return observed
 
@@ -176,11 +183,11 @@ class ImageContainer:
         interval, period = check.start_interval.ToNanoseconds(), check.start_period.ToNanoseconds()
         return StartChecks(interval / 1e9, period / 1e9) if interval and period else None
 
-    async def _has_passed_start_check(self, found: Mapping[str, Any]) -> bool:
+    async def _has_passed_start_check(self, description: Mapping[str, Any]) -> bool:
         engine = await self._engine.require()
         if self._start_checks is None or engine.version.has_start_interval:
             return False
-        return await self._start_checks.have_passed(engine.api, found)
+        return await self._start_checks.have_passed(engine.api, description)
 
     @property
     def _leftover(self) -> Observed:
@@ -221,10 +228,14 @@ class ImageContainer:
         :meth:`guard` limits the wait for the engine.
         """
         for attempt in range(MAX_OUTAGES):
-            await (self._engine.up() if attempt else self._engine.require())
+            if attempt == 0:
+                await self._engine.require()
+            else:
+                await self._engine.up()
+                step = again
             before = self._engine.state.value
             try:
-                return await (again if attempt else step)()
+                return await step()
             except UnavailableError:
                 if not await self._has_failed_since(before):
                     raise
@@ -253,8 +264,9 @@ class ImageContainer:
         network = await self._wiring.prepare(self._spec)
         secrets = {}
         if self._spec.secrets or self._spec.configs:
+            users, groups = await engine.id_maps()
             secrets = await asyncio.to_thread(
-                self._secrets.write, self._spec, *await engine.id_maps(), engine.root
+                self._secrets.write, self._spec, users, groups, engine.root
             )
         request = image_spec.container_request(
             self._task,
@@ -299,7 +311,7 @@ class ImageContainer:
     async def _start(self) -> None:
         # An earlier agent, with other settings, may have created the container.
         await check_offered(self._host.settings, self._task)
-        with self._host.networks.preparing(each.network for each in overlays(self._task)):
+        with self._host.networks.preparing(assigned.network for assigned in overlays(self._task)):
             async with self._wiring.starting(self._id, self._spec):
                 await self._call("POST", "start", timeout=CREATE_TIMEOUT)
 
@@ -330,7 +342,10 @@ class ImageContainer:
                 self._wiring.expecting(self._id, self._spec),
             )
         with self._engine.events(self._id) as events:
-            while (observed := await self._observe_run()) and not observed.state.over:
+            while True:
+                observed = await self._observe_run()
+                if observed is None or observed.state.over:
+                    break
                 engine = await self._engine.up()
                 self._guard.note_process(engine.root, observed.pid, self._id)
                 if observed.unhealthy or (observed.healthy and until_healthy):
@@ -373,9 +388,8 @@ class ImageContainer:
         if not self._id:
             return
         if self._restarts.may_return:
-            await self.observe(
-                patient=True
-            )  # it may have been last seen in the middle of a restart
+            # The last observation may date from the middle of a restart.
+            await self.observe(patient=True)
         seconds = max(round(grace), 0)
         while self.observed is None or not self.observed.state.over:
             await self._engine.up()
@@ -412,11 +426,10 @@ class ImageContainer:
             try:
                 async for lines in self._read_log(options):
                     last = lines[-1].seconds, lines[-1].nanos
-                    yield (
-                        [line for line in lines if (line.seconds, line.nanos) > known]
-                        if known
-                        else lines
-                    )
+                    if known:  # skip the lines that were sent before the restart
+                        yield [line for line in lines if (line.seconds, line.nanos) > known]
+                    else:
+                        yield lines
             except UnavailableError:
                 if not options.follow:
                     raise
@@ -485,23 +498,25 @@ class ImageContainer:
         return await self._engine.call(method, f"/containers/{self._id}/{action}", **options)
 
 
-def _observed(found: Mapping[str, Any], health: Health) -> Observed:
+def _observed(description: Mapping[str, Any], health: Health) -> Observed:
     """Convert the engine's description of a container into a state snapshot."""
-    state = found["State"]
+    state = description["State"]
     code = state["ExitCode"]
     message = state.get("Error") or ""
     if state.get("OOMKilled"):
         message = f"task: non-zero exit ({code}): out of memory"
-    over = _STATES.get(state["Status"], State.RUNNING).over
+    container_state = _STATES.get(state["Status"], State.RUNNING)
+    # A container that failed to start has an exit code, although it is still "created".
+    has_exit_code = container_state.over or bool(code)
     return Observed(
-        state=_STATES.get(state["Status"], State.RUNNING),
-        container_id=found["Id"],
+        state=container_state,
+        container_id=description["Id"],
         pid=state["Pid"],
-        exit_code=code if over else code or None,  # one that could not start is still "created"
+        exit_code=code if has_exit_code else None,
         message=message,
         healthy=health.is_healthy,
         unhealthy=health.has_failed,
-        ports=tuple(_ports(found["NetworkSettings"].get("Ports") or {})),
+        ports=tuple(_ports(description["NetworkSettings"].get("Ports") or {})),
     )
 
 
@@ -509,7 +524,7 @@ def _ports(bindings: Mapping[str, Any]) -> Iterator[PortConfig]:
     """Yield the ports that the engine publishes, merging their IPv4 and IPv6 bindings."""
     for target, hosts in bindings.items():
         number, _, protocol = target.partition("/")
-        for published in {each["HostPort"] for each in hosts or ()}:
+        for published in {binding["HostPort"] for binding in hosts or ()}:
             yield PortConfig(
                 protocol=PortProtocol[protocol.upper()],
                 target_port=int(number),

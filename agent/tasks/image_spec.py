@@ -25,13 +25,11 @@ from swarm.settings import devices
 CPU_PERIOD: Final = 100_000
 """The scheduler period to which a container's CPU quota applies, in microseconds."""
 
+# The first Docker API versions that support these mount options. Older engines silently ignore
+# them, and would mount something other than what the user asked for.
 _SUBPATH_SINCE: Final = (1, 45)
 _FORCE_RECURSIVE_SINCE: Final = (1, 44)
 _TMPFS_OPTIONS_SINCE: Final = (1, 46)
-"""API versions.
-
-Older engines ignore these fields, which would mount something else than the user asked for.
-"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,8 +114,9 @@ def check_supported(task: Task, spec: specs_pb2.ContainerSpec, engine: EngineVer
             ),
         ):
             if used and (engine.podman or engine.api < since):
+                major, minor = since
                 raise UnimplementedError(
-                    f"{mount.target}: {option} needs Docker with API {since[0]}.{since[1]} on this node"
+                    f"{mount.target}: {option} needs Docker with API {major}.{minor} on this node"
                 )
         if engine.podman and not mount.source and (volume.driver_config.options or volume.no_copy):
             raise UnimplementedError(
@@ -157,15 +156,12 @@ def container_request(
     Args:
         task: the task.
         spec: from :func:`container_spec`.
-        engine: that gets the request.
+        engine: the version of the engine that receives the request.
         network: how the container is connected.
         secrets: the files of secrets and configs, by their path in the container.
     """
     ports = _host_ports(task) if network.publishes else {}
-    # Podman ignores NoCopy in a mount, but not in a bind.
-    uncopied = [each for each in spec.mounts if engine.podman and each.volume_options.no_copy]
-    # Only a bind can ask for an SELinux label, but its syntax allows no colon.
-    unlabelled = {target: path for target, path in secrets.items() if ":" in target}
+    binds, mounts = _binds_and_mounts(spec, engine, secrets)
     dns = spec.dns_config
     request: dict[str, Any] = {
         "Image": spec.image,
@@ -181,25 +177,8 @@ def container_request(
         "HostConfig": {
             "NetworkMode": network.mode,
             "PortBindings": ports,
-            "Binds": [
-                # With SELinux, Z gives a file the label of this container alone.
-                *(
-                    f"{path}:{target}:ro,Z"
-                    for target, path in secrets.items()
-                    if target not in unlabelled
-                ),
-                *(
-                    f"{m.source}:{m.target}:nocopy,{'ro' if m.read_only else 'rw'}"
-                    for m in uncopied
-                ),
-            ],
-            "Mounts": [
-                *(to_json(mount) for mount in spec.mounts if mount not in uncopied),
-                *(
-                    {"Type": "bind", "Source": str(path), "Target": target, "ReadOnly": True}
-                    for target, path in unlabelled.items()
-                ),
-            ],
+            "Binds": binds,
+            "Mounts": mounts,
             "ReadonlyRootfs": spec.read_only,
             "GroupAdd": list(spec.groups),
             "CapAdd": list(spec.capability_add),
@@ -207,11 +186,7 @@ def container_request(
             "OomScoreAdj": spec.oom_score_adj,
             "SecurityOpt": _security_options(spec.privileges),
             "Sysctls": dict(spec.sysctls),
-            "ExtraHosts": [
-                f"{name}:{words[0]}"
-                for words in map(str.split, (*spec.hosts, *network.hosts))
-                for name in words[1:]
-            ],
+            "ExtraHosts": _extra_hosts([*spec.hosts, *network.hosts]),
             "Dns": [network.name_server] if network.name_server else list(dns.nameservers),
             "DnsSearch": list(dns.search),
             "DnsOptions": list(dns.options),
@@ -235,6 +210,41 @@ def container_request(
     return request
 
 
+def _binds_and_mounts(
+    spec: specs_pb2.ContainerSpec, engine: EngineVersion, secrets: Mapping[str, Path]
+) -> tuple[list[str], list[Any]]:
+    """Return the engine's ``Binds`` and ``Mounts`` for a container's volumes and secrets."""
+    binds = []
+    secret_mounts = []
+    for target, path in secrets.items():
+        # Only a bind can request an SELinux label, but its syntax allows no colon.
+        if ":" in target:
+            secret_mounts.append(
+                {"Type": "bind", "Source": str(path), "Target": target, "ReadOnly": True}
+            )
+        else:
+            binds.append(f"{path}:{target}:ro,Z")  # Z labels the file for this container only
+    mounts = []
+    for mount in spec.mounts:
+        # Podman ignores NoCopy in a mount, but not in a bind.
+        if engine.podman and mount.volume_options.no_copy:
+            access = "ro" if mount.read_only else "rw"
+            binds.append(f"{mount.source}:{mount.target}:nocopy,{access}")
+        else:
+            mounts.append(to_json(mount))
+    return binds, [*mounts, *secret_mounts]
+
+
+def _extra_hosts(lines: list[str]) -> list[str]:
+    """Convert lines of ``/etc/hosts`` into the engine's ``NAME:ADDRESS`` entries."""
+    entries: list[str] = []
+    for line in lines:
+        if line.strip():
+            address, *names = line.split()
+            entries.extend(f"{name}:{address}" for name in names)
+    return entries
+
+
 def _limits(task: Task, spec: specs_pb2.ContainerSpec) -> dict[str, Any]:
     """Return a container's resource limits. Unset limits are left to the engine's defaults."""
     needs = specs.resources_of(task.spec)
@@ -253,7 +263,7 @@ def _limits(task: Task, spec: specs_pb2.ContainerSpec) -> dict[str, Any]:
     if spec.pids_limit > 0:
         limits["PidsLimit"] = spec.pids_limit
     if spec.ulimits:
-        limits["Ulimits"] = [to_json(each) for each in spec.ulimits]
+        limits["Ulimits"] = [to_json(ulimit) for ulimit in spec.ulimits]
     return limits
 
 
@@ -275,13 +285,10 @@ def _security_options(privileges: specs_pb2.Privileges) -> list[str]:
     linux = privileges.selinux_context
     if linux.disable:
         options.append("label=disable")
-    options += [
-        f"label={key}:{value}"
-        for key, value in (
-            ("user", linux.user), ("role", linux.role), ("type", linux.type), ("level", linux.level)
-        )
-        if value
-    ]  # fmt: skip
+    context = {"user": linux.user, "role": linux.role, "type": linux.type, "level": linux.level}
+    for key, value in context.items():
+        if value:
+            options.append(f"label={key}:{value}")
     match privileges.seccomp.mode:
         case specs_pb2.SECCOMP_MODE_UNCONFINED:
             options.append("seccomp=unconfined")

@@ -32,7 +32,7 @@ class PodmanWiring(Wiring):
     async def prepare(self, container: specs_pb2.ContainerSpec) -> NetworkSettings:
         if not self._task.networks:
             return NetworkSettings()
-        names = [each.network.spec.annotations.name for each in self._through_engine]
+        names = [assigned.network.spec.annotations.name for assigned in self._through_engine]
         for assigned, name in zip(self._through_engine, names, strict=True):
             if assigned.driver_attachment_opts:
                 raise UnimplementedError(
@@ -68,10 +68,10 @@ class PodmanWiring(Wiring):
 
     async def _has_plugin(self, name: str) -> bool:
         try:
-            found = await self._host.engine.call("GET", f"/networks/{quote(name, safe='')}")
+            network = await self._host.engine.call("GET", f"/networks/{quote(name, safe='')}")
         except EngineError:
             return False
-        return bool(found["Driver"] == NAME)
+        return bool(network["Driver"] == NAME)
 
     @contextlib.asynccontextmanager
     async def starting(
@@ -86,6 +86,9 @@ class PodmanWiring(Wiring):
                 yield
 
     async def refresh(self) -> None:
-        tasks = (task for task in self._host.session.tasks() if task.spec.container)
-        used = {each.network.id: each.network for t in tasks for each in endpoints.overlays(t)}
+        used = {}
+        for task in self._host.session.tasks():
+            if task.spec.container:
+                for assigned in endpoints.overlays(task):
+                    used[assigned.network.id] = assigned.network
         await self._host.plugins.provide_cni(list(used.values()))

@@ -19,9 +19,13 @@ from swarm.model import Task
 
 def found_tasks(runtime: Runtime) -> list[Task]:
     """Return the tasks that have a container in the runtime, reconstructed from its labels."""
-    labelled = {each.spec.id: spec.labelled_task(each.spec.labels) for each in runtime.list()}
-    # A user can set the label, but not the id.
-    return [task for key, task in labelled.items() if key == spec.workload_id(task.id)]
+    tasks = []
+    for container in runtime.list():
+        task = spec.labelled_task(container.spec.labels)
+        # A user can set a container's labels, but not its ID.
+        if container.spec.id == spec.workload_id(task.id):
+            tasks.append(task)
+    return tasks
 
 
 class ProcessContainer:

@@ -79,7 +79,7 @@ class TaskRunner:
         self._is_leaving = True
         for run in self._runs:
             run.cancel()
-        for task, has_image in await self._found():
+        for task, has_image in await self._existing_tasks():
             await self._service_task(task, has_image=has_image).delete()
         remove_others(self._host.settings.run_dir, ())
 
@@ -104,11 +104,12 @@ class TaskRunner:
 
         Following the log of an unstarted container would end at once.
         """
-        return [
-            (each.task, each.container)
-            for each in self._tasks.values()
-            if each.container.observed and each.container.observed.state is not State.CREATED
-        ]
+        started = []
+        for service_task in self._tasks.values():
+            observed = service_task.container.observed
+            if observed is not None and observed.state is not State.CREATED:
+                started.append((service_task.task, service_task.container))
+        return started
 
     async def _exec(self, task_id: str, command: Command) -> CommandSession:
         if not self._host.settings.service_exec:
@@ -117,7 +118,9 @@ class TaskRunner:
             )
         await self._adopted.until(lambda: task_id in self._tasks, ADOPT_SECONDS)
         known = self._tasks.get(task_id)
-        observed = known and (known.container.observed or await known.container.observe())
+        observed = None
+        if known is not None:
+            observed = known.container.observed or await known.container.observe()
         if not known or not observed or observed.state.over:
             raise PreconditionError("the task is not running")
         return await known.container.exec(command)
@@ -128,7 +131,7 @@ class TaskRunner:
         await session.changes.until(lambda: session.has_all_tasks)
         while True:
             seen = engine.value
-            for task, has_image in await self._found():
+            for task, has_image in await self._existing_tasks():
                 is_orphan = task.id not in self._tasks and session.task(task.id) is None
                 if is_orphan and not self._is_leaving:
                     log.info("task.orphaned", task=task.id)
@@ -142,14 +145,14 @@ class TaskRunner:
                     self._host.networks.clients.keep_tasks(known)
                 await engine.changed(CLEANUP_SECONDS)
 
-    async def _found(self) -> list[tuple[Task, bool]]:
+    async def _existing_tasks(self) -> list[tuple[Task, bool]]:
         """Return the tasks that have a container on this host, as (task, has_image) pairs."""
-        found = [(task, False) for task in found_tasks(self._runtime)]
+        tasks = [(task, False) for task in found_tasks(self._runtime)]
         try:
-            found += [(task, True) for task in await self._host.found_tasks()]
+            tasks += [(task, True) for task in await self._host.found_tasks()]
         except SwarmError as error:
             log.warning("tasks.unknown", reason=str(error))
-        return found
+        return tasks
 
     def _service_task(self, task: Task, *, has_image: bool) -> ServiceTask:
         container: TaskContainer = ProcessContainer(self._runtime, self._host.networks, task)
@@ -158,8 +161,10 @@ class TaskRunner:
             from agent.tasks.adoption import AdoptedContainer
             from agent.tasks.image import ImageContainer
 
-            is_new = task.status.state is TaskState.ASSIGNED
-            container = (ImageContainer if is_new else AdoptedContainer)(self._host, task)
+            if task.status.state is TaskState.ASSIGNED:
+                container = ImageContainer(self._host, task)
+            else:
+                container = AdoptedContainer(self._host, task)
         return ServiceTask(
             task,
             session=self._session,

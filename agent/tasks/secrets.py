@@ -66,7 +66,7 @@ class TaskFiles:
         """
         self._create_directory(engine_root)
         os.chown(self._directory, users.on_host(0), groups.on_host(0))  # that user mounts the files
-        found = {}
+        host_paths = {}
         for number, (kind, file_id, name, target) in enumerate(_references(spec)):
             try:
                 data = self._read(kind, file_id)
@@ -76,16 +76,16 @@ class TaskFiles:
                 raise PreconditionError(f"{kind} {name} is not available on this node")
             path = self._directory / str(number)
             path.unlink(missing_ok=True)
-            with os.fdopen(
-                os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb"
-            ) as file:
+            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            with os.fdopen(descriptor, "wb") as file:
                 file.write(data)
-                os.fchown(
-                    file.fileno(), users.on_host(_id(target.uid)), groups.on_host(_id(target.gid))
-                )
-                os.fchmod(file.fileno(), target.mode & 0o777)
-            found[str((SECRETS if kind == "secret" else PurePosixPath("/")) / target.name)] = path
-        return found
+                uid = users.on_host(_parse_owner(target.uid))
+                gid = groups.on_host(_parse_owner(target.gid))
+                os.fchown(descriptor, uid, gid)
+                os.fchmod(descriptor, target.mode & 0o777)
+            base = SECRETS if kind == "secret" else PurePosixPath("/")
+            host_paths[str(base / target.name)] = path
+        return host_paths
 
     def remove(self) -> None:
         _remove(self._run_dir, lambda key: key == self._directory.name)
@@ -143,7 +143,7 @@ def _references(
         yield "config", config.config_id, config.config_name, config.file
 
 
-def _id(text: str) -> int:
+def _parse_owner(text: str) -> int:
     """Parse a numeric user or group ID. Names are refused, as only the image defines them."""
     if text and not (text.isdecimal() and len(text) <= 20 and int(text) <= MAX_ID):
         raise InvalidArgumentError(

@@ -68,7 +68,8 @@ def workload_spec(task: Task, created_at: float) -> ContainerSpec:
         raise InvalidArgumentError("the task has neither an image nor a command")
     if generic.kind != PROCESS_KIND:
         raise UnimplementedError(
-            f"this node has no runtime {generic.kind!r:.80}, only the generic runtime {PROCESS_KIND!r}"
+            f"this node has no runtime {generic.kind!r:.80},"
+            f" only the generic runtime {PROCESS_KIND!r}"
         )
     process = _process(generic.payload or b"")
     needs = specs.parse(types_pb2.ResourceRequirements(), task.spec.resources)
@@ -112,25 +113,31 @@ def resource_variables(task: Task) -> list[str]:
     """
     values: dict[str, list[str]] = {}
     for resource in specs.assigned_resources_of(task):
-        if (found := resource.named_resource_spec or resource.discrete_resource_spec) is not None:
-            values.setdefault(found.kind.upper(), []).append(str(found.value))
-    return [f"DOCKER_RESOURCE_{kind}={','.join(each)}" for kind, each in values.items()]
+        if (
+            assigned := resource.named_resource_spec or resource.discrete_resource_spec
+        ) is not None:
+            values.setdefault(assigned.kind.upper(), []).append(str(assigned.value))
+    return [f"DOCKER_RESOURCE_{kind}={','.join(items)}" for kind, items in values.items()]
 
 
 def published_ports(task: Task, mode: PublishMode) -> tuple[str, ...]:
     """Return a task's ports in one publish mode, as ``[PREFIXES:]PUBLISHED:TARGET/PROTOCOL``."""
-    return tuple(
-        (f"{','.join(map(str, prefixes))}:" if prefixes else "")
-        + f"{port.published_port}:{port.target_port}/{port.protocol.name.lower()}"
-        for port, prefixes in _ports(task)
-        if port.publish_mode is mode
-    )
+    ports = []
+    for port, prefixes in _ports(task):
+        if port.publish_mode is not mode:
+            continue
+        text = f"{port.published_port}:{port.target_port}/{port.protocol.name.lower()}"
+        if prefixes:
+            addresses = ",".join(map(str, prefixes))
+            text = f"{addresses}:{text}"
+        ports.append(text)
+    return tuple(ports)
 
 
 def target_ports(task: Task) -> set[tuple[str, int]]:
     """Return the targets of a task's published TCP and UDP ports, as (protocol, number)."""
     ports = {(port.protocol.name.lower(), port.target_port) for port, _ in _ports(task)}
-    return {port for port in ports if port[0] != "sctp"}
+    return {(protocol, number) for protocol, number in ports if protocol != "sctp"}
 
 
 def has_restricted_host_port(task: Task) -> bool:
@@ -152,10 +159,12 @@ def _ports(task: Task) -> list[tuple[PortConfig, tuple[IPNetwork, ...]]]:
         return []
     settings = addressing.parse(task.service_annotations.labels)
     in_spec = set((task.endpoint.spec or task.endpoint).ports)
-    return [
-        (port, settings.prefixes(port if port in in_spec else replace(port, published_port=0)))
-        for port in task.endpoint.ports
-    ]
+    ports = []
+    for port in task.endpoint.ports:
+        # A port that the managers have chosen appears in the spec without a number.
+        requested = port if port in in_spec else replace(port, published_port=0)
+        ports.append((port, settings.prefixes(requested)))
+    return ports
 
 
 def service_config(task: Task, assigned: NetworkAttachment) -> ServiceConfig:

@@ -79,7 +79,7 @@ class ServiceTask:
     """Runs a task and reports its states; ``others`` returns the node's tasks.
 
     Attributes:
-        task: as last assigned.
+        task: the latest version of the task from the managers.
         removed: the manager has removed the task.
         is_stray: managers consider the task ended, but its command may still run.
     """
@@ -334,8 +334,10 @@ class ServiceTask:
         return not self._networks.has_other_backends(self._id, in_slot=True)
 
     def _stage(self) -> Stage | None:
-        services = [attachment.service for attachment in self._networks.attachments(self._id)]
-        return next((service.stage for service in services if service is not None), None)
+        for attachment in self._networks.attachments(self._id):
+            if attachment.service is not None:
+                return attachment.service.stage
+        return None
 
     async def _finish(self) -> None:
         """Serve until the command exits, becomes unhealthy, or is shut down by the manager."""
@@ -365,9 +367,9 @@ class ServiceTask:
             observed = self.container.observed
             code = observed.exit_code if observed else 0
             cause = "dockerexec: unhealthy container"  # Docker's words, which monitors look for
-            self._report(
-                TaskState.FAILED, f"task: non-zero exit ({code}): {cause}" if code else cause
-            )
+            if code:
+                cause = f"task: non-zero exit ({code}): {cause}"
+            self._report(TaskState.FAILED, cause)
         else:
             self.report_container()
 
@@ -379,13 +381,16 @@ class ServiceTask:
         """
         container_id, timing = self._id, self._timing
         attachments = self._networks.attachments(container_id)
-        if not any(each.service is not None and each.service.service_id for each in attachments):
+        if not any(
+            attachment.service is not None and attachment.service.service_id
+            for attachment in attachments
+        ):
             return
-        chosen = spec.balancing_options(self.task).grace
+        configured_grace = spec.balancing_options(self.task).grace
         loop = asyncio.get_running_loop()
 
         def worthwhile() -> bool:
-            return chosen is not None or self._networks.has_other_backends(container_id)
+            return configured_grace is not None or self._networks.has_other_backends(container_id)
 
         deadline = loop.time() + timing.successor
         while not worthwhile() and not ended.done() and loop.time() < deadline:
@@ -395,7 +400,11 @@ class ServiceTask:
             return
         started = loop.time()
         await asyncio.wait((ended,), timeout=timing.propagation)
-        deadline = started + timing.propagation + (timing.drain if chosen is None else chosen)
+        deadline = (
+            started
+            + timing.propagation
+            + (timing.drain if configured_grace is None else configured_grace)
+        )
         while not ended.done() and loop.time() < deadline and worthwhile():
             if not await self._networks.count_connections(container_id):
                 break
@@ -442,25 +451,24 @@ class ServiceTask:
         elif observed.exit_code == 0:
             self._report(TaskState.COMPLETE)
         else:
-            code = observed.exit_code
-            reason = observed.message or f"task: non-zero exit ({125 if code is None else code})"
+            code = 125 if observed.exit_code is None else observed.exit_code
+            reason = observed.message or f"task: non-zero exit ({code})"
             self._report(TaskState.FAILED, reason)
 
     def _report(self, state: TaskState, err: str = "") -> None:
         observed = self.container.observed
         container = None
         if state >= TaskState.STARTING:
-            container = ContainerStatus(
-                container_id="" if observed is None else observed.container_id,
-                pid=0 if observed is None else observed.pid,
-                exit_code=0 if observed is None else observed.exit_code or 0,
-            )
+            container = ContainerStatus()
+            if observed is not None:
+                container = ContainerStatus(
+                    container_id=observed.container_id,
+                    pid=observed.pid,
+                    exit_code=observed.exit_code or 0,
+                )
         ports = () if observed is None else observed.ports
-        ports += tuple(
-            port_config(text, PublishMode.HOST)
-            for attachment in self._networks.attachments(self._id)
-            for text in attachment.published
-        )
+        for attachment in self._networks.attachments(self._id):
+            ports += tuple(port_config(text, PublishMode.HOST) for text in attachment.published)
         self._message = _MESSAGES.get(state, self._message)
         status = TaskStatus(
             timestamp=time.time_ns(),

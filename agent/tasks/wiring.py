@@ -57,13 +57,17 @@ class Wiring:
         See :data:`INGRESS_INTERFACE`.
         """
         overlays = endpoints.overlays(self._task)
-        return overlays[-1] if len(overlays) > 1 and overlays[-1].network.spec.ingress else None
+        if len(overlays) > 1 and overlays[-1].network.spec.ingress:
+            return overlays[-1]
+        return None
 
     @property
     def _through_engine(self) -> list[NetworkAttachment]:
-        local = [each for each in self._task.networks if not is_overlay(each.network)]
+        local = [assigned for assigned in self._task.networks if not is_overlay(assigned.network)]
         overlays = endpoints.overlays(self._task)
-        return [*local, *(overlays[:-1] if self._bypassed else overlays)]
+        if self._bypassed:
+            overlays.pop()  # the ingress network comes last
+        return local + overlays
 
     @cached_property
     def _gateway(self) -> NetworkAttachment | None:
@@ -76,27 +80,32 @@ class Wiring:
         - A port is published on only some of the host's addresses, which engines do not track.
         - The task has outbound rules, which recognise a container by the agent's interface.
         """
-        external = [each for each in self._through_engine if not each.network.spec.internal]
+        external = [
+            assigned for assigned in self._through_engine if not assigned.network.spec.internal
+        ]
         if not external:
             return self._bypassed
-        if not all(is_overlay(each.network) for each in external):
+        if not all(is_overlay(assigned.network) for assigned in external):
             return None
         is_limited = OUTBOUND in self._task.service_annotations.labels
         if is_limited or spec.has_restricted_host_port(self._task):
             return external[0]
         if self._engine_routes_ipv6:
             return None
-        return next((each for each in external if overlay_network(each.network).has_ipv6), None)
+        for assigned in external:
+            if overlay_network(assigned.network).has_ipv6:
+                return assigned
+        return None
 
     async def prepare(self, container: specs_pb2.ContainerSpec) -> NetworkSettings:  # noqa: ARG002
         """Create the task's networks in the engine, and return the container's settings."""
         if not self._task.networks:
             return NetworkSettings()
         plugins = self._host.plugins
-        settings = {
-            await plugins.provide_docker(assigned): self._endpoint_settings(assigned)
-            for assigned in self._through_engine
-        }
+        settings = {}
+        for assigned in self._through_engine:
+            name = await plugins.provide_docker(assigned)
+            settings[name] = self._endpoint_settings(assigned)
         return NetworkSettings(
             mode=next(iter(settings)),
             endpoints=settings,
@@ -195,7 +204,9 @@ class Wiring:
 
     async def _settled(self, container_id: str) -> None:
         def is_settled() -> bool:
-            return not any(each.waiting for each in self._networks.attachments(container_id))
+            return not any(
+                attachment.waiting for attachment in self._networks.attachments(container_id)
+            )
 
         if not await self._networks.changes.until(is_settled, SETTLE_SECONDS):
             raise DeadlineError(
