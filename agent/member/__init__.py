@@ -1,13 +1,18 @@
-"""This node's membership in its cluster.
+"""Manages this node's membership in its cluster.
 
-- ``member``: :class:`Member`, for the daemon's lifetime: its state, restarts, changes of role, and leaving.
-- ``admission``: init, restore and join. ``addressing``: moves a member to new addresses.
-- ``running``: what runs while the node is in a cluster: session, networks, tasks, gossip.
-- ``gossiping``: whom gossip contacts first, and what the session and the data plane learn from its members.
+Start with ``member``, then read ``running``.
+
+- ``member``: :class:`Member`, which handles restarts, role changes and leaving.
+- ``admission``: creates, restores or joins a cluster.
+- ``running``: runs the session, networks, tasks and gossip while the node is in a cluster.
+- ``gossiping``: seeds gossip, and passes its members to the session and the data plane.
 - ``cleanup``: removes the kernel objects of a node that leaves while its data plane is down.
-- ``manager``, ``manager_client``: the manager process of a manager node, and requests to it.
-- ``join``, ``certificate``, ``renewal``: getting a certificate, and keeping it valid.
-- ``address``, ``follow``, ``nat``: choosing addresses, following the host's, and detecting NAT.
-- ``describe``, ``engine``: what the node reports about itself and its container engine.
-- ``settings``, ``state``, ``backup``: the options of init and join, files, and the encryption of backups.
+- ``manager``, ``manager_client``: supervise and call the manager process of a manager node.
+- ``join``, ``certificate``, ``renewal``: obtain a certificate and keep it valid.
+- ``address``, ``follow``, ``addressing``: choose the node's addresses, track changes on the host,
+  and apply them.
+- ``nat``: detects NAT that makes the node unreachable.
+- ``describe``, ``engine``: describe the node and its container engine to the managers.
+- ``settings``: the options of init and join.
+- ``state``, ``backup``: the node's files, and the encryption of backups.
 """

@@ -1,4 +1,4 @@
-"""Applies a member's addresses: the first ones, those that a user sets later, and those that its host gets."""
+"""Sets a node's addresses, and updates them when the user or the host changes them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ log = structlog.get_logger(component="member")
 
 
 async def set_addresses(member: Member, options: AddressOptions) -> MemberInfo:
-    """Change the addresses that are given, and keep the others. This also rebuilds a damaged ``node.json``."""
+    """Change the node's addresses that are set in ``options``, and keep the others.
+
+    This also rebuilds a damaged ``node.json``.
+    """
     async with member.changing:
         if member.info is not None:
             if options == AddressOptions():
@@ -43,14 +46,17 @@ async def set_addresses(member: Member, options: AddressOptions) -> MemberInfo:
 
 
 async def with_addresses(member: Member, info: MemberInfo, options: AddressOptions) -> MemberInfo:
-    """Return a membership with the addresses that a user has given, and its own for the others."""
+    """Return a copy of ``info`` in which the addresses set in ``options`` are replaced."""
     host = await asyncio.to_thread(follow.look, member.other_managers())
     addresses = await asyncio.to_thread(follow.change, info.addresses, options, host)
     return dataclasses.replace(info, addresses=addresses)
 
 
 async def follow_host(member: Member) -> None:
-    """Start to take part in the cluster, if any, and keep this node's addresses in step with its host."""
+    """Keep this node's addresses in sync with its host, until cancelled.
+
+    After each check, this also starts the node's cluster components if they are not running.
+    """
 
     def is_ours(ip: IPAddress) -> bool:
         return member.info is not None and str(ip) in follow.local(member.info.addresses).values()
@@ -72,7 +78,7 @@ async def follow_host(member: Member) -> None:
 
 
 async def _follow_once(member: Member, info: MemberInfo) -> bool:
-    """Adopt the addresses that the host has now; return whether there is nothing left to wait for."""
+    """Adopt the host's current addresses. Return True if no further polling is needed."""
     host = await asyncio.to_thread(follow.look, member.other_managers())
     addresses = await asyncio.to_thread(follow.follow, info.addresses, host)
     if addresses != info.addresses:
@@ -83,7 +89,10 @@ async def _follow_once(member: Member, info: MemberInfo) -> bool:
 
 
 async def move(member: Member, info: MemberInfo) -> None:
-    """Use new addresses. Everything starts again as after a restart of the daemon, and containers keep running."""
+    """Switch the node to the addresses in ``info``.
+
+    The cluster components restart as they would with the daemon. Containers keep running.
+    """
     old = member.info
     if old is not None and follow.in_use(old.addresses) == follow.in_use(info.addresses):
         member.state_dir.save(info)

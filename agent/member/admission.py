@@ -1,6 +1,7 @@
-"""How this node becomes a member: it creates a cluster, restores one, or joins one.
+"""Makes this node a cluster member, by creating, restoring or joining a cluster.
 
-All error messages are user-facing. An attempt that fails leaves no file, process or kernel object behind.
+All error messages are user-facing. An attempt that fails leaves no file, process or kernel object
+behind.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ from swarm.identity.unlock import format_unlock_key
 from swarm.model import Peer
 
 ACCEPT_TIMEOUT: Final = 20.0
-"""Seconds from the certificate to the first session, as in Docker engines."""
+"""Timeout from receiving a certificate to the first session, in seconds, as in Docker."""
 
 START_TIMEOUT: Final = 60.0
-"""Further seconds for networks and gossip to start, once a manager has accepted the node."""
+"""Timeout for starting networks and gossip once a manager has accepted the node, in seconds."""
 
 # The text that dockerd uses.
 ALREADY_MEMBER: Final = (
@@ -40,13 +41,16 @@ ALREADY_MEMBER: Final = (
 )
 
 DEFAULT_LISTEN: Final = f"0.0.0.0:{MANAGER_PORT}"
-"""Clients send this also if their user gave no listen address."""
+"""The default listen address. Clients send it even if the user did not specify one."""
 
 log = structlog.get_logger(component="member")
 
 
 async def init(member: Member, options: InitOptions) -> tuple[MemberInfo, str]:
-    """Create a cluster with this node as its manager; return the unlock key too if autolock is on."""
+    """Create a cluster with this node as its manager.
+
+    Return the membership and the unlock key, which is empty unless autolock is on.
+    """
     async with member.changing:
         if options.force_new_cluster and member.info is not None:
             return await _force_new_cluster(member, options), ""
@@ -68,7 +72,10 @@ async def init(member: Member, options: InitOptions) -> tuple[MemberInfo, str]:
 async def restore(
     member: Member, options: RestoreOptions, sealed: bytes, passphrase: str, *, state: bytes = b""
 ) -> MemberInfo:
-    """Continue the cluster of a backup, or of a compressed ``state``, with this node as its only manager."""
+    """Restore a cluster with this node as its only manager.
+
+    The source is the encrypted backup ``sealed``, or the compressed ``state`` if that is given.
+    """
     async with member.changing:
         if member.info is not None:
             raise PreconditionError(ALREADY_MEMBER)
@@ -82,14 +89,15 @@ async def restore(
             member.state_dir.save_backup(state)
             member.state_dir.save_manager_config(restore_config(options, addresses))
             await member.start_manager().ready(max(MANAGER_TIMEOUT, member.min_timeout))
-            # The other nodes do not know this manager. It contacts them, and they find it in gossip.
+            # The other nodes do not know this manager. It contacts them, and they find it in
+            # gossip.
             nodes = await member.manager_client.node_addresses()
             member.run_dir.save_members((address, GOSSIP_PORT) for address in nodes)
             return await _enter_as_manager(member, addresses)
 
 
 async def _enter_as_manager(member: Member, addresses: Addresses) -> MemberInfo:
-    """Enter the cluster of the manager that runs on this node, after its first start."""
+    """Join the cluster that this node's own manager has just created or restored."""
     config = member.state_dir.load_manager_config()
     for key in ("log", "log_cert", "host_routes"):  # the manager has them now
         config.pop(key, None)
@@ -153,7 +161,7 @@ async def join(member: Member, options: JoinOptions) -> MemberInfo:
 async def _enter(
     member: Member, credentials: Credentials, addresses: Addresses, manager: str
 ) -> MemberInfo:
-    """Save the new membership, and wait until the manager at that address has accepted this node."""
+    """Save the new membership, and wait until ``manager`` has accepted this node."""
     identity = credentials.identity
     if identity is None:
         raise InvariantError("a new member has no certificate")
@@ -177,7 +185,10 @@ async def _enter(
 
 
 async def _wait_until_accepted(member: Member, accepted: asyncio.Future[None]) -> None:
-    """Wait for a manager, and then for this node's own start, which is not the manager's fault."""
+    """Wait until a manager has accepted this node and its networks have started.
+
+    Each step has its own timeout, so that a slow start is not blamed on the manager.
+    """
     accept, start = (max(each, member.min_timeout) for each in (ACCEPT_TIMEOUT, START_TIMEOUT))
     problem = f"the manager did not accept this node within {accept:.0f} s"
     try:
@@ -201,7 +212,7 @@ def _refuse_during_migration(member: Member) -> None:
 
 @contextlib.asynccontextmanager
 async def _all_or_nothing(member: Member) -> AsyncIterator[None]:
-    """Undo an init or join that fails; the state directory must be empty before."""
+    """Require an empty state directory, and undo the enclosed init or join if it fails."""
     if member.damage:
         raise PreconditionError(member.damage)
     await asyncio.to_thread(member.state_dir.require_unused)

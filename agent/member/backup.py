@@ -20,7 +20,7 @@ from swarm.util.text import BOM
 
 MIN_PASSPHRASE: Final = 8
 MAX_STATE: Final = 1 << 30
-"""Largest state of a cluster, in bytes."""
+"""Maximum size of the cluster state in a backup, in bytes."""
 
 _HEADER: Final = b"overswarm backup 1\n"
 _SALT: Final = 16
@@ -28,7 +28,7 @@ _NONCE: Final = 12
 
 
 def seal(state: bytes, passphrase: str) -> bytes:
-    """Compress and encrypt a state.
+    """Compress a cluster's state and encrypt it with a passphrase.
 
     Raises:
         InvalidArgumentError: the passphrase is too short.
@@ -47,7 +47,7 @@ def seal(state: bytes, passphrase: str) -> bytes:
 
 
 def unseal(backup: bytes, passphrase: str) -> bytes:
-    """Return the state in a backup.
+    """Decrypt a backup, and return the cluster state that it contains.
 
     Raises:
         InvalidArgumentError: it is not a backup.
@@ -59,7 +59,8 @@ def unseal(backup: bytes, passphrase: str) -> bytes:
     salt, nonce, sealed = body[:_SALT], body[_SALT : _SALT + _NONCE], body[_SALT + _NONCE :]
     if len(sealed) < 16:
         raise InvalidArgumentError("the backup is incomplete")
-    # Release 0.1.0 took the passphrase as it was, with the byte order mark of its file.
+    # Compatibility with 0.1: it used the passphrase verbatim, including the byte order mark of a
+    # passphrase file.
     bare = passphrase.lstrip(BOM)
     for form in dict.fromkeys((_normalize(passphrase), bare, BOM + bare, passphrase)):
         with contextlib.suppress(InvalidTag):
@@ -68,7 +69,7 @@ def unseal(backup: bytes, passphrase: str) -> bytes:
 
 
 def inflate(compressed: bytes) -> bytes:
-    """Return a state that was compressed with zlib; raise InvalidArgumentError if it is damaged or too large."""
+    """Decompress a cluster's state. Raise InvalidArgumentError if it is damaged or too large."""
     try:
         state = zlib.decompressobj().decompress(compressed, MAX_STATE + 1)
     except zlib.error as error:
@@ -79,7 +80,10 @@ def inflate(compressed: bytes) -> bytes:
 
 
 def _normalize(passphrase: str) -> str:
-    """Remove what its user cannot see: a byte order mark, spaces around it, and how spaces and accents are encoded.
+    """Normalize a passphrase, so that invisible differences do not matter.
+
+    This strips a byte order mark and surrounding whitespace, and unifies the encoding of spaces and
+    accents.
 
     Source: RFC 8265, section 4.2.
     """

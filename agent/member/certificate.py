@@ -1,4 +1,4 @@
-"""This node's certificate: read from disk, or requested from a manager to join or to renew.
+"""Loads this node's certificate from disk, or requests a new one from a manager.
 
 Source: SwarmKit ``ca/certificates.go``, ``api/ca.proto``.
 """
@@ -29,10 +29,10 @@ from swarm.net.dialer import TlsDialer
 from swarm.release import version
 
 CALL_TIMEOUT: Final = 5.0
-"""Seconds for one call, as in Docker engines."""
+"""Timeout for one request to the CA, in seconds. Docker engines use the same."""
 
 ISSUE_TIMEOUT: Final = 20.0
-"""Seconds from the request to the certificate."""
+"""How long to wait for a requested certificate to be issued, in seconds."""
 
 _POLL_INTERVAL: Final = 0.2
 _ISSUED: Final = frozenset({IssuanceState.ISSUED, IssuanceState.ROTATE})
@@ -59,7 +59,7 @@ def expiry(credentials: Credentials) -> datetime:
 
 
 def expiry_problem(credentials: Credentials, now: datetime) -> str:
-    """Say what to do if the certificate has expired; empty if it has not."""
+    """Return an error message with a remedy if the certificate has expired, or an empty string."""
     if now <= (end := expiry(credentials)):
         return ""
     return (
@@ -75,7 +75,7 @@ def is_manager(credentials: Credentials) -> bool:
 
 
 async def fetch_root(channel: grpc.aio.Channel, dialer: TlsDialer, target: str) -> bytes:
-    """Fetch the trusted root certificates, PEM. The caller decides whether to trust them."""
+    """Fetch a manager's root certificates as PEM. The caller decides whether to trust them."""
     stub = ca_pb2_grpc.CAStub(channel)
     with _explained(dialer, target):
         answer = await stub.GetRootCACertificate(
@@ -94,14 +94,18 @@ async def request_certificate(
     token: str = "",
     availability: NodeAvailability = NodeAvailability.ACTIVE,
 ) -> tuple[str, bytes, bytes]:
-    """Get a certificate for a new key; return node id, certificate PEM and key PEM, not yet verified.
+    """Generate a key, and request a certificate for it from a manager.
+
+    Return the node ID, the certificate and the key, the last two as PEM. The caller must verify the
+    certificate.
 
     Args:
-        channel: to a manager; for a renewal, authenticated with the current certificate.
-        dialer: of the channel; knows why a connection failed.
+        channel: the channel to the manager. For a renewal, it must be authenticated with the
+            current certificate.
+        dialer: the channel's dialer, which records why a connection failed.
         target: the manager's address, for error messages.
-        token: join token; empty for a renewal.
-        availability: of a new node.
+        token: the join token, or empty for a renewal.
+        availability: the initial availability of a new node.
     """
     key_pem, csr = await asyncio.to_thread(new_key_and_csr)
     stub = ca_pb2_grpc.NodeCAStub(channel)
@@ -114,7 +118,8 @@ async def request_certificate(
         answer = await stub.IssueNodeCertificate(
             request, timeout=CALL_TIMEOUT, metadata=((VERSION_KEY, version()),)
         )
-    # Ignore ``node_membership``: Docker engines reset it to pending at every ``docker node update``.
+    # Ignore ``node_membership``: Docker engines reset it to pending at every ``docker node
+    # update``.
     node_id: str = answer.node_id
     if not 0 < len(node_id) <= 64:
         raise WireError(f"manager {target} returned an invalid node id")
@@ -132,7 +137,7 @@ async def request_certificate(
 async def _poll(
     stub: ca_pb2_grpc.NodeCAAsyncStub, dialer: TlsDialer, target: str, node_id: str, csr: bytes
 ) -> bytes | None:
-    """Return the certificate for ``csr``, None while there is none or only one for an older request."""
+    """Return the certificate for ``csr``, or None if it has not been issued yet."""
     request = ca_pb2.NodeCertificateStatusRequest(node_id=node_id)
     with _explained(dialer, target):
         try:
@@ -152,7 +157,7 @@ async def _poll(
 
 @contextlib.contextmanager
 def _explained(dialer: TlsDialer, target: str) -> Iterator[None]:
-    """Raise a failed call as an error that says what happened on the way to the manager."""
+    """Convert gRPC errors into SwarmErrors that include the cause of a failed connection."""
     try:
         yield
     except grpc.aio.AioRpcError as error:

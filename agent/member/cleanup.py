@@ -1,4 +1,7 @@
-"""Removes the kernel objects of a node whose data plane is not running: it has failed, or the node is locked or damaged."""
+"""Removes the kernel objects of a node whose data plane is not running.
+
+That is the case if the data plane has failed, the node is locked, or its state is damaged.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,10 @@ from swarm.errors import first_error
 
 
 async def remove_dataplane(run_dir: Path, address: str) -> None:
-    """Remove routers, interfaces and rules; ``address`` is one of this host's. Raises SwarmError."""
+    """Remove this node's routers, interfaces and firewall rules, or raise SwarmError.
+
+    ``address`` is an address of this host.
+    """
     vtep = ipaddress.ip_address(address)
     dataplane = Dataplane(DataplaneSettings(vtep=vtep, run_dir=run_dir))
     mesh = RoutingMesh(dataplane, Balancer(dataplane), routers=run_dir / "netns", vtep=vtep)

@@ -1,4 +1,4 @@
-"""The description of this node that it sends to the managers."""
+"""Builds the node description that this node sends to the managers."""
 
 from __future__ import annotations
 
@@ -39,13 +39,17 @@ IMAGES: Final = PluginDescription(type=RUNTIME_PLUGIN, name="container")
 
 
 class VerifiedCertificate:
-    """Remembers :func:`tls_info`, because the node is described after every heartbeat."""
+    """Caches the result of :func:`tls_info`, because it is needed after every heartbeat."""
 
     def __init__(self) -> None:
         self._last: tuple[Credentials, datetime, datetime, NodeTLSInfo] | None = None
 
     def info(self, credentials: Credentials, now: datetime) -> NodeTLSInfo:
-        """Verify the chain only if the credentials are new, or the validity of a certificate has begun or ended."""
+        """Return the TLS information for ``credentials``, from the cache if possible.
+
+        The chain is verified again when the credentials change, or when any certificate's validity
+        period begins or ends.
+        """
         if self._last is not None:
             known, since, until, info = self._last
             if known == credentials and since <= now < until:
@@ -74,16 +78,20 @@ def describe(
     offer: Mapping[str, str],
     worn_key: int | None = None,
 ) -> NodeDescription:
-    """Describe this node. The result changes only with the issuer of the certificate, the hardware, the engine or the routes.
+    """Return the description of this node for the managers.
+
+    The result is stable. For example, a renewed certificate changes it only if the issuer is new.
 
     Args:
-        hostname: of this node.
-        credentials: of this node.
-        host_engine: its container engine.
-        facts: what that engine says; see :mod:`agent.member.engine`.
-        routes: the subnets that the host reaches; see :mod:`swarm.settings.routes`.
-        offer: the labels for its devices and privileges, which the engine's own labels cannot replace.
-        worn_key: the lamport time of an IPsec key that the managers should rotate early.
+        hostname: this node's hostname.
+        credentials: this node's certificate and trusted roots.
+        host_engine: this node's container engine.
+        facts: the information that the engine has reported (:mod:`agent.member.engine`).
+        routes: the subnets that the host can reach (:mod:`swarm.settings.routes`).
+        offer: the labels for the node's devices and privileges. The engine's own labels cannot
+            override them.
+        worn_key: the Lamport time of an exhausted IPsec key, which the managers should rotate
+            early.
 
     Raises:
         CertificateError: the certificate was not issued under the trusted roots.

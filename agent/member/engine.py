@@ -1,7 +1,7 @@
-"""What this node reports about its container engine: version, labels, plugins and generic resources.
+"""Tracks the version, labels, plugins and generic resources of the container engine.
 
-The last answer is kept on disk. Managers stop tasks whose constraints no longer hold, so a node must not lose its
-labels while its engine restarts, or because it boots before its engine.
+The information is cached on disk. Managers stop tasks whose constraints no longer hold, so a node
+must not lose its labels while its engine is restarting or has not started yet.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from agent.member.state import StateDirectory
 from swarm.errors import SwarmError
 
 ASK_SECONDS: Final = 10.0
-"""Time between two questions to Docker, whose labels and plugins can change while it runs."""
+"""Interval for polling the engine, whose labels and plugins can change while it runs."""
 
 log = structlog.get_logger(component="engine")
 
 
 class EngineWatcher:
-    """Keeps ``facts``, the parts of the node's description that come from the engine."""
+    """Polls the container engine, and keeps its part of the node description in ``facts``."""
 
     def __init__(self, engine: HostEngine, state_dir: StateDirectory) -> None:
         self._engine = engine
@@ -33,7 +33,7 @@ class EngineWatcher:
             engine.expect_docker()
 
     async def run(self, changed: Callable[[], None]) -> None:
-        """Run until cancelled; call ``changed`` when the engine's state or the facts have changed."""
+        """Call ``changed`` whenever the engine's state or description changes, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_asking(changed))
             async for _ in self._engine.state:

@@ -1,8 +1,9 @@
-"""How a node's addresses follow its host.
+"""Computes a node's new addresses when those of its host change.
 
-An address that was detected, or given as the name of an interface, follows that interface. While the interface has
-no address, a detected one moves to another interface, and returns afterwards. An IP address that the user chose never
-changes, but the private address behind it does, if there is NAT.
+An address that was detected, or given as the name of an interface, follows that interface. While
+the interface has no address, a detected one moves to another interface, and returns afterwards. An
+IP address that the user chose never changes, but the private address behind it does, if there is
+NAT.
 """
 
 from __future__ import annotations
@@ -30,13 +31,16 @@ from swarm.net.sockets import join_address
 from swarm.util.ip import IPAddress
 
 AUTO: Final = "auto"
-"""In place of an address: the one that ``swarm join`` would use by default."""
+"""The address option value that selects the default, as ``swarm join`` would choose it."""
 
 SETTLE_SECONDS: Final = 1.0
-"""Pause after a change of the host's addresses: programs often remove an address and add it again."""
+"""Delay before reacting to a change of the host's addresses.
+
+Programs often remove an address and add it again at once.
+"""
 
 POLL_SECONDS: Final = 2.0
-"""Time between two checks while an address is missing, or away from its interface."""
+"""Polling interval while a node's address is missing or is not on its usual interface."""
 
 CONNECT_SECONDS: Final = 2.0
 
@@ -60,7 +64,7 @@ class HostView:
         return bool(interface_of(ipaddress.ip_address(address), self.addresses))
 
     def usable(self, version: int, interface: str = "") -> Sequence[HostAddress]:
-        """Return the addresses of an interface, or those of all that lead to other hosts."""
+        """Return the usable addresses on ``interface``, or on all external interfaces if empty."""
         return preferred(
             [
                 entry
@@ -73,7 +77,11 @@ class HostView:
 
 
 def look(managers: Sequence[str]) -> HostView:
-    """Describe this host; ``managers`` are the other managers, as ``host:port``. The result's functions block, too."""
+    """Return a view of this host's current addresses and routes.
+
+    ``managers`` are the other managers, as ``host:port``. This function blocks, and so do the
+    functions in its result.
+    """
 
     def reach_manager() -> IPAddress | None:
         for manager in managers:
@@ -97,10 +105,13 @@ def route_to(ip: IPAddress) -> IPAddress | None:
 
 
 def follow(old: Addresses, host: HostView) -> Addresses:
-    """Return the addresses that a node has on a host as it is now; one that has no successor stays."""
+    """Return a node's addresses, updated to match the current state of its host.
+
+    A lost address is kept if there is no replacement for it.
+    """
     detected = old.detected and not (old.listen_host or old.advertise_nat)
     interface = old.advertise_interface
-    if detected and not interface:  # saved by 0.1.0
+    if detected and not interface:  # Compatibility with 0.1: it did not save the interface
         interface = interface_of(ipaddress.ip_address(old.advertise), host.addresses)
     advertise = _on_interface(old.advertise, interface, host)
     if detected and not host.has(advertise):
@@ -126,7 +137,7 @@ def follow(old: Addresses, host: HostView) -> Addresses:
 
 
 def _on_interface(address: str, interface: str, host: HostView) -> str:
-    """Return the address that takes the place of one on an interface."""
+    """Return the address that has replaced ``address`` on an interface, or ``address`` itself."""
     ip = ipaddress.ip_address(address)
     if not interface or any(
         (each.interface, each.ip) == (interface, ip) for each in host.addresses
@@ -139,7 +150,7 @@ def _on_interface(address: str, interface: str, host: HostView) -> str:
 
 
 def _elsewhere(address: str, host: HostView) -> str:
-    """Return an address of another interface, if it is certain to be the right one.
+    """Return a replacement address on another interface, or ``address`` if none is certain.
 
     A route to a manager is not enough: while a VPN is down, the default route seems to lead there.
     """
@@ -151,7 +162,7 @@ def _elsewhere(address: str, host: HostView) -> str:
 
 
 def _behind_nat(public: str, local: str, host: HostView) -> str:
-    """Return the address of the host behind a public one; empty if there is no NAT."""
+    """Return the private address behind a public one, or an empty string if there is no NAT."""
     if not local or host.has(public):
         return ""
     if host.has(local):
@@ -164,10 +175,13 @@ def _behind_nat(public: str, local: str, host: HostView) -> str:
 
 
 def change(old: Addresses, options: AddressOptions, host: HostView) -> Addresses:
-    """Return the addresses of a node after its user has chosen some anew; :data:`AUTO` means the default again.
+    """Return a node's addresses with the user's changes applied.
+
+    The value :data:`AUTO` resets an address to its default.
 
     Raises:
-        SwarmError: as :func:`agent.member.address.resolve`, or the host lacks an address that is to stay.
+        SwarmError: as :func:`agent.member.address.resolve`, or the host lacks an address that is to
+            stay.
     """
     listen_port = split_host_port(old.listen)[1]
     listen = join_address(old.listen_interface or split_host_port(old.listen)[0], listen_port)
@@ -176,7 +190,7 @@ def change(old: Addresses, options: AddressOptions, host: HostView) -> Addresses
         advertise = options.advertise_addr
     elif old.detected:
         advertise = AUTO
-    else:  # another public port than the listen port stays
+    else:  # keep a public port that differs from the listen port
         advertise = old.advertise_interface or old.advertise
         if old.advertise_port != listen_port:
             advertise = join_address(advertise, old.advertise_port)
@@ -201,7 +215,7 @@ def change(old: Addresses, options: AddressOptions, host: HostView) -> Addresses
     lost_data_path = (
         not options.data_path_addr and data_path and new.data_path_nat and not old.data_path_nat
     )
-    if lost_advertise or lost_data_path:  # it must not be taken for a public address
+    if lost_advertise or lost_data_path:  # do not mistake a lost address for one behind NAT
         what = "advertise" if lost_advertise else "data path"
         raise InvalidArgumentError(
             f"this host no longer has the {what} address either: give a new one as well"
@@ -214,7 +228,7 @@ def _chosen(given: str, current: str) -> str:
 
 
 def missing(addresses: Addresses, host: HostView) -> str:
-    """Say which address the host lacks, and what to do; empty if it has all."""
+    """Return an error message if the host has lost one of the addresses, or an empty string."""
     for what, address in local(addresses).items():
         if not host.has(address):
             return (
@@ -225,13 +239,13 @@ def missing(addresses: Addresses, host: HostView) -> str:
 
 
 def is_settled(addresses: Addresses, host: HostView) -> bool:
-    """Tell whether the addresses stay as they are until the host loses one."""
+    """Return whether all addresses exist, with the advertised one on its usual interface."""
     interface = interface_of(ipaddress.ip_address(addresses.advertise), host.addresses)
     return not missing(addresses, host) and addresses.advertise_interface in {"", interface}
 
 
 def in_use(addresses: Addresses) -> tuple[str, ...]:
-    """Return what sockets, tunnels and other nodes depend on."""
+    """Return the addresses that sockets, tunnels and other nodes depend on."""
     public = (addresses.manager, addresses.data_path)
     return (addresses.listen, *public, addresses.local_advertise, addresses.local_data_path)
 

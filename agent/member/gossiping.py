@@ -1,4 +1,4 @@
-"""This node in the cluster's gossip: whom it contacts first, and what the other parts learn from the members."""
+"""Runs gossip on this node, and passes its members to the session and the data plane."""
 
 from __future__ import annotations
 
@@ -35,18 +35,18 @@ from swarm.net.sockets import join_address, split_target
 
 GOSSIP_LEAVE_TIMEOUT: Final = 3.0
 CONFIRM_AFTER: Final = 60.0
-"""Seconds of gossip with other nodes after which restored entries that nobody repeated are dropped."""
+"""Seconds of gossip after which entries restored from disk are dropped if still unconfirmed."""
 
 SAVED_MEMBERS: Final = 4
-"""Gossip members whose addresses are saved for the next start."""
+"""Number of gossip members whose addresses are saved as seeds for the next start."""
 
 SAVE_INTERVAL: Final = 5.0
 
 MAX_NODE_SEEDS: Final = 32
-"""Nodes that the only manager contacts if it has reached no gossip member."""
+"""Maximum number of nodes that a sole manager contacts if it has found no gossip member."""
 
 MAX_CANDIDATES: Final = 8
-"""Nodes that are tried when no known manager answers."""
+"""Maximum number of nodes to try as managers when no known manager responds."""
 
 log = structlog.get_logger(component="member")
 
@@ -67,7 +67,7 @@ class Gossiping:
         self._session = session
         self._run_dir = RunDirectory(settings.run_dir)
         self._members_complete = False
-        self._suggested = ""  # the member that was last taken for a manager that has moved
+        self._suggested = ""  # the last member suggested to the session as a moved manager
         self._last_members: tuple[tuple[str, int], ...] = ()
 
     @property
@@ -76,7 +76,7 @@ class Gossiping:
         return addresses.listen_host or ("::" if ":" in addresses.advertise else "0.0.0.0")
 
     async def leave(self, *, last_seed: bool = False) -> None:
-        """Tell the other nodes that this one is no longer at its address; cancel ``run`` afterwards."""
+        """Announce that this node is leaving gossip. The caller must then cancel :meth:`run`."""
         if self.gossip is not None:
             await self.gossip.leave(GOSSIP_LEAVE_TIMEOUT, last_seed=last_seed)
 
@@ -84,7 +84,8 @@ class Gossiping:
         match event:
             case SessionOpened():
                 self._suggested = ""
-                self._update_seeds()  # the manager may have been away, and Docker engines only wait
+                # The manager may have been down, and Docker engines wait to be contacted.
+                self._update_seeds()
             case SessionLost():
                 self._search_manager()
             case ManagersChanged():
@@ -100,7 +101,7 @@ class Gossiping:
         dataplane: Dataplane,
         started: Callable[[], Coroutine[Any, Any, None]],
     ) -> None:
-        """Gossip until cancelled, or until it fails; ``started`` runs for as long."""
+        """Run gossip until it is cancelled or fails, with ``started`` running alongside it."""
         addresses = self._info.addresses
         gossip = Gossip(
             GossipConfig(
@@ -109,7 +110,8 @@ class Gossiping:
                 bind_host=self.host,
                 bind_port=GOSSIP_PORT,
                 node_name=self._run_dir.gossip_name(random_name(random.SystemRandom())),
-                # Higher than any of an earlier run, which grew by far less than one a second.
+                # The current time exceeds every incarnation of an earlier run, because incarnations
+                # grow far more slowly than once a second.
                 incarnation=int(time.time()) & 0xFFFFFFFF,
                 timing=LOCAL if self._settings.gossip_timing == "local" else LAN,
             ),
@@ -138,9 +140,10 @@ class Gossiping:
             networks.set_gossip(None)
 
     async def _seed_with_nodes(self, gossip: Gossip) -> None:
-        """Let the only manager contact the other nodes, which may not know its new address.
+        """Seed a sole manager's gossip with other nodes, which may not know its new address.
 
-        The saved members are not enough: a reboot deletes them, and they may have new addresses, too.
+        The saved members are not enough: a reboot deletes them, and they may have new addresses,
+        too.
         """
         if not self._info.manager or self._info.others(self._session.managers) or _others(gossip):
             return
@@ -155,8 +158,8 @@ class Gossiping:
     async def _save_members(self, gossip: Gossip) -> None:
         """Save some members as seeds for the next start of this agent.
 
-        The only manager has no other manager to contact. Without these seeds it would have to wait, up to
-        a minute, until another node contacts it.
+        The only manager has no other manager to contact. Without these seeds it would have to wait,
+        up to a minute, until another node contacts it.
         """
         saved = self._last_members
         while True:
@@ -175,14 +178,15 @@ class Gossiping:
                     log.warning("members.unsaved", reason=str(error))
 
     async def _confirm_entries(self, gossip: Gossip, networks: LocalNetworks) -> None:
-        """Drop entries restored from disk that no node repeats within a minute of gossip."""
+        """Drop entries restored from disk that no node confirms within a minute of gossip."""
         elapsed = 0.0
         synced: set[str] = set()
         while elapsed < CONFIRM_AFTER:
             await asyncio.sleep(CONFIRM_AFTER / 12)
             others = _others(gossip)
             elapsed = elapsed + CONFIRM_AFTER / 12 if others else 0.0
-            # These networks were synchronised an interval ago, and these nodes would have sent their entries.
+            # These networks were synchronised an interval ago, and these nodes would have sent
+            # their entries.
             for network_id in synced:
                 networks.exchange.drop_unconfirmed(network_id, others)
             synced = {network.id for network in gossip.networks() if network.syncs}
@@ -191,7 +195,7 @@ class Gossiping:
         gossip.members_changed.set()
 
     async def _follow_members(self, gossip: Gossip, dataplane: Dataplane) -> None:
-        """Let the data plane accept packets from the members of the cluster."""
+        """Keep the data plane's list of permitted senders in sync with the gossip members."""
         self._members_complete = False
         while True:
             await gossip.members_changed.wait()
@@ -211,7 +215,7 @@ class Gossiping:
         ]
 
     def _update_seeds(self) -> None:
-        """Contact the other managers, or if there are none, members of the last run."""
+        """Seed gossip with the other managers or, failing that, with members of the last run."""
         if self.gossip is None:
             return
         seeds: list[tuple[str, int]] = []
@@ -224,9 +228,11 @@ class Gossiping:
         self.gossip.set_seeds(seeds or self._last_members)
 
     def _search_manager(self) -> None:
-        """Let the session try other nodes, in case the manager has a new address or was restored on a new host.
+        """Offer gossip members to the session as possible managers.
 
-        They are the nodes that started last. Only a manager of this cluster has a certificate that the session accepts.
+        The manager may have a new address, or may have been restored on a new host, so the most
+        recently started nodes are chosen. This is safe, because the session accepts only a manager
+        certificate of this cluster.
         """
         if self.gossip is None:
             return

@@ -1,8 +1,8 @@
-"""Joining a cluster: from a join token to a certificate.
+"""Exchanges a join token for a node certificate.
 
-The root certificate is fetched over an unverified connection and trusted only if the token contains its
-digest; every later connection is verified. A wrong token or a refused connection is reported after the
-first attempt, where Docker engines retry five times.
+The root certificate is fetched over an unverified connection and trusted only if the token contains
+its digest; every later connection is verified. A wrong token or a refused connection is reported
+after the first attempt, where Docker engines retry five times.
 
 Source: SwarmKit ``ca/certificates.go``, ``node/node.go``.
 """
@@ -36,14 +36,15 @@ from swarm.net.sockets import join_address
 
 MAX_MANAGERS: Final = 16
 _ATTEMPTS: Final = 5
+"""Maximum number of certificate requests while the managers are electing a leader."""
 _PAUSE: Final = 1.0
-"""Attempts, and seconds between them, while the managers elect a leader."""
+"""Delay between two certificate requests, in seconds."""
 
 log = structlog.get_logger(component="join")
 
 
 def manager_addresses(remotes: Sequence[str]) -> list[str]:
-    """Return the managers to try as ``host:port``; raise InvalidArgumentError for bad addresses."""
+    """Normalize manager addresses to ``host:port``, or raise InvalidArgumentError."""
     if not remotes:
         raise InvalidArgumentError("at least one manager address is needed to join a swarm")
     if len(remotes) > MAX_MANAGERS:
@@ -52,7 +53,7 @@ def manager_addresses(remotes: Sequence[str]) -> list[str]:
 
 
 def check_worker(credentials: Credentials) -> None:
-    """Check the certificate of a node that is a worker of the cluster already; raise SwarmError if it is not valid."""
+    """Raise SwarmError unless ``credentials`` contain a valid worker certificate."""
     identity = verify_chain(credentials.cert_pem or b"", credentials.root_pem, datetime.now(UTC))
     if identity.role is not Role.WORKER:
         raise InvalidArgumentError("only a worker can join with its certificate: use a join token")
@@ -65,16 +66,19 @@ async def join(
     directory: Path,
     availability: NodeAvailability = NodeAvailability.ACTIVE,
 ) -> tuple[Credentials, str]:
-    """Get a certificate from the first manager that answers; return it with that manager's ``host:port``.
+    """Get a certificate from the first manager that responds.
+
+    Return the credentials and that manager's ``host:port``.
 
     Args:
         remotes: ``host[:port]`` of each manager.
-        token_text: join token.
-        directory: for sockets; nobody else may use it.
-        availability: of the new node.
+        token_text: the join token.
+        directory: a private directory for sockets.
+        availability: the initial availability of the new node.
 
     Raises:
-        SwarmError: the token is wrong, or no manager can be reached; the text has the reason for each.
+        SwarmError: the token is wrong, or no manager can be reached; the text has the reason for
+            each.
     """
     token = JoinToken.parse(token_text)
     errors: list[SwarmError] = []

@@ -1,10 +1,11 @@
-"""The manager process of a manager node: started, watched and restarted.
+"""Starts, monitors and restarts the manager process of a manager node.
 
-The manager is a separate process so that a busy data plane never delays a Raft heartbeat. Each survives
-the other: a restarted agent finds the running manager through its pid file and watches it again.
+The manager is a separate process so that a busy data plane never delays a Raft heartbeat. Each
+survives the other: a restarted agent finds the running manager through its pid file and watches it
+again.
 
-As a systemd service would (sd_notify(3)), the manager reports through ``NOTIFY_SOCKET`` that it is ready
-(``READY=1``), what it is doing (``STATUS=``), or that it has failed (``ERRNO=``).
+As a systemd service would (sd_notify(3)), the manager reports through ``NOTIFY_SOCKET`` that it is
+ready (``READY=1``), what it is doing (``STATUS=``), or that it has failed (``ERRNO=``).
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from swarm.util.backoff import Backoff
 BACKOFF_BASE: Final = 0.2
 BACKOFF_MAX: Final = 10.0
 STABLE_AFTER: Final = 30.0
-"""Seconds after which a manager counts as running well, and the backoff starts over."""
+"""Uptime in seconds after which the manager's restart backoff is reset."""
 
 MAX_MESSAGE: Final = 4096
 PID_FILE: Final = "manager.pid"
@@ -84,9 +85,10 @@ def join_config(addresses: Addresses, managers: Sequence[str]) -> dict[str, Any]
 def current_config(
     config: Mapping[str, Any], addresses: Addresses, others: Sequence[str]
 ) -> dict[str, Any]:
-    """Return the ``manager.json`` of a manager that is in a cluster already; ``others`` are the other managers.
+    """Return the updated ``manager.json`` for a manager that is already in a cluster.
 
-    If it has lost its log, it joins them again instead of creating a cluster.
+    ``others`` are the other managers. If this one has lost its log, it rejoins them instead of
+    creating a new cluster.
     """
     current = {**config, **_address_config(addresses)}
     return {**current, **join_config(addresses, others)} if others else current
@@ -100,7 +102,10 @@ def _address_config(addresses: Addresses) -> dict[str, str]:
 
 
 async def stop_orphan(run_dir: Path) -> None:
-    """Stop a manager that has outlived both its agent and the node's state, so that no new cluster adopts it."""
+    """Stop a manager process left over from a deleted membership.
+
+    Otherwise, the next cluster on this node would adopt it.
+    """
     await processes.stop(run_dir / PID_FILE)
 
 
@@ -148,11 +153,14 @@ class ManagerProcess:
 
     @property
     def problem(self) -> str:
-        """Why the manager does not serve, in its own words; empty if it serves or says nothing."""
+        """The reported reason why the manager is not serving, or an empty string if none."""
         return "" if self._serving else self.status or self._failure
 
     async def ready(self, within: float) -> None:
-        """Wait until the manager serves; raise HostError if it ends, DeadlineError after ``within`` seconds."""
+        """Wait until the manager is serving.
+
+        Raise HostError if it exits, or DeadlineError after ``within`` seconds.
+        """
         try:
             async with asyncio.timeout(within):
                 await self._settled.wait()
@@ -173,7 +181,10 @@ class ManagerProcess:
         self._unlocked.set()
 
     def reconfigure(self) -> None:
-        """Let the manager start again with a new configuration; it stays unlocked. Raises HostError."""
+        """Restart the manager with a new configuration, keeping it unlocked.
+
+        Raise HostError if the configuration cannot be written.
+        """
         self._configure()
         self._is_outdated = True
         self._restart_if_outdated()
@@ -187,7 +198,10 @@ class ManagerProcess:
                 os.kill(self.pid, signal.SIGHUP)
 
     async def run(self) -> None:
-        """Keep the manager running until cancelled, then stop it. Return if the others have removed it."""
+        """Keep the manager running until cancelled, then stop it.
+
+        Return early if the manager is removed from the Raft group.
+        """
         loop = asyncio.get_running_loop()
         with self._notifications():
             backoff = Backoff(BACKOFF_BASE, BACKOFF_MAX)
@@ -215,7 +229,7 @@ class ManagerProcess:
 
     @contextlib.contextmanager
     def _notifications(self) -> Iterator[None]:
-        """Receive the manager's messages for the length of the block."""
+        """Receive the manager's sd_notify messages for the duration of the ``with`` block."""
         loop = asyncio.get_running_loop()
         check_unix_path(self._notify_path)
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as receiver:
@@ -281,7 +295,7 @@ class ManagerProcess:
             self.locked = code == ManagerExit.LOCKED
             self.removed.set(code == ManagerExit.REMOVED)
             if self.status.startswith("serving "):
-                self.status = ""  # what it said when it was ready does not explain its end
+                self.status = ""  # the readiness message does not explain the exit
             if code and not self.status:
                 how = f"with status {code}" if code > 0 else f"by signal {-code}"
                 self.status = f"the manager was terminated {how}"

@@ -32,7 +32,7 @@ from swarm.net import grpc_options
 from swarm.reports.job_health import failure_of, is_scheduled
 
 UNLOCK_KEY_TIMEOUT: Final = 75.0
-"""Seconds; a manager on a slow machine may have just started."""
+"""Timeout for fetching the unlock key, in seconds. It allows for a slowly starting manager."""
 
 LIST_TIMEOUT: Final = 15.0
 EXPORT_TIMEOUT: Final = 60.0
@@ -61,7 +61,7 @@ RECOVERY: Final = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterStatus:
-    """The cluster as its managers see it.
+    """A summary of the health of the cluster's nodes, managers, services and jobs.
 
     Attributes:
         ready: whether each node is ready, by host name.
@@ -77,7 +77,11 @@ class ClusterStatus:
 
 
 class ManagerClient:
-    """Raises the manager's errors, and UnavailableError if it is not running; ``problem`` returns why."""
+    """A client for the manager process on this node.
+
+    Its methods raise the manager's errors, or UnavailableError if the manager is not running.
+    ``problem`` returns the reason to include in that error.
+    """
 
     def __init__(self, run_dir: Path, problem: Callable[[], str] = str) -> None:
         self._problem = problem
@@ -123,9 +127,10 @@ class ManagerClient:
         return list(answer.nodes)
 
     async def check_leave(self, node_id: str, *, majority: bool) -> None:
-        """Raise PreconditionError if the other managers may not be able to go on when this one leaves.
+        """Raise PreconditionError if the cluster might not survive this manager leaving.
 
-        With ``majority``, more than half of them must be reachable, otherwise one.
+        With ``majority``, more than half of the other managers must be reachable. Otherwise, one is
+        enough.
         """
         try:
             others = _reachable_managers(await self._nodes())
@@ -140,7 +145,7 @@ class ManagerClient:
             raise PreconditionError(LEAVING + counts + RECOVERY)
 
     async def status(self) -> ClusterStatus:
-        """Return how many nodes, managers and tasks there are, and how many should be."""
+        """Return the health of the cluster's nodes, managers, services and scheduled jobs."""
         nodes = await self._nodes(STATUS_TIMEOUT)
         async with self._channel() as channel:
             stub = control_pb2_grpc.ControlStub(channel)
@@ -199,9 +204,10 @@ class ManagerClient:
 
 
 def explain_outage(error: grpc.aio.AioRpcError, problem: str) -> str:
-    """Return why this node's manager did not answer a call; empty if it has answered.
+    """Return why this node's manager did not answer a call, or an empty string if it did.
 
-    ``problem`` is what the manager has reported. One that is failing still ends its calls, but without the cause.
+    ``problem`` is the status that the manager has reported. A failing manager still ends its calls,
+    but their errors do not include the cause.
     """
     if error.code() not in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED}:
         return ""
@@ -213,7 +219,10 @@ def explain_outage(error: grpc.aio.AioRpcError, problem: str) -> str:
 def merge_settings(
     defaults: specs_pb2.ClusterSpec, given: specs_pb2.ClusterSpec
 ) -> specs_pb2.ClusterSpec:
-    """Return the settings of a new cluster; zero means the default, except for the task history."""
+    """Merge the user's cluster settings into the defaults.
+
+    A zero value selects the default, except for the task history limit.
+    """
     spec = specs_pb2.ClusterSpec()
     spec.CopyFrom(defaults)
     if given.HasField("orchestration"):
@@ -239,7 +248,10 @@ async def _tasks_of_run(stub: Any, job: Service) -> list[Task]:
 def _wanted(
     counts: control_pb2.ListServiceStatusesResponse.ServiceStatus, job: Service | None
 ) -> int:
-    """Return how many tasks should be running now; Docker's count includes an idle job's."""
+    """Return how many tasks of a service should be running now.
+
+    Unlike Docker's count, this excludes the tasks of idle or completed jobs.
+    """
     if job and job.job_status and is_scheduled(job.job_status) and not job.job_status.running:
         return 0
     if job is None or job.spec.replicated_job is None:

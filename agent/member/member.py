@@ -1,4 +1,4 @@
-"""This node's membership in a cluster over the life of the daemon: its state, restarts, role changes and leaving."""
+"""Tracks this node's cluster membership across restarts, role changes and leaving."""
 
 from __future__ import annotations
 
@@ -47,27 +47,39 @@ from swarm.model import Peer
 from swarm.util.backoff import Backoff
 
 MANAGER_TIMEOUT: Final = 75.0
-"""Seconds a manager has to get ready, on slow machines too; shorter than the time-out of ``swarm init``."""
+"""Timeout for the manager process to become ready, in seconds.
+
+It allows for slow machines, but is shorter than the timeout of ``swarm init``.
+"""
 
 LEAVE_TIMEOUT: Final = 20.0
+"""Timeout for removing this manager from the Raft group, in seconds."""
 FORCED_LEAVE_TIMEOUT: Final = 5.0
+"""Timeout for leaving the Raft group with ``--force``, in seconds."""
 CUT_OFF_LEAVE_TIMEOUT: Final = 1.0
-"""Seconds the other managers have to remove this one from the Raft group."""
+"""Timeout for leaving the Raft group with ``--force`` when there is no session, in seconds."""
 
 EXIT_TIMEOUT: Final = 10.0
-"""Seconds from the moment that a removed manager stops serving until its process has ended."""
+"""How long to wait for the process of a removed manager to exit, in seconds."""
 
 REJOIN_PAUSE: Final = 2.0
-"""Seconds between checks of a removed manager's role; enough for the news of a demotion to arrive."""
+"""Interval between checks whether a removed manager should rejoin, in seconds.
+
+It is long enough for a demotion to reach this node first.
+"""
 
 UNLOCK_TIMEOUT: Final = 3.0
+"""How long ``swarm unlock`` waits for the node to become active, in seconds."""
 RECONNECT_TIMEOUT: Final = 30.0
-"""Seconds that a command waits for the node to become active: after an unlock, and after a change of addresses."""
+"""How long a command waits for the node to become active after an address change, in seconds."""
 
 RETRY_BASE: Final = 1.0
 RETRY_MAX: Final = 30.0
 NETWORKS_TIMEOUT: Final = 15.0
-"""Seconds that a new container waits for networks, which need a manager after a reboot."""
+"""How long a new container waits for this node's networks to start, in seconds.
+
+After a reboot, they cannot start until a manager responds.
+"""
 
 # The texts that dockerd uses.
 NOT_MEMBER: Final = (
@@ -96,25 +108,29 @@ class Lifecycle(Enum):
 
 
 class Member:
-    """This node as a member of a cluster, or of none. ``run()`` owns all tasks.
+    """This node's cluster membership, if any, and the components that depend on it.
+
+    :meth:`run` owns all of their asyncio tasks.
 
     All error messages are user-facing. :mod:`agent.member.admission` makes it a member, and
     :mod:`agent.member.addressing` moves it to new addresses.
 
     Attributes:
-        info: identity, role and addresses; None outside a cluster.
-        manager: manager process of this node; None on a worker.
-        running: session, networks and gossip; None outside a cluster, and between a failure and the next
-            attempt.
+        info: the node's identity, role and addresses, or None outside a cluster.
+        manager: this node's manager process, or None on a worker.
+        running: the session, networks and gossip. None outside a cluster, and between a failure and
+            the next attempt.
         engine: the host's container engine.
-        ready: set once calls can be served.
-        damage: why the membership cannot be read; empty if it can.
-        migration: what to tell users while ``swarm migrate`` is unfinished; otherwise empty.
-        min_timeout: seconds that each step of entering a swarm gets at least, during a migration.
-        address_problem: which of its addresses the host has lost, and what to do; empty if it has all.
-        check_addresses: set it to have the addresses compared with the host's, and a paused run resumed.
+        ready: set once requests can be served.
+        damage: why the stored membership cannot be read, or empty if it can.
+        migration: the notice to show while ``swarm migrate`` is unfinished, or empty.
+        min_timeout: the minimum timeout for each step of entering a swarm during a migration, in
+            seconds.
+        address_problem: an error message if the host has lost one of the node's addresses.
+        check_addresses: set this event to compare the addresses with the host's, and to resume
+            after :meth:`pause_running`.
         changing: held during init, join, leave, and a change of role or addresses.
-        changes: of the membership, and of what runs.
+        changes: notified when the membership or its running components change.
     """
 
     def __init__(
@@ -165,9 +181,10 @@ class Member:
     async def run(
         self, follow_host: Callable[[Member], Awaitable[None]], *companions: Companion
     ) -> None:
-        """Continue in the cluster this node was in, if any, and serve until cancelled.
+        """Resume this node's stored membership, if any, and serve until cancelled.
 
-        ``follow_host`` is :func:`agent.member.addressing.follow_host`, which starts the run once the addresses are right.
+        ``follow_host`` is :func:`agent.member.addressing.follow_host`, which starts the run once
+        the addresses are right.
         """
         self._companions = companions
         self.run_dir.prepare()
@@ -212,7 +229,7 @@ class Member:
 
     @property
     def error(self) -> str:
-        """What is wrong now, for a person; empty if nothing is."""
+        """A user-facing summary of this node's current problems, or an empty string."""
         if self.lifecycle is Lifecycle.LOCKED:
             return LOCKED
         found = [self.damage, self._failure, self.problem, "" if self.info else self.migration]
@@ -225,17 +242,17 @@ class Member:
 
     @property
     def problem(self) -> str:
-        """Why this node gets no tasks although it runs; empty if it does get them."""
+        """The reason why this node cannot run tasks, or an empty string if it can."""
         return self.address_problem if self.running is None else self.running.problem
 
     @property
     def manager_problem(self) -> str:
-        """Why the manager of this node does not serve; empty if it serves, or if there is none."""
+        """The reason why this node's manager is not serving. Empty if it is, or on a worker."""
         return "" if self.manager is None else self.manager.problem
 
     @property
     def log_kind(self) -> str:
-        """Where this manager has the cluster's state, ``raft`` or ``etcd``; empty on a worker."""
+        """The manager's storage backend, ``raft`` or ``etcd``. Empty on a worker."""
         if self.info is None or not self.info.manager:
             return ""
         return "etcd" if self.state_dir.has_log_in_etcd else "raft"
@@ -246,7 +263,7 @@ class Member:
         return self.info
 
     def require_manager(self) -> MemberInfo:
-        """Return ``info``; raise PreconditionError unless it is a manager."""
+        """Return the membership, or raise PreconditionError if this node is not a manager."""
         if not (info := self._require_member()).manager:
             raise PreconditionError(NOT_MANAGER)
         return info
@@ -271,12 +288,15 @@ class Member:
         return self.error or "no manager has answered yet"
 
     async def started_networks(self) -> Networks:
-        """Return the networks of this node, after waiting if it is still starting. Raises as :meth:`networks`."""
+        """Wait for this node's networks to start, and return them as :meth:`networks` does."""
         await self._wait_for_networks()
         return self.networks()
 
     async def wait_for_restore(self) -> None:
-        """Wait while a restarted daemon takes over the networks of its last run; calls about endpoints need them."""
+        """Wait until a restarted daemon has taken over the networks of its previous run.
+
+        Requests that concern endpoints cannot be answered before then.
+        """
         if self.run_dir.has_routers:
             await self._wait_for_networks()
 
@@ -296,7 +316,7 @@ class Member:
     # -- the cluster, and leaving ------------------------------------------------------------
 
     async def cluster_status(self) -> ClusterStatus | None:
-        """Return the state of the cluster, or None if this node is not a manager or there is no leader."""
+        """Return the cluster's health, or None if this is not a manager or there is no leader."""
         if self.info is None or not self.info.manager:
             return None
         try:
@@ -311,12 +331,14 @@ class Member:
         return await asyncio.to_thread(backup.seal, state, passphrase)
 
     def set_migration(self, notice: str, timeout: float = 0.0) -> None:
-        """Note that a migration has begun, or, without a notice, that it is over."""
+        """Record that a migration is in progress, or that it has ended if ``notice`` is empty."""
         self.state_dir.save_migration(notice)
         self.migration, self.min_timeout = notice, timeout
 
     async def leave(self, *, force: bool = False) -> None:
-        """Leave the cluster and delete everything about it; containers go on without its networks.
+        """Leave the cluster and delete its local state.
+
+        Standalone containers keep running, but lose the cluster's networks.
 
         Unless it is forced, a manager leaves only if the other managers keep their quorum.
         """
@@ -338,7 +360,8 @@ class Member:
                 except SwarmError as error:
                     log.warning("member.leave.incomplete", reason=str(error))
             if info.manager:
-                # Without a session even at its own manager, there is hardly a leader to remove it.
+                # If not even the local manager grants a session, there is probably no leader that
+                # could remove this node.
                 is_cut_off = self.running is not None and self.running.session_error
                 forced = CUT_OFF_LEAVE_TIMEOUT if is_cut_off else FORCED_LEAVE_TIMEOUT
                 try:
@@ -356,13 +379,14 @@ class Member:
         try:
             await self.manager_client.leave(seconds)
         except UnavailableError:
-            # A manager ends as soon as it learns of its removal, which may be before it has answered.
+            # A manager ends as soon as it learns of its removal, which may be before it has
+            # answered.
             removed = self.manager.removed if self.manager and not force else None
             if removed is None or not await removed.until(lambda: removed.value, EXIT_TIMEOUT):
                 raise
 
     async def withdraw(self) -> None:
-        """Remove containers and kernel objects of the cluster from this host, before its last stop.
+        """Remove the cluster's containers and kernel objects before the daemon's final stop.
 
         The node stays a member: the next start continues like the one after a reboot.
         """
@@ -372,7 +396,10 @@ class Member:
             await asyncio.to_thread(RuntimeFiles(self.settings.run_dir).remove)
 
     async def reset(self) -> None:
-        """Stop everything and delete its files and kernel objects, even if the caller gives up meanwhile."""
+        """Stop all cluster components, and delete their files and kernel objects.
+
+        The cleanup completes even if the caller is cancelled.
+        """
         removal = asyncio.ensure_future(self._remove_everything())
         try:
             await asyncio.shield(removal)
@@ -405,7 +432,10 @@ class Member:
     # -- finding the managers ----------------------------------------------------------------
 
     async def reconnect(self, remotes: Sequence[str]) -> None:
-        """Contact the managers at these addresses, besides the known ones; raise DeadlineError if none answers."""
+        """Reconnect to the cluster, trying ``remotes`` in addition to the known managers.
+
+        Raise DeadlineError if no manager responds in time.
+        """
         peers = [Peer(addr=addr) for addr in manager_addresses(remotes)]
         async with self.changing:
             self._require_member(NOT_IN_SWARM)
@@ -441,7 +471,10 @@ class Member:
         await self.wait_until_active(UNLOCK_TIMEOUT)
 
     async def wait_until_active(self, seconds: float) -> None:
-        """Wait a while for a session and gossip; they may also need managers that are down or locked."""
+        """Wait up to ``seconds`` for the session and gossip to start.
+
+        A timeout is not an error, because other managers may still be down or locked.
+        """
 
         def is_active() -> bool:
             return self.lifecycle is Lifecycle.ACTIVE and bool(self.running and self.running.gossip)
@@ -465,7 +498,8 @@ class Member:
                 if current != config:
                     self.state_dir.save_manager_config(current)
             except HostError as error:
-                # A full disk must not keep the manager from starting, unless its addresses are wrong.
+                # A full disk must not keep the manager from starting, unless its addresses are
+                # wrong.
                 if current_config(config, self.info.addresses, ()) != config:
                     raise
                 log.warning("manager.config.unsaved", reason=str(error))
@@ -487,7 +521,10 @@ class Member:
         return manager
 
     async def _keep_managing(self, manager: ManagerProcess) -> None:
-        """Run the manager. If it is promoted again before its demotion is complete, let it join with a new log."""
+        """Run the manager process, and have it rejoin with a new log after a removal.
+
+        It rejoins only if the node is promoted again before its demotion is complete.
+        """
         while True:
             await manager.run()
             while True:
@@ -511,9 +548,10 @@ class Member:
         self._manager_task = self.manager = None
 
     async def _install(self, credentials: Credentials) -> None:
-        """Save a renewed certificate, and start or stop to manage if its role is new.
+        """Save a renewed certificate, and start or stop the manager if the role has changed.
 
-        If a crash interrupts a change of role after the certificate is saved, the next start completes it.
+        If a crash interrupts a change of role after the certificate is saved, the next start
+        completes it.
         """
         info, manager = self.info, is_manager(credentials)
         if info is None or manager is info.manager:
@@ -541,7 +579,10 @@ class Member:
     # -- session, networks and gossip --------------------------------------------------------
 
     def start_running(self, accepted: asyncio.Future[None] | None = None) -> None:
-        """Take part in the cluster; for ``accepted``, see :class:`RunningMember`."""
+        """Start the session, networks and gossip, and restart them whenever they fail.
+
+        For ``accepted``, see :class:`RunningMember`.
+        """
 
         def failed(error: SwarmError) -> None:
             if accepted is not None and not accepted.done():
@@ -556,7 +597,10 @@ class Member:
         )
 
     async def pause_running(self) -> None:
-        """Stop taking part in the cluster; ``follow_host`` starts it again when the change is complete."""
+        """Stop the session, networks and gossip while the node is being reconfigured.
+
+        ``follow_host`` restarts them once the change is complete.
+        """
         self.check_addresses.set()
         if self.running is not None:
             self._credentials = self.running.credentials
@@ -564,7 +608,7 @@ class Member:
         await cancel(task)
 
     def resume_running(self) -> None:
-        """Take part in the cluster, if there is one and this node does not do so already."""
+        """Start the session, networks and gossip if this node is a member and they are stopped."""
         if self.info is not None and self._running_task is None:
             self.start_running()
 
@@ -596,7 +640,7 @@ class Member:
             self.running = None
 
     async def stop(self) -> None:
-        """Stop everything; files and kernel objects stay."""
+        """Stop all cluster components, but keep their files and kernel objects."""
         await cancel(self._running_task)
         self._running_task = None
         await self._stop_manager()

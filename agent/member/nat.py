@@ -1,8 +1,9 @@
 """Detects whether NAT prevents other nodes from reaching this one.
 
-There is NAT if the node advertises an address that its host does not have, or if a manager sees its connections come
-from such an address. That alone is not a problem: the NAT may be 1:1, or the nodes may reach each other through a VPN.
-So a manager is asked to connect to the gossip port at the advertised address.
+There is NAT if the node advertises an address that its host does not have, or if a manager sees its
+connections come from such an address. That alone is not a problem: the NAT may be 1:1, or the nodes
+may reach each other through a VPN. So a manager is asked to connect to the gossip port at the
+advertised address.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ log = structlog.get_logger(component="nat")
 
 
 def explain(addresses: Addresses, source: str) -> str:
-    """Say why managers cannot connect to a node whose connections come from ``source``, and what to do."""
+    """Return a message that explains why managers cannot reach this node, and how to fix it.
+
+    ``source`` is the address from which managers see the node's connections arrive.
+    """
     advertise = addresses.advertise
     if source == advertise:
         return (
@@ -53,7 +57,9 @@ def explain(addresses: Addresses, source: str) -> str:
 
 
 class NatCheck:
-    """Checks this node after each new session, and until a fault is corrected.
+    """Checks whether managers can reach this node through NAT.
+
+    The check runs after each new session, and repeats for as long as it fails.
 
     Args:
         addresses: this node's addresses.
@@ -83,25 +89,30 @@ class NatCheck:
         self.problem = state_dir.load_nat_problem()
 
     def session_opened(self, source: str) -> None:
-        """Handle a new session, which the manager saw come from ``source``."""
+        """Schedule a check if a new session suggests NAT.
+
+        ``source`` is this node's address as the manager saw it.
+        """
         if self.problem or self._addresses.advertise_nat or source != self._addresses.advertise:
             self._due.set()
 
     async def run(self) -> None:
-        """Check whenever it is due, until cancelled. Gossip must be listening."""
+        """Run reachability checks as they become due, until cancelled. Gossip must be listening."""
         while True:
             await wait_for(self._due, REPEAT_SECONDS if self.problem else None)
             self._due.clear()
             await self._check()
 
     async def check_before_gossip(self, host: str) -> None:
-        """Check a new node before it gets any task, listening at ``host`` in the place of gossip.
+        """Check that a new node is reachable, before it gets any task.
+
+        Gossip is not running yet, so this temporarily listens on its port at ``host``.
 
         Raises:
             InvalidArgumentError: there is no NAT, so the advertise address is most likely mistyped.
         """
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        # If the port is taken, gossip says so.
+        # If the port is in use, gossip reports that when it starts.
         with contextlib.suppress(OSError), socket.create_server((host, GOSSIP_PORT), family=family):
             await self._check()
         addresses = self._addresses
@@ -112,7 +123,10 @@ class NatCheck:
             )
 
     async def _check(self) -> None:
-        """Ask the first manager that answers. Those of Docker and of release 0.1.0 do not."""
+        """Request a reachability probe from each manager in turn, until one responds.
+
+        Managers of Docker and of Overswarm 0.1 do not support the request.
+        """
         managers = self._managers()
         if not managers:  # this node is the only one
             self._set_problem("")

@@ -1,7 +1,7 @@
-"""Keeping this node's certificate valid.
+"""Renews this node's certificate before it expires, and when managers request it.
 
-A worker renews its certificate itself. On a manager node the manager process does that, and the agent
-loads the new files. A renewal interrupts neither the session nor gossip nor containers.
+A worker renews its certificate itself. On a manager node the manager process does that, and the
+agent loads the new files. A renewal interrupts neither the session nor gossip nor containers.
 
 Source: SwarmKit ``ca/renewer.go``.
 """
@@ -38,17 +38,21 @@ from swarm.util.backoff import Backoff
 BACKOFF_BASE: Final = 5.0
 BACKOFF_MAX: Final = 3600.0
 DEMAND_DELAY: Final = 0.5
-"""Seconds before a renewal that a manager demands: it often changes role and certificate state together."""
+"""Delay before a renewal that a manager has requested, in seconds.
+
+Managers often change a node's role and certificate state in quick succession.
+"""
 
 FILE_CHECK: Final = 30.0
-"""Seconds between checks of the files that the manager process renews."""
+"""Interval for reloading the certificate files that the manager process renews, in seconds."""
 
 CLOCK_CHECK: Final = 60.0
-"""Seconds between looks at the wall clock, which jumps when it is set or the host resumes."""
+"""Interval for checking the wall clock, in seconds. It can jump when set or after a suspend."""
 
 FAST_FILE_CHECK: Final = 0.5
+"""Interval for reloading the certificate files while a renewal is expected, in seconds."""
 FAST_FILE_CHECKS: Final = 40
-"""The same, and how often, when the manager process is expected to renew them."""
+"""Number of times that the certificate files are polled quickly when a renewal is expected."""
 
 log = structlog.get_logger(component="certificate")
 
@@ -74,7 +78,7 @@ class RenewalSchedule:
         self.at = min(self.at, now + DEMAND_DELAY)
 
     def failed(self, now: float) -> None:
-        """Try again after 5 s, 10 s, 20 s ... at most an hour."""
+        """Schedule a retry after a failed renewal, with exponential backoff."""
         self.at = now + self._backoff.failed()
 
 
@@ -87,7 +91,7 @@ async def wait_until(event: asyncio.Event, at: float) -> None:
 
 
 class CertificateRenewer:
-    """Keeps the credentials of this node valid; they are in ``credentials``.
+    """Keeps this node's certificate valid, and exposes the current one as ``credentials``.
 
     Args:
         credentials: the current ones.
@@ -123,7 +127,7 @@ class CertificateRenewer:
         self._wake = asyncio.Event()
 
     def demand(self, role: Role) -> None:
-        """Handle a manager's demand for a new certificate; it is repeated until it succeeds."""
+        """Schedule a renewal that a manager has requested. It is retried until it succeeds."""
         if role is Role.MANAGER and is_manager(self.credentials):
             self._schedule.role = None  # a demotion may have been undone
             self._fast_checks = FAST_FILE_CHECKS
@@ -132,7 +136,7 @@ class CertificateRenewer:
         self._wake.set()
 
     def offer_root(self, root_pem: bytes) -> None:
-        """Handle trusted roots that a manager sent and that differ from the last ones."""
+        """Handle new root certificates that a manager has sent."""
         if is_manager(self.credentials):
             self._fast_checks = FAST_FILE_CHECKS
         else:
@@ -159,7 +163,7 @@ class CertificateRenewer:
                 await self._renew_scheduled()
 
     async def renew(self, role: Role | None) -> None:
-        """Get and install a new certificate; raise SwarmError if no manager issued one for that role."""
+        """Get and install a new certificate for ``role``, or raise SwarmError."""
         error: SwarmError = UnavailableError("no manager is known")
         for peer in self._managers():
             try:
@@ -199,7 +203,11 @@ class CertificateRenewer:
         return Credentials(root_pem=root, cert_pem=cert_pem, key_pem=key_pem)
 
     async def _root_of(self, channel: grpc.aio.Channel, target: str, cert_pem: bytes) -> bytes:
-        """Return the roots of a new certificate: the trusted ones, or newer ones that also verify ours."""
+        """Return the root certificates against which to verify a new certificate.
+
+        These are the trusted roots if they apply. Otherwise, they are fetched from the manager, and
+        must also verify this node's current certificate.
+        """
         now = datetime.now(UTC)
         try:
             verify_chain(cert_pem, self.credentials.root_pem, now)

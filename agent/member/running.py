@@ -1,4 +1,4 @@
-"""What runs while this node is in a cluster: session, certificate renewal, networks, tasks and gossip."""
+"""Runs a cluster member's session, certificate renewal, networks, tasks and gossip."""
 
 from __future__ import annotations
 
@@ -63,23 +63,25 @@ FIRST_ENGINE_TIMEOUT: Final = 3.0
 """Seconds that a new node waits for its engine's labels before it registers."""
 
 NETWORKS_RETRY: Final = (1.0, 30.0)
-"""First and longest pause after networks or tasks have failed, in seconds."""
+"""Initial and maximum delay before restarting failed networks or tasks, in seconds."""
 
 GOSSIP_RETRY: Final = 5.0
 DETACH_TIMEOUT: Final = 5.0
 
 Companion: TypeAlias = Callable[[Session], Coroutine[Any, Any, None]]
-"""A part of the daemon that runs for as long as the node has this session object."""
+"""A coroutine function that runs alongside the node's session, and is cancelled with it."""
 
 log = structlog.get_logger(component="member")
 
 
 class RunningMember:
-    """One run of this node in its cluster. If it fails, :class:`agent.member.member.Member` starts a new one.
+    """The components that run while this node is in a cluster.
 
-    The session starts first. Networks and tasks start once the manager has sent its description of this
-    node, and gossip once it has sent the keys. A restarted agent has both on disk and waits for no manager.
-    If they fail, the session stays, so that the managers learn why.
+    If they fail, :class:`agent.member.member.Member` creates a new instance.
+
+    The session starts first. Networks and tasks start once the manager has sent its description of
+    this node, and gossip once it has sent the keys. A restarted agent has both on disk and waits
+    for no manager. If they fail, the session stays, so that the managers learn why.
 
     Args:
         settings: the daemon's settings.
@@ -89,15 +91,17 @@ class RunningMember:
         runtime: containers of the daemon.
         plugins: connect container engines to the networks.
         install: stores a renewed certificate and follows a change of role.
-        changes: is notified after each event of the session, when a part has started or failed, and when ``problem`` changes.
+        changes: is notified after each event of the session, when a part has started or failed, and
+            when ``problem`` changes.
         address_problem: returns which of its addresses the host has lost, if any.
         esp_socket: holds the socket of encrypted networks between two data planes.
-        accepted: on the first run after init or join, resolved once a manager has accepted this node and
-            networks and gossip run. Until then every failure is final.
+        accepted: on the first run after init or join, resolved once a manager has accepted this
+            node and networks and gossip run. Until then every failure is final.
         keeper: holds published ports between two runs.
 
     Attributes:
-        failure: why networks and tasks do not run after a failure; empty if they run or start for the first time.
+        failure: why networks and tasks do not run after a failure; empty if they run or start for
+            the first time.
         sessions: number of sessions that managers have accepted.
     """
 
@@ -210,7 +214,7 @@ class RunningMember:
 
     @property
     def should_manage(self) -> bool:
-        """Whether there is a session, and it says that this node is a manager and is to stay one."""
+        """Whether an active session confirms that this node is, and should remain, a manager."""
         node = self._node
         if node is None or not self.sessions or self.session.last_error:
             return False
@@ -218,7 +222,7 @@ class RunningMember:
 
     @property
     def problem(self) -> str:
-        """Why this node cannot run tasks, and what to do; empty if it can."""
+        """The reason why this node cannot run tasks, with a remedy. Empty if it can."""
         found = self._address_problem() or self.failure or self.gossiping.error or self._nat.problem
         # The data plane is the first to notice a lost address, but only the member knows whether
         # another one takes its place, and which option to change if not.
@@ -228,14 +232,17 @@ class RunningMember:
 
     @property
     def session_error(self) -> str:
-        """Why there is no session; empty if there is one."""
+        """The reason why there is no session, or an empty string if there is one."""
         error = self.session.last_error
         if error and not is_manager(self.credentials):  # a manager issues a new certificate itself
             return expiry_problem(self.credentials, datetime.now(UTC)) or error
         return error
 
     async def run(self, *companions: Companion) -> None:
-        """Take part in the cluster until cancelled or until a part fails; containers keep their networks."""
+        """Run all components until cancelled or until one fails.
+
+        Containers keep their networks afterwards.
+        """
         async with asyncio.TaskGroup() as group:
             group.create_task(self._dialer.run())
             if self._is_joining:
@@ -251,14 +258,14 @@ class RunningMember:
             await supervise(self._run_networks, self._networks_failed, Backoff(*NETWORKS_RETRY))
 
     async def _prepare_first_session(self) -> None:
-        """Find out what the managers must know before they assign tasks to a new node."""
+        """Check for NAT and read the engine's labels, before a new node is assigned tasks."""
         await self._nat.check_before_gossip(self.gossiping.host)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(FIRST_ENGINE_TIMEOUT):
                 await self._engine.refresh()
 
     async def _report_problems(self) -> None:
-        """Tell the managers when a problem begins or ends."""
+        """Report to the managers whenever a problem on this node begins or ends."""
         known = ""
         async for problem in self._changes.values(lambda: self.problem):
             if problem != known:
@@ -283,7 +290,7 @@ class RunningMember:
     # -- networks and tasks ------------------------------------------------------------------
 
     async def _run_networks(self) -> None:
-        """Run networks, tasks and gossip. Gossip alone is tried again while its port is taken."""
+        """Run networks, tasks and gossip. If gossip's port is in use, only gossip is retried."""
         try:
             async with asyncio.TaskGroup() as group:
                 networks, dataplane = await self._start_networks(group)
@@ -351,7 +358,8 @@ class RunningMember:
             log.warning("host.finding", text=str(warning))
         self.dataplane = dataplane
         self._changes.notify()
-        # First of all: the IPsec associations that an earlier agent left belong to these keys.
+        # Install the keys first, because the security associations that an earlier agent left
+        # behind belong to them.
         await self._install_ipsec_keys(dataplane)
         group.create_task(self._follow_ipsec_keys(dataplane))
         await self._dns.ready.wait()
@@ -420,7 +428,8 @@ class RunningMember:
             if keys:
                 await dataplane.set_keys(keys)
         except HostError as error:
-            # The old keys stay in use; encrypted traffic ends only with nodes that no longer accept them.
+            # The old keys stay in use; encrypted traffic ends only with nodes that no longer accept
+            # them.
             log.warning("ipsec.keys.refused", reason=str(error))
 
     # -- events of the session ---------------------------------------------------------------
@@ -460,7 +469,7 @@ class RunningMember:
                 pass
 
     def _save_session(self) -> None:
-        """Save what a restarted agent needs while no manager answers."""
+        """Save the session state, so that a restarted agent can run without a manager."""
         session = SavedSession(
             session_id=self.session.session_id, keys=self.session.keys, node=self._node
         )

@@ -15,7 +15,10 @@ _HOUR_NS: Final = 3600 * 1_000_000_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AddressOptions:
-    """Addresses to use, as typed; empty means the default (see :func:`agent.member.address.resolve`)."""
+    """A node's address options as the user entered them.
+
+    An empty string selects the default. See :func:`agent.member.address.resolve`.
+    """
 
     listen_addr: str = ""
     advertise_addr: str = ""
@@ -25,17 +28,20 @@ class AddressOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinOptions(AddressOptions):
-    """How to join a cluster."""
+    """Options for joining a cluster."""
 
     remote_addrs: tuple[str, ...]
     token: str = field(repr=False)
     credentials: Credentials | None = field(default=None, repr=False)
-    """Instead of a token: this host continues as the worker that has them."""
+    """The credentials of an existing worker, to rejoin as that node without a token."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestoreOptions(AddressOptions):
-    """How to restore a cluster; ``log`` and ``log_cert`` are as in :class:`ClusterOptions`."""
+    """Options for restoring a cluster from a backup.
+
+    ``log`` and ``log_cert`` are as in :class:`ClusterOptions`.
+    """
 
     log: str = ""
     log_cert: str = ""
@@ -61,7 +67,10 @@ class ClusterOptions:
     log_cert: str = ""
 
     def check(self) -> None:
-        """Raise InvalidArgumentError in terms of the command line, before the manager process starts."""
+        """Validate the options, and raise InvalidArgumentError in command-line terms.
+
+        Call this before the manager process starts.
+        """
         if self.data_path_port and not 1024 <= self.data_path_port <= 49151:
             raise InvalidArgumentError(
                 f"data path port {self.data_path_port} is not between 1024 and 49151 "
@@ -86,7 +95,7 @@ class ClusterOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InitOptions(AddressOptions):
-    """How to create a cluster."""
+    """Options for creating a cluster."""
 
     cluster: ClusterOptions
     force_new_cluster: bool = False

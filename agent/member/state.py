@@ -1,24 +1,28 @@
-"""The files of a node.
+"""Reads and writes the files in a node's state and run directories.
 
-=============================  ==========================================================================
-``<state>/node.json``          identity and addresses; exists only while the node is in a cluster
-``<state>/origin.json``        where the addresses come from; separate, so that release 0.1.0 can read ``node.json``
-``<state>/state.json``         the known managers, in dockerd's format
-``<state>/certificates/``      see ``swarm.identity.keystore``
-``<state>/manager.json``       configuration of the manager process, on manager nodes
-``<state>/engine``             what the container engine last said about itself
-``<state>/unreachable``        why NAT keeps other nodes from reaching this one, if it does
-``<state>/migration``          what commands say while ``swarm migrate`` is unfinished
-``<state>/backup``             state of a cluster that the manager process restores
-``<run>/session.json``         session id, encryption keys and node object
-``<run>/former-nodes``         ids that this host had before its state directory was lost
-``<run>/gossip``               name of this node in gossip
-``<run>/members.json``         addresses of some gossip members
-``<run>/attachments/`` etc.    see ``agent.networks.files``
-=============================  ==========================================================================
+In the state directory:
 
-Files in the state directory survive a reboot and are synced to disk. Files in the run directory, usually a
-tmpfs, survive only a restart of the agent, so that an attach never waits for a disk.
+- ``node.json``: identity and addresses. It exists only while the node is in a cluster.
+- ``origin.json``: how the addresses were chosen. Compatibility with 0.1: this is a separate file so
+  that that release can still read ``node.json``.
+- ``state.json``: the known managers, in dockerd's format.
+- ``certificates/``: see ``swarm.identity.keystore``.
+- ``manager.json``: the configuration of the manager process, on manager nodes.
+- ``engine``: cached information about the container engine.
+- ``unreachable``: why NAT keeps other nodes from reaching this one, if it does.
+- ``migration``: the notice that commands show while ``swarm migrate`` is unfinished.
+- ``backup``: the cluster state that the manager process is about to restore.
+
+In the run directory:
+
+- ``session.json``: the session ID, encryption keys and node object.
+- ``former-nodes``: the node IDs that this host had before its state directory was lost.
+- ``gossip``: this node's name in gossip.
+- ``members.json``: the addresses of some gossip members.
+- ``attachments/`` and others: see ``agent.networks.files``.
+
+Files in the state directory survive a reboot and are synced to disk. Files in the run directory,
+usually a tmpfs, survive only a restart of the agent, so that an attach never waits for a disk.
 """
 
 from __future__ import annotations
@@ -94,7 +98,7 @@ class MemberInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SavedSession:
-    """What a restarted agent needs while no manager answers."""
+    """The session state that lets a restarted agent run before a manager responds."""
 
     session_id: str = ""
     keys: tuple[EncryptionKey, ...] = ()
@@ -128,7 +132,7 @@ class StateDirectory:
         return (self.path / MANAGER_CONFIG).exists()
 
     def load(self) -> MemberInfo | None:
-        """Return the membership, None if the node is in no cluster."""
+        """Load the stored membership, or return None if the node is not part of a cluster."""
         if not (self.path / NODE_FILE).exists():
             return None
         content = read_json(self.path / NODE_FILE)
@@ -147,7 +151,7 @@ class StateDirectory:
         return info
 
     def rebuild(self, addresses: Addresses) -> MemberInfo:
-        """Return the membership that this node's certificate proves, in place of a damaged one."""
+        """Reconstruct a damaged membership from this node's certificate."""
         identity = KeyStore(self.certificates).identity()
         return MemberInfo(
             node_id=identity.node_id,
@@ -164,7 +168,10 @@ class StateDirectory:
         write_json(self.path / NODE_FILE, content, durable=True)
 
     def _load_origin(self) -> dict[str, Any]:
-        """Return where the addresses come from. If the file is damaged, they count as chosen, and stay as they are."""
+        """Load the record of how the node's addresses were chosen.
+
+        If the file is damaged, they are treated as set by the user, and so never change.
+        """
         try:
             content = read_json(self.path / ORIGIN_FILE)
             return {} if content is None else {key: content[key] for key in _ORIGIN}
@@ -173,7 +180,10 @@ class StateDirectory:
             return {"detected": False}
 
     def load_managers(self) -> tuple[Peer, ...]:
-        """Return the known managers; none if the file is damaged, because the next session replaces it."""
+        """Load the known managers.
+
+        A damaged file counts as empty, because the next session replaces it.
+        """
         try:
             peers = load(tuple[Peer, ...], self.path / MANAGERS_FILE) or ()
             for peer in peers:
@@ -187,7 +197,7 @@ class StateDirectory:
         write_json(self.path / MANAGERS_FILE, peers, durable=True)
 
     def load_engine(self) -> NodeDescription:
-        """Return what the engine last said; nothing if the file is missing or damaged."""
+        """Load the cached engine information. It is empty if the file is missing or damaged."""
         with contextlib.suppress(OSError, SwarmError):
             return codec.loads(NodeDescription, (self.path / ENGINE_FILE).read_bytes())
         return NodeDescription()
@@ -207,7 +217,10 @@ class StateDirectory:
             (self.path / NAT_FILE).unlink(missing_ok=True)
 
     def load_manager_config(self) -> dict[str, Any]:
-        """Return the manager's configuration; an empty one if it is damaged, because it can be derived again."""
+        """Load the manager's configuration.
+
+        A damaged file counts as empty, because the configuration can be derived again.
+        """
         try:
             content = read_json(self.path / MANAGER_CONFIG)
         except HostError as error:
@@ -230,7 +243,10 @@ class StateDirectory:
             return ""
 
     def save_migration(self, notice: str) -> None:
-        """Save or delete that notice. It outlasts a failed attempt to enter the swarm."""
+        """Save the notice of an unfinished migration, or delete it if ``notice`` is empty.
+
+        The notice survives a failed attempt to enter the swarm.
+        """
         if notice:
             private_directory(self.path)
             replace_file(self.path / MIGRATION_FILE, notice.encode(), durable=True)
@@ -251,7 +267,10 @@ class StateDirectory:
             )
 
     def wipe(self) -> None:
-        """Delete all files, the membership first, so that a crash cannot leave a damaged one."""
+        """Delete everything in the state directory except the migration notice.
+
+        ``node.json`` goes first, so that a crash cannot leave an incomplete membership.
+        """
         (self.path / NODE_FILE).unlink(missing_ok=True)
         for entry in self.path.iterdir() if self.path.exists() else ():
             if entry.is_dir() and not entry.is_symlink():
@@ -270,7 +289,10 @@ class StateDirectory:
 
 
 class RunDirectory:
-    """The run directory. Damaged files count as missing, because the cluster sends their content again."""
+    """The directory for node state that lasts until the next reboot.
+
+    Damaged files count as missing, because the cluster sends their content again.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -280,7 +302,8 @@ class RunDirectory:
 
         Raises HostError.
         """
-        # Releases before 0.4.0 relied on the directory's mode to protect its files.
+        # Compatibility with 0.3 and earlier: those releases relied on the directory's mode to
+        # protect its files.
         was_private = self.path.exists() and not self.path.stat().st_mode & 0o077
         for entry in self.path.glob("*") if was_private else ():
             if entry.name not in {DAEMON_SOCKET, DOCKER_SOCKET} and entry != memory_dir(self.path):
@@ -319,9 +342,10 @@ class RunDirectory:
         write_json(self.path / "session.json", _StoredSession(session.session_id, keys, node))
 
     def former_nodes(self, node_id: str) -> tuple[str, ...]:
-        """Return the other node ids under which this daemon has run tasks since it last left a swarm or booted.
+        """Return the other node IDs that this host has used since it last booted or left a swarm.
 
-        Their containers may still run if the state directory was lost. Call it before a new session is saved.
+        Their containers may still be running if the state directory was lost. Call this before a
+        new session is saved.
         """
         path, last = self.path / "former-nodes", self.load_session().node
         known = path.read_text(encoding="ascii", errors="replace").split() if path.exists() else []
@@ -333,7 +357,8 @@ class RunDirectory:
     def gossip_name(self, fresh: str) -> str:
         """Return this node's name in gossip, or save ``fresh`` as its name if it has none yet.
 
-        If the name changed with a restart, the other nodes would drop this node's entries for a while.
+        If the name changed with a restart, the other nodes would drop this node's entries for a
+        while.
         """
         path = self.path / "gossip"
         try:
@@ -346,7 +371,7 @@ class RunDirectory:
         return name
 
     def forget_gossip_name(self) -> None:
-        """Let this node get a new name: gossip rejects a known name with another address."""
+        """Discard this node's gossip name, because gossip rejects a known name at a new address."""
         (self.path / "gossip").unlink(missing_ok=True)
 
     def load_members(self) -> tuple[tuple[str, int], ...]:
