@@ -36,7 +36,8 @@ async def set_addresses(member: Member, options: AddressOptions) -> MemberInfo:
             info = await with_addresses(member, member.info, options)
         elif member.damage:
             managers = member.other_managers()
-            info = member.state_dir.rebuild(await choose_addresses(options, *managers[:1]))
+            manager = managers[0] if managers else ""
+            info = member.state_dir.rebuild(await choose_addresses(options, manager))
         else:
             raise PreconditionError(NOT_IN_SWARM)
         member.check_addresses.set()

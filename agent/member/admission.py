@@ -189,7 +189,8 @@ async def _wait_until_accepted(member: Member, accepted: asyncio.Future[None]) -
 
     Each step has its own timeout, so that a slow start is not blamed on the manager.
     """
-    accept, start = (max(each, member.min_timeout) for each in (ACCEPT_TIMEOUT, START_TIMEOUT))
+    accept = max(ACCEPT_TIMEOUT, member.min_timeout)
+    start = max(START_TIMEOUT, member.min_timeout)
     problem = f"the manager did not accept this node within {accept:.0f} s"
     try:
         await asyncio.wait({accepted}, timeout=accept)

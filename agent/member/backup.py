@@ -56,15 +56,19 @@ def unseal(backup: bytes, passphrase: str) -> bytes:
     if not backup.startswith(_HEADER):
         raise InvalidArgumentError("this file was not created by 'swarm backup'")
     body = memoryview(backup)[len(_HEADER) :]
-    salt, nonce, sealed = body[:_SALT], body[_SALT : _SALT + _NONCE], body[_SALT + _NONCE :]
+    nonce_end = _SALT + _NONCE
+    salt = bytes(body[:_SALT])
+    nonce = bytes(body[_SALT:nonce_end])
+    sealed = body[nonce_end:]
     if len(sealed) < 16:
         raise InvalidArgumentError("the backup is incomplete")
     # Compatibility with 0.1: it used the passphrase verbatim, including the byte order mark of a
     # passphrase file.
     bare = passphrase.lstrip(BOM)
     for form in dict.fromkeys((_normalize(passphrase), bare, BOM + bare, passphrase)):
+        cipher = AESGCM(_key(form, salt))
         with contextlib.suppress(InvalidTag):
-            return inflate(AESGCM(_key(form, bytes(salt))).decrypt(bytes(nonce), sealed, _HEADER))
+            return inflate(cipher.decrypt(nonce, sealed, _HEADER))
     raise PermissionDeniedError("the passphrase is wrong, or the backup is damaged")
 
 
@@ -87,7 +91,7 @@ def _normalize(passphrase: str) -> str:
 
     Source: RFC 8265, section 4.2.
     """
-    plain = (" " if unicodedata.category(each) == "Zs" else each for each in passphrase)
+    plain = (" " if unicodedata.category(char) == "Zs" else char for char in passphrase)
     return unicodedata.normalize("NFC", "".join(plain).lstrip(BOM).strip())
 
 

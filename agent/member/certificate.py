@@ -60,11 +60,13 @@ def expiry(credentials: Credentials) -> datetime:
 
 def expiry_problem(credentials: Credentials, now: datetime) -> str:
     """Return an error message with a remedy if the certificate has expired, or an empty string."""
-    if now <= (end := expiry(credentials)):
+    end = expiry(credentials)
+    if now <= end:
         return ""
     return (
-        f"this node's certificate expired on {end:%Y-%m-%d at %H:%M} UTC: correct the host's clock if it is "
-        "wrong, otherwise run 'swarm leave --force' and join the swarm again"
+        f"this node's certificate expired on {end:%Y-%m-%d at %H:%M} UTC: "
+        "correct the host's clock if it is wrong, "
+        "otherwise run 'swarm leave --force' and join the swarm again"
     )
 
 
@@ -125,9 +127,10 @@ async def request_certificate(
         raise WireError(f"manager {target} returned an invalid node id")
     try:
         async with asyncio.timeout(ISSUE_TIMEOUT):
-            while (  # noqa: ASYNC110  # the manager must be polled
-                cert_pem := await _poll(stub, dialer, target, node_id, csr)
-            ) is None:
+            while True:
+                cert_pem = await _poll(stub, dialer, target, node_id, csr)
+                if cert_pem is not None:
+                    break
                 await asyncio.sleep(_POLL_INTERVAL)
     except TimeoutError as error:
         raise DeadlineError(f"manager {target} did not issue a certificate in time") from error

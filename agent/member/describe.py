@@ -55,13 +55,12 @@ class VerifiedCertificate:
             if known == credentials and since <= now < until:
                 return info
         info = tls_info(credentials, now)
-        dates = (
-            date
-            for pem in (credentials.root_pem, credentials.cert_pem or b"")
-            for cert in certificates_untrusted(pem)
-            for date in (cert.not_valid_before_utc, cert.not_valid_after_utc)
-        )
-        self._last = credentials, now, min(date for date in dates if date >= now), info
+        dates: list[datetime] = []
+        for pem in (credentials.root_pem, credentials.cert_pem or b""):
+            for cert in certificates_untrusted(pem):
+                dates += (cert.not_valid_before_utc, cert.not_valid_after_utc)
+        next_change = min(date for date in dates if date >= now)
+        self._last = credentials, now, next_change, info
         return info
 
 
@@ -98,8 +97,24 @@ def describe(
     """
     # Without an engine, the agent itself is what runs containers.
     engine = facts.engine or EngineDescription(engine_version=version())
-    plugins = (*PLUGINS, *((IMAGES,) if host_engine.can_run else ()), *engine.plugins)
+    plugins = list(PLUGINS)
+    if host_engine.can_run:
+        plugins.append(IMAGES)
+    plugins.extend(engine.plugins)
+
+    labels = dict(engine.labels)
+    labels.pop(DEVICES, None)
+    labels.pop(PRIVILEGED, None)
+    labels.update(offer)
     problem = host_engine.state.value.problem
+    if problem:
+        labels[ENGINE_PROBLEM_LABEL] = problem
+    if worn_key is not None:
+        labels[WORN_KEY_LABEL] = str(worn_key)
+    labels[ROUTES_LABEL] = routes
+    labels[FEATURES_LABEL] = SUPPORTED
+    labels[AGENT_VERSION_LABEL] = version()
+
     return NodeDescription(
         hostname=hostname,
         platform=Platform(architecture=platform.machine(), os=platform.system().lower()),
@@ -110,15 +125,7 @@ def describe(
         ),
         engine=EngineDescription(
             engine_version=engine.engine_version,
-            labels={
-                **{k: v for k, v in engine.labels.items() if k not in {DEVICES, PRIVILEGED}},
-                **offer,
-                **({ENGINE_PROBLEM_LABEL: problem} if problem else {}),
-                **({} if worn_key is None else {WORN_KEY_LABEL: str(worn_key)}),
-                ROUTES_LABEL: routes,
-                FEATURES_LABEL: SUPPORTED,
-                AGENT_VERSION_LABEL: version(),
-            },
+            labels=labels,
             plugins=tuple(dict.fromkeys(plugins)),
         ),
         tls_info=_certificate.info(credentials, datetime.now(UTC)),

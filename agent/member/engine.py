@@ -35,11 +35,11 @@ class EngineWatcher:
     async def run(self, changed: Callable[[], None]) -> None:
         """Call ``changed`` whenever the engine's state or description changes, until cancelled."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._keep_asking(changed))
+            group.create_task(self._poll(changed))
             async for _ in self._engine.state:
                 changed()
 
-    async def _keep_asking(self, changed: Callable[[], None]) -> None:
+    async def _poll(self, changed: Callable[[], None]) -> None:
         while True:
             await self._engine.up()
             known = self.facts
@@ -50,7 +50,8 @@ class EngineWatcher:
 
     async def refresh(self) -> None:
         try:
-            facts = await (await self._engine.require()).describe()
+            engine = await self._engine.require()
+            facts = await engine.describe()
             if facts != self.facts:
                 self.facts = facts
                 self._state_dir.save_engine(facts)

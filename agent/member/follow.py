@@ -65,15 +65,14 @@ class HostView:
 
     def usable(self, version: int, interface: str = "") -> Sequence[HostAddress]:
         """Return the usable addresses on ``interface``, or on all external interfaces if empty."""
-        return preferred(
-            [
-                entry
-                for entry in self.addresses
-                if entry.ip.version == version
-                and not (entry.ip.is_link_local or entry.ip.is_loopback)
-                and (entry.interface == interface if interface else entry.reachable)
-            ]
-        )
+        entries = []
+        for entry in self.addresses:
+            if entry.ip.version != version or entry.ip.is_link_local or entry.ip.is_loopback:
+                continue
+            is_wanted = entry.interface == interface if interface else entry.reachable
+            if is_wanted:
+                entries.append(entry)
+        return preferred(entries)
 
 
 def look(managers: Sequence[str]) -> HostView:
@@ -119,7 +118,8 @@ def follow(old: Addresses, host: HostView) -> Addresses:
     listen = old.listen
     if old.listen_host:
         moved = _on_interface(old.listen_host, old.listen_interface, host)
-        listen = join_address(moved, split_host_port(listen)[1])
+        _, port = split_host_port(listen)
+        listen = join_address(moved, port)
     new = replace(
         old,
         listen=listen,
@@ -139,14 +139,16 @@ def follow(old: Addresses, host: HostView) -> Addresses:
 def _on_interface(address: str, interface: str, host: HostView) -> str:
     """Return the address that has replaced ``address`` on an interface, or ``address`` itself."""
     ip = ipaddress.ip_address(address)
-    if not interface or any(
-        (each.interface, each.ip) == (interface, ip) for each in host.addresses
-    ):
+    if not interface:
         return address
-    found = [entry.ip for entry in host.usable(ip.version, interface)]
-    if len(found) > 1 and (source := host.reach_manager()) in found:
-        return str(source)
-    return str(found[0]) if found else address
+    if any(entry.interface == interface and entry.ip == ip for entry in host.addresses):
+        return address
+    candidates = [entry.ip for entry in host.usable(ip.version, interface)]
+    if len(candidates) > 1:
+        source = host.reach_manager()
+        if source in candidates:
+            return str(source)
+    return str(candidates[0]) if candidates else address
 
 
 def _elsewhere(address: str, host: HostView) -> str:
@@ -154,11 +156,11 @@ def _elsewhere(address: str, host: HostView) -> str:
 
     A route to a manager is not enough: while a VPN is down, the default route seems to lead there.
     """
-    found = [entry.ip for entry in host.usable(ipaddress.ip_address(address).version)]
+    candidates = [entry.ip for entry in host.usable(ipaddress.ip_address(address).version)]
     if host.alone:
-        return str(found[0]) if len(found) == 1 else address
+        return str(candidates[0]) if len(candidates) == 1 else address
     source = host.reach_manager()
-    return str(source) if source in found else address
+    return str(source) if source in candidates else address
 
 
 def _behind_nat(public: str, local: str, host: HostView) -> str:
@@ -183,9 +185,11 @@ def change(old: Addresses, options: AddressOptions, host: HostView) -> Addresses
         SwarmError: as :func:`agent.member.address.resolve`, or the host lacks an address that is to
             stay.
     """
-    listen_port = split_host_port(old.listen)[1]
-    listen = join_address(old.listen_interface or split_host_port(old.listen)[0], listen_port)
-    data_path = "" if old.data_path == old.advertise else old.data_path_interface or old.data_path
+    listen_host, listen_port = split_host_port(old.listen)
+    listen = join_address(old.listen_interface or listen_host, listen_port)
+    data_path = ""
+    if old.data_path != old.advertise:
+        data_path = old.data_path_interface or old.data_path
     if options.advertise_addr:
         advertise = options.advertise_addr
     elif old.detected:
@@ -194,12 +198,12 @@ def change(old: Addresses, options: AddressOptions, host: HostView) -> Addresses
         advertise = old.advertise_interface or old.advertise
         if old.advertise_port != listen_port:
             advertise = join_address(advertise, old.advertise_port)
-    goes_along = bool(options.advertise_addr) and old.listen_host == old.local_advertise
-    if goes_along:
+    listen_follows = bool(options.advertise_addr) and old.listen_host == old.local_advertise
+    if listen_follows:
         listen = join_address("0.0.0.0", listen_port)
-    route = (
-        ipaddress.ip_address(old.advertise) if old.detected and host.has(old.advertise) else None
-    )
+    route = None
+    if old.detected and host.has(old.advertise):
+        route = ipaddress.ip_address(old.advertise)
     new = resolve(
         listen=_chosen(options.listen_addr, listen),
         advertise=_chosen(advertise, ""),
@@ -208,7 +212,7 @@ def change(old: Addresses, options: AddressOptions, host: HostView) -> Addresses
         route=route or host.reach_manager(),
         route_to=host.route_to,
     )
-    if goes_along and not options.listen_addr:
+    if listen_follows and not options.listen_addr:
         listen = join_address(new.local_advertise, listen_port)
         new = replace(new, listen=listen, listen_interface=new.advertise_interface)
     lost_advertise = not options.advertise_addr and new.advertise_nat and not old.advertise_nat
@@ -216,24 +220,27 @@ def change(old: Addresses, options: AddressOptions, host: HostView) -> Addresses
         not options.data_path_addr and data_path and new.data_path_nat and not old.data_path_nat
     )
     if lost_advertise or lost_data_path:  # do not mistake a lost address for one behind NAT
-        what = "advertise" if lost_advertise else "data path"
+        purpose = "advertise" if lost_advertise else "data path"
         raise InvalidArgumentError(
-            f"this host no longer has the {what} address either: give a new one as well"
+            f"this host no longer has the {purpose} address either: give a new one as well"
         )
     return new
 
 
 def _chosen(given: str, current: str) -> str:
-    return "" if given == AUTO else given or current
+    if given == AUTO:
+        return ""
+    return given or current
 
 
 def missing(addresses: Addresses, host: HostView) -> str:
     """Return an error message if the host has lost one of the addresses, or an empty string."""
-    for what, address in local(addresses).items():
+    for purpose, address in local(addresses).items():
         if not host.has(address):
+            option = f"--{purpose.replace(' ', '-')}-addr"
             return (
-                f"the {what} address {address} is no longer an address of this host: restore it, or run "
-                f"'swarm node set-address --{what.replace(' ', '-')}-addr ADDRESS' on this node"
+                f"the {purpose} address {address} is no longer an address of this host: "
+                f"restore it, or run 'swarm node set-address {option} ADDRESS' on this node"
             )
     return ""
 
@@ -252,9 +259,9 @@ def in_use(addresses: Addresses) -> tuple[str, ...]:
 
 def local(addresses: Addresses) -> dict[str, str]:
     """Return the addresses that the host must have, by their purpose."""
-    found = {
+    by_purpose = {
         "listen": addresses.listen_host,
         "advertise": addresses.local_advertise,
         "data path": addresses.local_data_path,
     }
-    return {what: address for what, address in found.items() if address}
+    return {purpose: address for purpose, address in by_purpose.items() if address}

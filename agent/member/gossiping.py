@@ -73,7 +73,9 @@ class Gossiping:
     @property
     def host(self) -> str:
         addresses = self._info.addresses
-        return addresses.listen_host or ("::" if ":" in addresses.advertise else "0.0.0.0")
+        if addresses.listen_host:
+            return addresses.listen_host
+        return "::" if ":" in addresses.advertise else "0.0.0.0"
 
     async def leave(self, *, last_seed: bool = False) -> None:
         """Announce that this node is leaving gossip. The caller must then cancel :meth:`run`."""
@@ -239,15 +241,13 @@ class Gossiping:
         known = dict(split_target(peer.addr) for peer in self._session.managers)
         port = next(iter(known.values()), MANAGER_PORT)
         own = self._info.addresses.advertise
-        living = [
-            each
-            for each in self.gossip.members()
-            if each.state is MemberState.ALIVE and each.host != own
-        ]
-        are_gone = known.keys().isdisjoint([own, *(each.host for each in living)])
+        others = [member for member in self.gossip.members() if member.host != own]
+        living = [member for member in others if member.state is MemberState.ALIVE]
+        living_hosts = {member.host for member in living} | {own}
+        are_gone = living_hosts.isdisjoint(known)
         living.sort(key=lambda member: member.incarnation, reverse=True)
         living = living[:MAX_CANDIDATES]
-        peers = tuple(Peer(addr=join_address(each.host, port)) for each in living)
+        peers = tuple(Peer(addr=join_address(member.host, port)) for member in living)
         self._session.set_candidates(peers)
         if are_gone and living and living[0].name != self._suggested:
             self._suggested = living[0].name

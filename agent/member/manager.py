@@ -137,9 +137,16 @@ class ManagerProcess:
         self._pid_path = run_dir / PID_FILE
         self._notify_path = run_dir / "manager.notify"
         self._command = command or [
-            *(sys.executable, "-P", "-m", "manager"),
-            *("--state-dir", str(state_dir), "--run-dir", str(run_dir)),
-            *("--log-level", log_level),
+            sys.executable,
+            "-P",
+            "-m",
+            "manager",
+            "--state-dir",
+            str(state_dir),
+            "--run-dir",
+            str(run_dir),
+            "--log-level",
+            log_level,
         ]
         self._serving = False
         self._failure = ""  # why the last process has ended, until another one serves
@@ -165,10 +172,10 @@ class ManagerProcess:
             async with asyncio.timeout(within):
                 await self._settled.wait()
         except TimeoutError as error:
-            raise DeadlineError(
-                f"the manager did not become ready within {within:.0f} s"
-                + (f" (it says: {self.status})" if self.status else "")
-            ) from error
+            message = f"the manager did not become ready within {within:.0f} s"
+            if self.status:
+                message += f" (last status: {self.status})"
+            raise DeadlineError(message) from error
         if not self._serving:
             raise HostError(f"the manager did not start: {self.status}")
 

@@ -99,8 +99,10 @@ class ManagerClient:
         """Change the settings of the cluster that are set in a serialized ``ClusterSpec``."""
         async with self._channel() as channel:
             stub = control_pb2_grpc.ControlStub(channel)
-            found = await stub.ListClusters(control_pb2.ListClustersRequest(), timeout=LIST_TIMEOUT)
-            cluster = found.clusters[0]
+            answer = await stub.ListClusters(
+                control_pb2.ListClustersRequest(), timeout=LIST_TIMEOUT
+            )
+            cluster = answer.clusters[0]
             spec = merge_settings(cluster.spec, specs_pb2.ClusterSpec.FromString(settings))
             if spec != cluster.spec:
                 request = control_pb2.UpdateClusterRequest(
@@ -140,8 +142,10 @@ class ManagerClient:
             return  # already demoted
         if not others:
             raise PreconditionError(LEAVING + LAST_MANAGER)
-        if sum(others.values()) < (len(others) // 2 + 1 if majority else 1):
-            counts = NO_QUORUM.format(left=sum(others.values()), all=len(others))
+        reachable = sum(others.values())
+        required = len(others) // 2 + 1 if majority else 1
+        if reachable < required:
+            counts = NO_QUORUM.format(left=reachable, all=len(others))
             raise PreconditionError(LEAVING + counts + RECOVERY)
 
     async def status(self) -> ClusterStatus:
@@ -152,7 +156,7 @@ class ManagerClient:
             services = await stub.ListServices(
                 control_pb2.ListServicesRequest(), timeout=STATUS_TIMEOUT
             )
-            names = {each.id: each.spec.annotations.name for each in services.services}
+            names = {service.id: service.spec.annotations.name for service in services.services}
             tasks = await stub.ListServiceStatuses(
                 control_pb2.ListServiceStatusesRequest(services=names), timeout=STATUS_TIMEOUT
             )
@@ -161,27 +165,24 @@ class ManagerClient:
                 for message in services.services
                 if message.HasField("job_status")
             }
-            scheduled = {
-                names[job.id]: (status, bool(failure_of(job, await _tasks_of_run(stub, job))))
-                for job in jobs.values()
-                if (status := job.job_status) and is_scheduled(status)
-            }
+            scheduled = {}
+            for job in jobs.values():
+                if job.job_status and is_scheduled(job.job_status):
+                    failure = failure_of(job, await _tasks_of_run(stub, job))
+                    scheduled[names[job.id]] = (job.job_status, bool(failure))
         ready: dict[str, bool] = {}
-        for (
-            node
-        ) in nodes:  # a host that has joined again is listed twice; the entry that is ready counts
+        for node in nodes:
+            # A host that has rejoined is listed twice. It is ready if either entry is.
             name = node.description.hostname or node.id
             ready[name] = ready.get(name) or node.status.state == types_pb2.NODE_STATE_READY
+        replicas = {}
+        for counts in tasks.statuses:
+            wanted = _wanted(counts, jobs.get(counts.service_id))
+            replicas[names[counts.service_id]] = (counts.running_tasks, wanted)
         return ClusterStatus(
             ready=ready,
             managers=tuple(_reachable_managers(nodes).values()),
-            services={
-                names[each.service_id]: (
-                    each.running_tasks,
-                    _wanted(each, jobs.get(each.service_id)),
-                )
-                for each in tasks.statuses
-            },
+            services=replicas,
             jobs=scheduled,
         )
 
@@ -256,9 +257,8 @@ def _wanted(
         return 0
     if job is None or job.spec.replicated_job is None:
         return counts.desired_tasks
-    return max(
-        min(counts.desired_tasks, job_size(job.spec).completions - counts.completed_tasks), 0
-    )
+    remaining = job_size(job.spec).completions - counts.completed_tasks
+    return max(min(counts.desired_tasks, remaining), 0)
 
 
 def _reachable_managers(nodes: Sequence[objects_pb2.Node]) -> dict[str, bool]:

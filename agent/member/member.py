@@ -192,8 +192,8 @@ class Member:
             self.info = self.state_dir.load()
         except HostError as error:
             self.damage = (
-                f"{error}. To rebuild it, run 'swarm node set-address' with the address options that this "
-                "node joined with, if any; or run 'swarm leave --force' and join again"
+                f"{error}. To rebuild it, run 'swarm node set-address' with the address options "
+                "that this node joined with, if any; or run 'swarm leave --force' and join again"
             )
             log.warning("member.damaged", reason=self.damage)
         async with self._group as group:
@@ -232,13 +232,17 @@ class Member:
         """A user-facing summary of this node's current problems, or an empty string."""
         if self.lifecycle is Lifecycle.LOCKED:
             return LOCKED
-        found = [self.damage, self._failure, self.problem, "" if self.info else self.migration]
+        problems = [self.damage, self._failure, self.problem]
+        if self.info is None:
+            problems.append(self.migration)
         if self.running is not None:
-            found.append(self.running.session_error)
+            problems.append(self.running.session_error)
         if self.current_networks is not None:
-            found.append(self.current_networks.error)
-        found += (self.manager_problem, self.engine.state.value.problem if self.info else "")
-        return "; ".join(text for text in found if text)
+            problems.append(self.current_networks.error)
+        problems.append(self.manager_problem)
+        if self.info is not None:
+            problems.append(self.engine.state.value.problem)
+        return "; ".join(text for text in problems if text)
 
     @property
     def problem(self) -> str:
@@ -264,7 +268,8 @@ class Member:
 
     def require_manager(self) -> MemberInfo:
         """Return the membership, or raise PreconditionError if this node is not a manager."""
-        if not (info := self._require_member()).manager:
+        info = self._require_member()
+        if not info.manager:
             raise PreconditionError(NOT_MANAGER)
         return info
 
@@ -302,10 +307,13 @@ class Member:
 
     async def _wait_for_networks(self) -> None:
         starting = {Lifecycle.PENDING, Lifecycle.ACTIVE}
-        await self.changes.until(
-            lambda: self.info is None or self.lifecycle not in starting or self.current_networks,
-            NETWORKS_TIMEOUT,
-        )
+
+        def is_settled() -> bool:
+            if self.info is None or self.lifecycle not in starting:
+                return True
+            return self.current_networks is not None
+
+        await self.changes.until(is_settled, NETWORKS_TIMEOUT)
 
     async def container_gone(self, container_id: str) -> None:
         """Detach a container that ended; if this node's networks are starting, wait for them."""
@@ -482,11 +490,9 @@ class Member:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while not is_active():
-                    with (
-                        self.running.session.urgently()
-                        if self.running
-                        else contextlib.nullcontext()
-                    ):
+                    with contextlib.ExitStack() as stack:
+                        if self.running is not None:
+                            stack.enter_context(self.running.session.urgently())
                         await self.changes.changed()
 
     def _configure_manager(self) -> None:
@@ -506,7 +512,9 @@ class Member:
 
     def other_managers(self) -> list[str]:
         managers = self.state_dir.load_managers()
-        return [peer.addr for peer in (self.info.others(managers) if self.info else managers)]
+        if self.info is not None:
+            managers = self.info.others(managers)
+        return [peer.addr for peer in managers]
 
     def start_manager(self, unlock_key: bytes = b"") -> ManagerProcess:
         manager = self.manager = ManagerProcess(

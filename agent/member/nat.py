@@ -41,16 +41,19 @@ def explain(addresses: Addresses, source: str) -> str:
     advertise = addresses.advertise
     if source == advertise:
         return (
-            f"this node is behind NAT, and managers cannot connect to its public address {advertise}: forward or open "
-            f"port {GOSSIP_PORT} (TCP and UDP) and the data path port (UDP), or connect the nodes through a VPN"
+            "this node is behind NAT, and managers cannot connect to its public address "
+            f"{advertise}: forward or open port {GOSSIP_PORT} (TCP and UDP) and the data path "
+            "port (UDP), or connect the nodes through a VPN"
         )
     if source == addresses.local_advertise:
         return (
-            f"this node advertises {advertise}, which is neither its own address nor forwarded to it by NAT: "
+            f"this node advertises {advertise}, "
+            "which is neither its own address nor forwarded to it by NAT: "
             f"run 'swarm node set-address --advertise-addr {source}' on this node"
         )
     return (
-        f"this node is behind NAT: its connections come from {source}, and managers cannot connect to {advertise}. "
+        f"this node is behind NAT: its connections come from {source}, "
+        f"and managers cannot connect to {advertise}. "
         f"If the NAT is 1:1, run 'swarm node set-address --advertise-addr {source}' on this node; "
         "otherwise connect the nodes through a VPN"
     )
@@ -118,8 +121,9 @@ class NatCheck:
         addresses = self._addresses
         if addresses.advertise_nat and self.problem == explain(addresses, addresses.advertise_nat):
             raise InvalidArgumentError(
-                f"the advertise address {addresses.advertise} is not an address of this host, and the manager "
-                f"cannot connect to port {GOSSIP_PORT} there: correct it, or check the NAT and the firewall"
+                f"the advertise address {addresses.advertise} is not an address of this host, "
+                f"and the manager cannot connect to port {GOSSIP_PORT} there: "
+                "correct it, or check the NAT and the firewall"
             )
 
     async def _check(self) -> None:
@@ -143,11 +147,12 @@ class NatCheck:
             stub = reachability_pb2_grpc.ReachabilityStub(channel)
             answer = await stub.Probe(reachability_pb2.ProbeRequest(), timeout=CALL_SECONDS)
             source = ipaddress.ip_address(answer.source)
-            if not self._addresses.advertise_nat and (
-                str(source) == self._addresses.advertise
-                or interface_of(source, await asyncio.to_thread(host_addresses))
-            ):
-                return ""
+            if not self._addresses.advertise_nat:
+                if str(source) == self._addresses.advertise:
+                    return ""
+                own_addresses = await asyncio.to_thread(host_addresses)
+                if interface_of(source, own_addresses):
+                    return ""
             request = reachability_pb2.ProbeRequest(address=self._addresses.advertise)
             answer = await stub.Probe(request, timeout=CALL_SECONDS)
         return explain(self._addresses, str(source)) if answer.error else ""

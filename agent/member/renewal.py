@@ -191,9 +191,10 @@ class CertificateRenewer:
             root = await self._root_of(channel, target, cert_pem)
         identity = verify_chain(cert_pem, root, datetime.now(UTC))
         current = self.credentials.identity
-        if current is None or (identity.node_id, identity.cluster_id) != (
-            current.node_id,
-            current.cluster_id,
+        if (
+            current is None
+            or identity.node_id != current.node_id
+            or identity.cluster_id != current.cluster_id
         ):
             raise PermissionDeniedError(
                 f"{target} issued a certificate for another node ({node_id})"

@@ -55,7 +55,7 @@ from agent.watched import Changes
 from swarm.contract import IPSEC_KEYS, VXLAN_PORT
 from swarm.errors import HostError, SwarmError
 from swarm.identity.certs import Credentials, Role
-from swarm.model import NodeRole, Peer
+from swarm.model import NodeDescription, NodeRole, Peer
 from swarm.net.dialer import TlsDialer
 from swarm.util.backoff import Backoff
 
@@ -140,12 +140,11 @@ class RunningMember:
         saved = self._run_dir.load_session()
         self._node = saved.node
         self._former_nodes = self._run_dir.former_nodes(info.node_id)
+        redirects = None
+        if info.addresses.advertise_nat:
+            redirects = {info.addresses.manager: info.addresses.local_manager}
         self._dialer = TlsDialer(
-            directory=settings.run_dir / "dial",
-            credentials=credentials,
-            redirects={info.addresses.manager: info.addresses.local_manager}
-            if info.addresses.advertise_nat
-            else None,
+            directory=settings.run_dir / "dial", credentials=credentials, redirects=redirects
         )
         self._nat = NatCheck(
             info.addresses, self._state_dir, self._dialer, self._other_managers, changes.notify
@@ -164,15 +163,7 @@ class RunningMember:
                 keys=saved.keys,
             ),
             dialer=self._dialer,
-            describe=lambda: describe(
-                settings.node_name,
-                self._renewer.credentials,
-                host_engine=plugins.engine,
-                facts=self._engine.facts,
-                routes=self._routes,
-                offer=self._devices.labels,
-                worn_key=self.dataplane.worn_key if self.dataplane else None,
-            ),
+            describe=self._describe,
             on_event=self._on_event,
             problem=lambda: self.problem,
         )
@@ -194,6 +185,17 @@ class RunningMember:
         self.failure = ""
         self.sessions = 0
 
+    def _describe(self) -> NodeDescription:
+        return describe(
+            self._settings.node_name,
+            self._renewer.credentials,
+            host_engine=self._plugins.engine,
+            facts=self._engine.facts,
+            routes=self._routes,
+            offer=self._devices.labels,
+            worn_key=self.dataplane.worn_key if self.dataplane else None,
+        )
+
     @property
     def gossip(self) -> Gossip | None:
         return self.gossiping.gossip
@@ -205,7 +207,9 @@ class RunningMember:
     @property
     def data_path_port(self) -> int:
         """UDP port of VXLAN in this cluster."""
-        return (self._node and self._node.vxlan_udp_port) or VXLAN_PORT
+        if self._node is None:
+            return VXLAN_PORT
+        return self._node.vxlan_udp_port or VXLAN_PORT
 
     @property
     def credentials(self) -> Credentials:
@@ -218,16 +222,18 @@ class RunningMember:
         node = self._node
         if node is None or not self.sessions or self.session.last_error:
             return False
-        return node.role is node.spec.desired_role is NodeRole.MANAGER
+        return node.role is NodeRole.MANAGER and node.spec.desired_role is NodeRole.MANAGER
 
     @property
     def problem(self) -> str:
         """The reason why this node cannot run tasks, with a remedy. Empty if it can."""
-        found = self._address_problem() or self.failure or self.gossiping.error or self._nat.problem
+        problem = (
+            self._address_problem() or self.failure or self.gossiping.error or self._nat.problem
+        )
         # The data plane is the first to notice a lost address, but only the member knows whether
         # another one takes its place, and which option to change if not.
-        if found or self.dataplane is None or self.dataplane.lacks_address:
-            return found
+        if problem or self.dataplane is None or self.dataplane.lacks_address:
+            return problem
         return self.dataplane.problem
 
     @property

@@ -305,14 +305,19 @@ class RunDirectory:
         # Compatibility with 0.3 and earlier: those releases relied on the directory's mode to
         # protect its files.
         was_private = self.path.exists() and not self.path.stat().st_mode & 0o077
-        for entry in self.path.glob("*") if was_private else ():
-            if entry.name not in {DAEMON_SOCKET, DOCKER_SOCKET} and entry != memory_dir(self.path):
-                with contextlib.suppress(OSError):
-                    if not entry.is_symlink():
-                        entry.chmod(entry.stat().st_mode & 0o700)
+        if was_private:
+            self._make_entries_private()
         with contextlib.suppress(OSError):  # reported below
             public_directory(self.path.parent)
         private_directory(self.path, mode=0o711)
+
+    def _make_entries_private(self) -> None:
+        for entry in self.path.glob("*"):
+            if entry.name in {DAEMON_SOCKET, DOCKER_SOCKET} or entry == memory_dir(self.path):
+                continue
+            with contextlib.suppress(OSError):
+                if not entry.is_symlink():
+                    entry.chmod(entry.stat().st_mode & 0o700)
 
     @property
     def has_routers(self) -> bool:
@@ -352,7 +357,7 @@ class RunDirectory:
         if last is not None and last.id not in {node_id, *known}:
             known.append(last.id)
             replace_file(path, "\n".join(known).encode())
-        return tuple(each for each in known if each != node_id)
+        return tuple(former_id for former_id in known if former_id != node_id)
 
     def gossip_name(self, fresh: str) -> str:
         """Return this node's name in gossip, or save ``fresh`` as its name if it has none yet.
