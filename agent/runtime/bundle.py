@@ -1,7 +1,8 @@
-"""A container's bundle: its directory with its root file system, its files and its OCI configuration.
+"""Builds a container's OCI bundle: the directory with its root file system and configuration.
 
-A container sees a private root file system with the host's programs (``/usr``, ``/opt``) and harmless
-files of ``/etc``, all read-only. Keys, passwords and the state of this daemon are not in it.
+A container sees a private root file system with the host's programs (``/usr``, ``/opt``) and
+harmless files of ``/etc``, all read-only. Keys, passwords and the state of this daemon are not in
+it.
 
 Source: OCI runtime specification, ``config.md``.
 """
@@ -46,12 +47,12 @@ STORAGE_SIZE: Final = "20%"
 """Share of the host's memory for the files that a container writes to its root file system."""
 
 MAX_ARGUMENT: Final = 128 * 1024
-"""Bytes of one argument that the kernel accepts (``MAX_ARG_STRLEN``)."""
+"""The kernel's size limit for one command-line argument, in bytes (``MAX_ARG_STRLEN``)."""
 
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 CPU_PERIOD: Final = 100_000
 MIN_CPU_QUOTA: Final = 1_000
-"""Microseconds; the kernel accepts no less."""
+"""The smallest CPU quota that the kernel accepts, in microseconds."""
 
 _MAX_LINKS: Final = 40
 _DIRECTORIES: Final = {
@@ -70,18 +71,21 @@ _HOSTS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Bundle:
-    """The directory of one container."""
+    """The directory that holds one container's configuration, state and root file system."""
 
     path: Path
 
     @property
     def _storage(self) -> Path:
-        """Everything of the bundle that the container can write to."""
+        """The tmpfs that holds every part of the bundle that the container can write to."""
         return self.path / "storage"
 
     @property
     def is_confined(self) -> bool:
-        """Whether :meth:`confine` was called, which releases before 0.4.0 did not do."""
+        """Whether :meth:`confine` has been applied to the container.
+
+        Compatibility with 0.3 and earlier: their containers are not confined.
+        """
         return (self.path / "confined").exists()
 
     def create(self) -> None:
@@ -102,7 +106,7 @@ class Bundle:
             raise HostError(f"cannot create the container's file system: {error}") from error
 
     def confine(self) -> None:
-        """Complete the confinement of a container that the runtime has created. Raises HostError."""
+        """Protect the nested mounts of a newly created container, or raise HostError."""
         pid = int((self.path / "pid").read_text(encoding="ascii"))
         protect_submounts(pid, read_json(self.path / "config.json")["mounts"])
         (self.path / "confined").touch()
@@ -113,7 +117,7 @@ class Bundle:
         shutil.rmtree(self.path, ignore_errors=True)
 
     def write(self, spec: ContainerSpec, netns: Path, shared: Sequence[str] = ()) -> None:
-        """Write everything that the runtime needs.
+        """Write the container's root file system, name files and OCI configuration.
 
         Args:
             spec: what the user asked for.
@@ -128,7 +132,7 @@ class Bundle:
             private_directory(self._storage / "rootfs" / name, mode=mode)
         for name in NAME_FILES:
             replace_file(self._storage / name, b"", mode=0o644)
-        for name in ("rootfs", *NAME_FILES):  # where the bundles of all releases have them
+        for name in ("rootfs", *NAME_FILES):  # keep the paths that earlier releases use
             (self.path / name).symlink_to(Path(self._storage.name, name))
         search = f"search {' '.join(spec.dns_search)}\n" if spec.dns_search else ""
         resolver = f"nameserver {ADDRESS}\n{search}options ndots:0\n"
@@ -142,7 +146,7 @@ class Bundle:
         replace_file(self.path / "spec.json", encode_spec(spec).encode())
 
     def spec(self) -> ContainerSpec:
-        """Read what the user asked for.
+        """Read the container's spec from the bundle.
 
         Raises:
             OSError, SwarmError: the file is missing or damaged.
@@ -180,7 +184,7 @@ class Bundle:
             raise CommandError(f'exec: "{command}": executable file not found in $PATH', NOT_FOUND)
 
     def _locate(self, path: str) -> Path:
-        """Return where a path of the container is on the host, following links as the container would."""
+        """Return the host path for a path in the container, resolving links as it would."""
         config = json.loads((self.path / "config.json").read_text(encoding="utf-8"))
         mounts = sorted(
             (
@@ -229,7 +233,7 @@ def process_config(
     tty: bool,
     size: tuple[int, int] = (0, 0),
 ) -> dict[str, Any]:
-    """Return the OCI configuration of a process: a container's own, or one that ``exec`` adds."""
+    """Return the OCI configuration for a container's main process or an ``exec`` process."""
     config = {
         "terminal": tty,
         "args": list(argv),
@@ -237,7 +241,8 @@ def process_config(
         "env": [f"{name}={value}" for name, value in env.items()],
         "user": {"uid": user.uid, "gid": user.gid, "additionalGids": list(user.groups)},
         "noNewPrivileges": True,
-        # Other users than root only have them after executing a program with capabilities of its own.
+        # Other users than root only have them after executing a program with capabilities of its
+        # own.
         "capabilities": dict.fromkeys(
             ("bounding",) if user.uid else ("bounding", "effective", "permitted"), capabilities()
         ),
@@ -289,7 +294,7 @@ def _resources(limits: Limits) -> dict[str, Any]:
     resources: dict[str, Any] = {"devices": DEVICES} if can_filter_devices() else {}
     if limits.memory:
         resources["memory"] = {"limit": limits.memory}
-        if _limits_swap():  # as much again, as in Docker
+        if _limits_swap():  # allow as much swap as memory, like Docker
             resources["memory"]["swap"] = 2 * limits.memory
     if limits.nano_cpus:
         quota = max(limits.nano_cpus * CPU_PERIOD // 10**9, MIN_CPU_QUOTA)

@@ -1,4 +1,4 @@
-"""What a container may do: capabilities, devices, system calls, and the parts of the kernel it sees."""
+"""Restricts a container's capabilities, devices, system calls, and view of the kernel."""
 
 from __future__ import annotations
 
@@ -13,12 +13,16 @@ CAPABILITIES: Final = [
         "NET_RAW", "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
     )
 ]  # fmt: skip
-"""Docker's default set."""
+"""The capabilities that Docker grants a container by default."""
 
 _CAP_SYS_RESOURCE: Final = 24
 
 DEVICES: Final = [{"allow": False, "access": "rwm"}]
-"""The runtime adds the standard devices, such as ``/dev/null``. Without a rule, it allows all."""
+"""The cgroup rule that denies a container access to all devices.
+
+The runtime adds exceptions for standard devices such as ``/dev/null``. Without any rule, it would
+allow every device.
+"""
 
 _MASKED_PATHS: Final = [
     "/proc/acpi", "/proc/asound", "/proc/interrupts", "/proc/kcore", "/proc/keys",
@@ -78,8 +82,11 @@ _ALLOWED_CALLS: Final = {
         times uname
     """,
 }
-"""What Docker's default profile allows with its default capabilities, on x86_64 and aarch64. Names that one of the two
-does not have are ignored. Like Docker since version 25, without io_uring."""
+"""The system calls that containers may use, grouped by purpose.
+
+They match Docker's default profile with its default capabilities, on x86_64 and aarch64. Names that
+an architecture lacks are ignored. As in Docker 25 and later, io_uring is excluded.
+"""
 
 _FORBIDDEN_CALLS: Final = """
     acct add_key bpf clock_settime delete_module fanotify_init finit_module fsconfig fsmount fsopen fspick
@@ -87,16 +94,25 @@ _FORBIDDEN_CALLS: Final = """
     open_tree perf_event_open pidfd_getfd pivot_root quotactl quotactl_fd reboot request_key setdomainname
     sethostname setns settimeofday swapoff swapon syslog umount umount2 unshare userfaultfd vhangup
 """
-"""Programs are told that they may not do this. All other calls do not exist for them, so that they use older ones."""
+"""System calls that fail with EPERM in a container.
+
+Unlisted calls fail with ENOSYS instead, so that programs fall back to older ones.
+"""
 
 _NAMESPACE_FLAGS: Final = 0x7E02_0000
 _AF_ALG, _AF_VSOCK, _AF_MAX = 38, 40, 46
 _SOCKET_FAMILIES: Final = sorted(set(range(_AF_MAX)) - {_AF_ALG, _AF_VSOCK})
-"""All but the kernel's crypto API and the hypervisor, which no network namespace confines. They
-are listed because the filter compares 64 bits, of which the kernel ignores the upper half."""
+"""The socket address families that containers may use.
+
+AF_ALG and AF_VSOCK are excluded, because network namespaces do not confine them. A denylist would
+not be safe: the filter compares 64 bits, and the kernel ignores the upper half.
+"""
 
 _PERSONALITIES: Final = (0, 0x8, 0x2_0000, 0x2_0008, 0xFFFF_FFFF)
-"""Linux, with or without the names of a 32-bit machine and of Linux 2.6; and the question for the current one."""
+"""The arguments that containers may pass to personality(2).
+
+They select Linux, optionally posing as 32-bit or as version 2.6, or query the current value.
+"""
 
 
 def can_filter_devices() -> bool:
@@ -117,7 +133,7 @@ def capabilities() -> list[str]:
 
 
 def masked_paths() -> list[str]:
-    """Return the paths of ``/proc`` and ``/sys`` that appear empty."""
+    """Return the paths in ``/proc`` and ``/sys`` that are hidden from containers."""
     throttling = Path("/sys/devices/system/cpu").glob("cpu[0-9]*/thermal_throttle")
     return [*_MASKED_PATHS, *map(str, throttling)]
 
@@ -139,7 +155,8 @@ def seccomp() -> dict[str, Any]:
                 "action": "SCMP_ACT_ERRNO",
                 "errnoRet": errno.EPERM,
             },
-            # clone3 has its flags in memory, where a filter cannot see them. Programs fall back to clone.
+            # clone3 has its flags in memory, where a filter cannot see them. Programs fall back to
+            # clone.
             allow("clone", "MASKED_EQ", _NAMESPACE_FLAGS),
             *(allow("socket", "EQ", family) for family in _SOCKET_FAMILIES),
             *(allow("personality", "EQ", each) for each in _PERSONALITIES),

@@ -1,7 +1,7 @@
-"""A container's log, as ``conmon`` writes it: one line per chunk of output.
+"""Reads container logs in the format that ``conmon`` writes.
 
-``2026-12-17T09:11:28.961073831+00:00 stdout F text``; ``F`` is a full line, and after ``P`` the line
-break does not belong to the output.
+Each chunk of output is one line, such as ``2026-12-17T09:11:28.961073831+00:00 stdout F text``. The
+tag ``F`` marks a full line. ``P`` marks a partial one, whose line break is not part of the output.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class LogLine(NamedTuple):
 
 
 class LogReader:
-    """Reads a log from its beginning. When conmon empties a full log, reading continues with the new one."""
+    """Reads a container's log incrementally, and follows it when conmon starts a new file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -1,4 +1,4 @@
-"""Converts the environment, mounts and limits in SwarmKit's messages, for containers without an engine."""
+"""Converts SwarmKit's environment, mounts and limits for the built-in container runtime."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def environment(lines: Iterable[str]) -> dict[str, str]:
 
 
 def mounts(messages: Iterable[specs_pb2.Mount]) -> tuple[Mount, ...]:
-    """Convert mounts.
+    """Convert SwarmKit's mount messages into mounts for the built-in runtime.
 
     Raises:
         UnimplementedError: one of them needs a container engine.

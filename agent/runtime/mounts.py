@@ -1,4 +1,4 @@
-"""What is mounted in a container, and which of it the container may write to."""
+"""Builds a container's mounts, and enforces that read-only ones stay read-only."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from swarm.linux import libc
 from swarm.linux.mounts import read_mounts
 
 INIT: Final = "/usr/bin/tini-static"
-"""Process 1 of every container: passes signals on and reaps orphans."""
+"""The init program of every container, which forwards signals and reaps orphans."""
 
 NAME_FILES: Final = ("resolv.conf", "hosts", "hostname")
 """Files of ``/etc`` that each container has in its bundle."""
 
 TOP_LEVEL: Final = ("bin", "lib", "lib32", "lib64", "libx32", "sbin")
-"""Directories on some hosts, and links into ``/usr`` on others."""
+"""Top-level paths that are directories on some hosts, and links into ``/usr`` on others."""
 
 _SHARED: Final = ("/usr", "/opt")
 _ETC: Final = (
@@ -40,7 +40,10 @@ _RESTRICTIONS: Final = {
     "nodev": libc.MS_NODEV,
     "noexec": libc.MS_NOEXEC,
 }
-"""A remount lifts those that it does not repeat. statvfs(3) uses the same bits."""
+"""Mount flags by option name. statvfs(3) uses the same bits.
+
+A remount clears any of them that it does not repeat.
+"""
 
 OciMount: TypeAlias = dict[str, Any]
 

@@ -26,7 +26,7 @@ NOUNS: Final = (  # noqa: SIM905  # words one can read
 def generate_name(rng: Random, taken: Container[str]) -> str:
     """Return a name that is not taken, such as ``nimble_otter``.
 
-    With every plain name taken it gets a number; the search ends in any case.
+    After five collisions, a random number of growing length is appended.
     """
     for attempt in range(1000):
         name = f"{rng.choice(ADJECTIVES)}_{rng.choice(NOUNS)}"

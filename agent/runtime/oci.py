@@ -24,17 +24,17 @@ from swarm.linux import libc
 from swarm.linux.distribution import how_to_install
 
 CREATE_TIMEOUT: Final = 40.0
-"""Seconds until a container is created; usually 0.05."""
+"""Timeout for creating a container, in seconds. It usually takes about 50 ms."""
 COMMAND_TIMEOUT: Final = 30.0
-"""Seconds for any other command of the runtime."""
+"""Timeout for the runtime's commands other than ``create``, in seconds."""
 MAX_REPORT: Final = 64 << 10
-"""Bytes of conmon's report that are read at once."""
+"""Maximum number of bytes read from conmon's status pipe at a time."""
 MAX_LOG: Final = 16 << 20
-"""Bytes of a container's log. conmon empties a log that is full."""
+"""Maximum size of a container's log, in bytes. conmon empties a log that reaches it."""
 
 _ENVIRONMENT: Final = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
 _UNIFIED: Final = Path("/sys/fs/cgroup/unified")
-# crun refuses a host that uses both versions of cgroups side by side. It may see version 1 only.
+# crun refuses hosts that use cgroup v1 and v2 side by side, so hide v2 from it.
 _HIDE_UNIFIED: Final = (
     "unshare", "--mount", "--propagation", "slave",
     "sh", "-c", f'mount -t tmpfs none {_UNIFIED} && exec "$@"', "sh",
@@ -43,7 +43,7 @@ _HIDE_UNIFIED: Final = (
 
 @dataclass(frozen=True, slots=True)
 class OciRuntime:
-    """The OCI runtime with its state in one directory."""
+    """Runs ``crun`` and ``conmon``, keeping the runtime's state in the directory ``root``."""
 
     root: Path
 
@@ -107,12 +107,12 @@ class OciRuntime:
         await self._run("start", identity)
 
     async def delete(self, identity: str) -> None:
-        """Remove what is left of a container, and kill it if it runs."""
+        """Delete a container from the runtime, killing it first if it is running."""
         with suppress(HostError, DeadlineError):  # it never existed, or is gone already
             await self._run("delete", "--force", identity)
 
     def exec(self, identity: str, bundle: Path, process: Mapping[str, Any]) -> list[str]:
-        """Return the command line that runs a further process in a container."""
+        """Return the command line that runs an additional process in a container."""
         with tempfile.NamedTemporaryFile("w", dir=bundle, prefix="exec-", delete=False) as file:
             json.dump(process, file)
         script = 'exec 3< "$1"; rm "$1"; exec crun "$2" exec --process /proc/self/fd/3 "$3"'
@@ -140,7 +140,7 @@ def _require(*programs: str) -> None:
 
 
 class ConmonProcess:
-    """The ``conmon`` process of a container, by its process id file."""
+    """The ``conmon`` process that monitors a container, found through its PID file."""
 
     def __init__(self, bundle: Path, identity: str) -> None:
         self._bundle = bundle
@@ -169,7 +169,7 @@ class ConmonProcess:
         return descriptor is not None
 
     async def ended(self) -> None:
-        """Wait until the process has ended. Its files are complete then."""
+        """Wait until conmon has exited, and so has finished writing the log and exit code."""
         descriptor = self.open()
         if descriptor is None:
             return
@@ -180,15 +180,15 @@ class ConmonProcess:
 
 
 async def init_ready(pid: int) -> None:
-    """Wait until a container's process 1 handles signals. The kernel drops those that come earlier."""
+    """Wait until a container's init handles signals. The kernel drops any sent earlier."""
     async with asyncio.timeout(COMMAND_TIMEOUT):
-        # It takes about 2 ms, and nothing tells when.
+        # Poll: there is no notification for this, and it takes only about 2 ms.
         while not _handles_signals(pid):  # noqa: ASYNC110
             await asyncio.sleep(0.001)
 
 
 def _handles_signals(pid: int) -> bool:
-    """Tell whether tini has set up its signals (it then ignores SIGTTOU), or has ended."""
+    """Return whether tini has set up its signal handling, or has exited."""
     try:
         status = Path(f"/proc/{pid}/status").read_text(encoding="ascii", errors="replace")
     except OSError:
@@ -198,10 +198,11 @@ def _handles_signals(pid: int) -> bool:
 
 
 async def _first_line(descriptor: int) -> dict[str, Any]:
-    """Read conmon's report, and close the pipe. conmon keeps it open, so its end never comes.
+    """Read conmon's one-line JSON report from a pipe, and close the pipe.
 
-    Not with ``connect_read_pipe``: uvloop closes the descriptor twice, and the second time the number may
-    already belong to another thread.
+    conmon keeps the pipe open, so this cannot wait for EOF. It also avoids ``connect_read_pipe``,
+    because uvloop closes the descriptor twice, and by the second time another thread may have
+    reused its number.
     """
     line = b""
     try:

@@ -1,4 +1,4 @@
-"""All containers of this node: create, start, watch, stop, remove, and find again after a restart."""
+"""Manages the lifecycle of this node's built-in containers, also across agent restarts."""
 
 from __future__ import annotations
 
@@ -38,11 +38,14 @@ from swarm.util.lookup import lookup
 KILL_TIMEOUT: Final = 30.0
 """Seconds to wait for the end after SIGKILL. Only a process stuck in the kernel takes so long."""
 REMOVAL_TIMEOUT: Final = 15.0
-"""Seconds that an exit code waits for the automatic removal, which needs the node's networks."""
+"""How long to wait for a container's automatic removal before returning its exit code.
+
+The value is in seconds. Removal can be slow, because it needs the node's networks.
+"""
 FOLLOW_INTERVAL: Final = 0.05
-"""Seconds between two looks at a log that is followed. Files cannot be waited for."""
+"""Polling interval for following a container's log, in seconds."""
 MAX_EXECS: Final = 64
-"""Commands that ``exec`` runs in one container at the same time."""
+"""Maximum number of concurrent ``exec`` commands in one container."""
 MAX_COMMAND_LINE: Final = 512 * 1024
 KILLED: Final = 128 + signals.SIGKILL
 
@@ -57,7 +60,7 @@ class _Container:
     current: Container
     watcher: asyncio.Task[None] | None = None
     settled: asyncio.Event = field(default_factory=asyncio.Event)
-    """``on_exit`` has returned and the namespaces are released."""
+    """Event that is set once ``on_exit`` has returned and the namespaces are released."""
     started: asyncio.Event = field(default_factory=asyncio.Event)
     execs: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_EXECS))
 
@@ -69,9 +72,9 @@ class _Container:
 class Runtime:
     """The containers of this node.
 
-    Everything is kept under ``run_dir/containers/ID``, so another Runtime on the same directory finds
-    it. ``run()`` must be running for ``on_exit`` to be called and ``auto_remove`` to work. Methods that take a
-    ``reference`` raise NotFoundError if there is no such container.
+    Everything is kept under ``run_dir/containers/ID``, so another Runtime on the same directory
+    finds it. ``run()`` must be running for ``on_exit`` to be called and ``auto_remove`` to work.
+    Methods that take a ``reference`` raise NotFoundError if there is no such container.
 
     Args:
         run_dir: the daemon's runtime directory.
@@ -107,7 +110,7 @@ class Runtime:
             self._group = None
 
     async def recover(self) -> tuple[Container, ...]:
-        """Find the containers of an earlier agent in their current state."""
+        """Load the containers that an earlier agent left, and return their current states."""
         self._home.mkdir(mode=0o700, parents=True, exist_ok=True)
         await asyncio.to_thread(self._shims.adopt)
         for path in sorted(self._home.iterdir()):
@@ -141,7 +144,7 @@ class Runtime:
         return tuple(sorted(found, key=lambda each: (each.spec.created_at, each.spec.id)))
 
     def get(self, reference: str) -> Container:
-        """Return a container by id, name, or unambiguous beginning of its id.
+        """Return a container by its ID, its name, or a unique prefix of its ID.
 
         Raises:
             NotFoundError: there is none.
@@ -171,7 +174,7 @@ class Runtime:
             Bundle(self._home / spec.id), Container(spec=spec, state=State.CREATED)
         )
         try:
-            # To its end, so that a cancelled caller leaves nothing behind.
+            # Let the creation finish even if the caller is cancelled, so that it can be cleaned up.
             creating = asyncio.ensure_future(self._create(container))
             try:
                 await asyncio.shield(creating)
@@ -250,13 +253,16 @@ class Runtime:
         return container.current
 
     async def wait(self, reference: str) -> int:
-        """Wait for the command's end and return its exit code. With ``auto_remove``, its name is free by then."""
+        """Wait for a container to exit, and return its exit code.
+
+        With ``auto_remove``, also wait for its removal, so that its name can be reused.
+        """
         return await self._finished(self._find(reference))
 
     async def stop(
         self, reference: str, *, signal: int = signals.SIGTERM, grace: float = 10.0
     ) -> int:
-        """Ask the command to end, kill it after ``grace`` seconds, and return its exit code.
+        """Signal the command, kill it after ``grace`` seconds, and return its exit code.
 
         A container that was not started stays as it is, with exit code 0.
 
@@ -350,7 +356,7 @@ class Runtime:
         user: str = "",
         size: tuple[int, int] = (0, 0),
     ) -> CommandSession:
-        """Run a further command inside a running container.
+        """Run an additional command inside a running container.
 
         Args:
             reference: the container.
@@ -392,7 +398,7 @@ class Runtime:
     async def logs(
         self, reference: str, *, follow: bool = False, tail: int | None = None
     ) -> AsyncIterator[LogLine]:
-        """Yield what the command has written.
+        """Yield the lines of a container's log.
 
         Args:
             reference: the container.
@@ -458,7 +464,7 @@ class Runtime:
         return code
 
     async def _check_monitor(self, container: _Container) -> None:
-        """Kill a container whose monitor has ended before its command: nobody would learn how that ends."""
+        """Kill a container whose conmon has died, because its exit could not be observed."""
         path, identity = container.path, container.current.spec.id
         if (path / "failure.json").exists() or oci.ConmonProcess(path, identity).running():
             return
@@ -500,7 +506,7 @@ class Runtime:
             await self._forget(container)
 
     async def _release(self, container: _Container) -> None:
-        """Remove everything of a container but its log and its exit code."""
+        """Release a container's runtime state and namespace, but keep its log and exit code."""
         await self._oci.delete(container.current.spec.id)
         await asyncio.to_thread(self._namespaces.remove, container.current.spec.id)
         container.current = replace(container.current, netns_path="")
@@ -522,7 +528,7 @@ class Runtime:
 
 
 def read_state(current: Container, path: Path, *, monitored: bool) -> Container:
-    """Return a container's state as its files describe it: ``started``, ``pid``, ``exit``, ``dead``."""
+    """Derive a container's state from its files ``started``, ``pid``, ``exit`` and ``dead``."""
     started = _modified(path / "started")
     now = replace(current, started_at=started)
     if started is None and not (path / "dead").exists():

@@ -1,4 +1,4 @@
-"""Sessions with a command in a container: its own command through ``conmon``, or one run by ``exec``."""
+"""Streams input and output for a container's main command or an ``exec`` command."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from agent.runtime.spec import CommandError
 from swarm.errors import UnavailableError
 
 MAX_PACKET: Final = 8193
-"""Bytes of a packet from conmon: one for the stream, then output."""
+"""Maximum size of a packet from conmon: one byte for the stream, followed by the output."""
 MAX_INPUT: Final = 32_768
-"""Bytes that conmon reads at once."""
+"""Maximum number of input bytes that conmon reads at a time."""
 
 _STREAMS: Final = {2: "stdout", 3: "stderr"}
 END_OF_TRANSMISSION: Final = b"\x04"
@@ -32,14 +32,16 @@ MAX_WINDOW: Final = 65_535
 
 
 def window(rows: int, columns: int) -> tuple[int, int]:
-    """Return the nearest size that a terminal can have."""
+    """Clamp a terminal size to the valid range."""
     return min(max(rows, 1), MAX_WINDOW), min(max(columns, 1), MAX_WINDOW)
 
 
 class CommandSession(AbstractAsyncContextManager["CommandSession"]):
-    """Iterate over it for the output. Iteration ends with the command, and then ``exit_code`` is set.
+    """A connection to the input and output of a command in a container.
 
-    The command waits while nobody reads, so use it as a context manager, which detaches.
+    Iterate over the session to read the output. When the command exits, iteration ends and
+    ``exit_code`` is set. The command blocks while its output is not read, so use the session as a
+    context manager, which detaches on exit.
     """
 
     exit_code: int | None = None
@@ -62,12 +64,12 @@ class CommandSession(AbstractAsyncContextManager["CommandSession"]):
     async def signal(self, number: int) -> None: ...
 
     async def hang_up(self) -> None:
-        """Tell the command that its client is gone."""
+        """Send the command SIGHUP, because its client has disconnected."""
         await self.signal(signal.SIGHUP)
 
 
 class AttachSession(CommandSession):
-    """Attached to a container's own command.
+    """A session with a container's main command, through conmon's attach socket.
 
     Args:
         bundle: the container's directory; no socket is there if the command could not be executed.
@@ -162,7 +164,9 @@ async def execute(
     size: tuple[int, int],
     on_close: Callable[[], None],
 ) -> ExecSession:
-    """Start a runtime process that runs an additional command; ``on_close`` is also called if that fails.
+    """Start the runtime process for an ``exec`` command, and return its session.
+
+    ``on_close`` is called when the session is closed, or if the start fails.
 
     Raises:
         CommandError: the command line is too long.
@@ -193,7 +197,7 @@ async def execute(
 
 
 class ExecSession(CommandSession):
-    """Attached to an additional command. It owns the runtime's process, and the terminal if there is one."""
+    """A session with an ``exec`` command. It owns the runtime's process and any terminal."""
 
     def __init__(
         self,
@@ -205,7 +209,7 @@ class ExecSession(CommandSession):
         self._process = process
         self._terminal = terminal
         self._output: asyncio.Queue[tuple[str, bytes]] = asyncio.Queue(maxsize=1)
-        """Name of a stream and its data; empty at its end."""
+        """Pending output, as (stream name, data) pairs. Empty data marks the end of a stream."""
         pipes = {"stdout": process.stdout, "stderr": process.stderr}
         sources = {name: partial(pipe.read, MAX_INPUT) for name, pipe in pipes.items() if pipe}
         if terminal is not None:
@@ -272,7 +276,7 @@ class ExecSession(CommandSession):
 
 
 def _resize_command(runtime: int, size: tuple[int, int]) -> None:
-    """Resize the terminal that a runtime's process has made for its command; crun 1.8 does not pass the size on."""
+    """Resize an ``exec`` command's terminal directly, as crun 1.8 does not forward resizes."""
     with suppress(OSError, termios.error):  # it has ended, or has another input
         for pid in children(runtime):
             terminal = os.open(f"/proc/{pid}/fd/0", os.O_NOCTTY | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -283,7 +287,7 @@ def _resize_command(runtime: int, size: tuple[int, int]) -> None:
 
 
 async def _read_terminal(terminal: int) -> bytes:
-    """Read from a terminal; empty once no process has it open any more."""
+    """Read from a terminal. Return empty bytes once every process has closed it."""
     while True:
         try:
             return os.read(terminal, MAX_INPUT)

@@ -1,8 +1,9 @@
-"""Adopts the containers of the first release, which ran each under a Python shim instead of ``conmon``.
+"""Adopts containers of the first release, which used a Python shim instead of ``conmon``.
 
-Such a container has a directory ``workloads/ID`` with ``spec.json``, ``status.json`` and ``log``. It gets an ordinary bundle in which
-its shim stands in for ``conmon``, so the runtime lists, stops and removes it like any other. Unlike ``conmon``, a shim neither writes
-an ``exit`` file nor ends with its command; :meth:`ShimContainers.run` does both for it.
+Such a container has a directory ``workloads/ID`` with ``spec.json``, ``status.json`` and ``log``.
+It gets an ordinary bundle in which its shim stands in for ``conmon``, so the runtime lists, stops
+and removes it like any other. Unlike ``conmon``, a shim neither writes an ``exit`` file nor ends
+with its command; :meth:`ShimContainers.run` does both for it.
 """
 
 from __future__ import annotations
@@ -29,16 +30,19 @@ from swarm.util.files import replace_file
 POLL_INTERVAL: Final = 0.25
 
 _OFFSET: Final = "shim-log-offset"
-"""File in the bundle: how much of the shim's log has been copied. It also marks an adopted container."""
+"""Name of the bundle file that records how much of the shim's log has been copied.
+
+Its presence also marks a container as adopted.
+"""
 _RECORD: Final = struct.Struct(">BIQ")
-"""Precedes each piece of output in a shim's log: stream, length, and nanoseconds since the epoch."""
+"""Header of a record in a shim's log: stream, length, and nanoseconds since the epoch."""
 _STDERR: Final = 8
 
 log = structlog.get_logger(component="runtime")
 
 
 def refuse_if_adopted(bundle: Path) -> None:
-    """Raise PreconditionError for an adopted container, in which ``exec`` and ``attach`` cannot work."""
+    """Raise PreconditionError for a shim container, which supports neither exec nor attach."""
     if (bundle / _OFFSET).exists():
         raise PreconditionError(
             "this container was started by an earlier release: replace it to use exec or attach"
@@ -46,7 +50,7 @@ def refuse_if_adopted(bundle: Path) -> None:
 
 
 class ShimContainers:
-    """The containers under ``run_dir/workloads``.
+    """Adopts and monitors the first release's containers in ``run_dir/workloads``.
 
     Args:
         run_dir: the daemon's runtime directory.
@@ -60,7 +64,7 @@ class ShimContainers:
         self._namespaces = namespaces
 
     def adopt(self) -> None:
-        """Create the missing bundles, and end the containers that cannot be adopted. Blocks."""
+        """Create a bundle for each shim container, or kill it if that fails. This call blocks."""
         for directory in self._directories():
             try:
                 if not (self._bundles / directory.name / _OFFSET).exists():

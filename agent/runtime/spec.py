@@ -13,7 +13,10 @@ from swarm.errors import InvalidArgumentError
 from swarm.util.files import from_json
 
 MAX_SPEC: Final = 512 * 1024
-"""Bytes of a spec as JSON; the kernel takes no command line beyond a few of these anyway."""
+"""Maximum size of a container spec as JSON, in bytes.
+
+The kernel does not accept much longer command lines anyway.
+"""
 
 MIN_MEMORY: Final = 6 << 20
 """Smallest memory limit in bytes, as in Docker. With less, no command could start."""
@@ -39,11 +42,11 @@ class State(enum.Enum):
     RUNNING = "running"
     EXITED = "exited"
     DEAD = "dead"
-    """Its monitor was killed, and the container with it."""
+    """The container was killed because its monitor process died."""
 
     @property
     def over(self) -> bool:
-        """The command has ended (or never will start)."""
+        """Whether the command has exited or will never start."""
         return self in {State.EXITED, State.DEAD}
 
 
@@ -55,9 +58,9 @@ class Mount:
     target: str
     read_only: bool = False
     size: int = 0
-    """Bytes of a directory in memory; 0 for half of the host's memory."""
+    """Size of a tmpfs in bytes, or 0 for half of the host's memory."""
     mode: int = 0
-    """Permissions of a directory in memory; 0 for those of ``/tmp``."""
+    """Permissions of a tmpfs, or 0 for the same as ``/tmp``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,45 +68,45 @@ class Limits:
     """A container's resource limits; 0 for no limit."""
 
     memory: int = 0
-    """Bytes."""
+    """The memory limit, in bytes."""
     nano_cpus: int = 0
-    """Billionths of a CPU."""
+    """The CPU limit, in billionths of a CPU."""
     pids: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ContainerSpec:
-    """What the user asked for; never changed afterwards."""
+    """The immutable settings with which a container was created."""
 
     id: str
-    """64 hex digits."""
+    """The container's ID, as 64 hexadecimal digits."""
     name: str
     argv: tuple[str, ...]
     env: Mapping[str, str] = field(default_factory=dict)
-    """Laid over the defaults: PATH, HOME, HOSTNAME, and TERM with a terminal."""
+    """Environment variables, which override the defaults for PATH, HOME, HOSTNAME and TERM."""
     cwd: str = "/"
     hostname: str = ""
-    """Empty means the first 12 digits of the id."""
+    """The container's hostname, or empty for the first 12 digits of its ID."""
     tty: bool = False
     stdin_open: bool = False
     networks: tuple[str, ...] = ()
-    """References of networks, for whoever attaches them; the runtime does not read them."""
+    """Names or IDs of the container's networks. The runtime only stores them for the caller."""
     labels: Mapping[str, str] = field(default_factory=dict)
     created_at: float
-    """Seconds since the epoch."""
+    """The creation time, in seconds since the epoch."""
     auto_remove: bool = False
     """Remove the container once its command has ended and ``on_exit`` has returned."""
     dns_search: tuple[str, ...] = ()
     user: str = ""
-    """``NAME|UID[:GROUP|GID]``; empty for root."""
+    """The user who runs the command, as ``NAME|UID[:GROUP|GID]``. Empty means root."""
     read_only: bool = False
-    """Only /tmp and mounts can be written."""
+    """Whether the root file system is read-only. ``/tmp`` and mounts are not affected."""
     mounts: tuple[Mount, ...] = ()
     limits: Limits = Limits()
 
     @property
     def effective_hostname(self) -> str:
-        """The host name inside."""
+        """The hostname inside the container, which defaults to its short ID."""
         return self.hostname or self.id[:12]
 
 
@@ -114,16 +117,19 @@ class Container:
     spec: ContainerSpec
     state: State
     pid: int = 0
-    """Of the command, in the agent's PID namespace; 0 unless it runs."""
+    """The command's PID in the agent's namespace, or 0 if it is not running."""
     exit_code: int | None = None
     started_at: float | None = None
     finished_at: float | None = None
     message: str = ""
-    """Why the command could not be started, if it could not."""
+    """The reason why the command failed to start or was killed, if known."""
     netns_path: str = ""
     """Path of the network namespace; empty once it was released."""
     is_confined: bool = True
-    """False if a release before 0.4.0 created it, so that it can open the host's devices."""
+    """Whether the container is denied access to the host's devices.
+
+    Compatibility with 0.3 and earlier: this is false for containers that they created.
+    """
 
 
 def validate(spec: ContainerSpec) -> None:
@@ -167,12 +173,13 @@ def validate(spec: ContainerSpec) -> None:
 
 def encode_spec(spec: ContainerSpec) -> str:
     """Return a spec as JSON."""
-    constant = {"dns_options": ["ndots:0"], "extra_hosts": []}  # release 0.2.0 requires these keys
+    # Compatibility with 0.2: it requires these keys.
+    constant = {"dns_options": ["ndots:0"], "extra_hosts": []}
     return json.dumps(asdict(spec) | constant | {"hostname": spec.effective_hostname})
 
 
 def decode_spec(text: str) -> ContainerSpec:
-    """Read a spec back; keys that a later release has added are ignored.
+    """Parse a container spec from JSON, ignoring keys that a later release has added.
 
     Raises:
         InvalidArgumentError: it is not one of ours.

@@ -1,4 +1,4 @@
-"""Users inside a container, which has the ``passwd`` and ``group`` files of the host."""
+"""Resolves a container's user and group, using the host's ``passwd`` and ``group`` files."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class User:
     uid: int = 0
     gid: int = 0
     groups: tuple[int, ...] = ()
-    """Further groups."""
+    """The IDs of the user's supplementary groups."""
     home: str = "/root"
 
 
