@@ -180,20 +180,19 @@ class Bundle:
                 raise CommandError(f'exec: "{command}": permission denied', NOT_EXECUTABLE)
             return
         directories = env.get("PATH", _PATH).split(":")
-        if not any(_is_program(self._locate(f"{each}/{command}")) for each in directories if each):
+        if not any(
+            _is_program(self._locate(f"{directory}/{command}"))
+            for directory in directories
+            if directory
+        ):
             raise CommandError(f'exec: "{command}": executable file not found in $PATH', NOT_FOUND)
 
     def _locate(self, path: str) -> Path:
         """Return the host path for a path in the container, resolving links as it would."""
         config = json.loads((self.path / "config.json").read_text(encoding="utf-8"))
-        mounts = sorted(
-            (
-                (each["destination"], each["source"])
-                for each in config["mounts"]
-                if each["type"] == "bind"
-            ),
-            reverse=True,
-        )
+        binds = [mount for mount in config["mounts"] if mount["type"] == "bind"]
+        mounts = [(mount["destination"], mount["source"]) for mount in binds]
+        mounts.sort(reverse=True)  # nested mounts come before their parents
 
         def on_host(inside: str) -> Path:
             for destination, source in mounts:
@@ -201,18 +200,18 @@ class Bundle:
                     return Path(source + inside[len(destination) :])
             return (self.path / "rootfs").resolve() / inside.lstrip("/")
 
-        done, left, links = Path("/"), [part for part in path.split("/") if part], 0
-        while left:
-            done = Path(os.path.normpath(done / left.pop(0)))
-            here = on_host(str(done))
+        resolved, remaining, links = Path("/"), [part for part in path.split("/") if part], 0
+        while remaining:
+            resolved = Path(os.path.normpath(resolved / remaining.pop(0)))
+            here = on_host(str(resolved))
             if here.is_symlink():
                 links += 1
                 if links > _MAX_LINKS:
                     break
                 target = str(here.readlink())
-                left = [part for part in target.split("/") if part] + left
-                done = Path("/") if target.startswith("/") else done.parent
-        return on_host(str(done))
+                remaining = [part for part in target.split("/") if part] + remaining
+                resolved = Path("/") if target.startswith("/") else resolved.parent
+        return on_host(str(resolved))
 
 
 def environment(spec: ContainerSpec) -> dict[str, str]:
@@ -234,6 +233,10 @@ def process_config(
     size: tuple[int, int] = (0, 0),
 ) -> dict[str, Any]:
     """Return the OCI configuration for a container's main process or an ``exec`` process."""
+    # A user other than root gains capabilities only by executing a program that has its own.
+    capability_sets = ["bounding"]
+    if user.uid == 0:
+        capability_sets += ["effective", "permitted"]
     config = {
         "terminal": tty,
         "args": list(argv),
@@ -241,14 +244,11 @@ def process_config(
         "env": [f"{name}={value}" for name, value in env.items()],
         "user": {"uid": user.uid, "gid": user.gid, "additionalGids": list(user.groups)},
         "noNewPrivileges": True,
-        # Other users than root only have them after executing a program with capabilities of its
-        # own.
-        "capabilities": dict.fromkeys(
-            ("bounding",) if user.uid else ("bounding", "effective", "permitted"), capabilities()
-        ),
+        "capabilities": dict.fromkeys(capability_sets, capabilities()),
     }
     if all(size):
-        config["consoleSize"] = {"height": size[0], "width": size[1]}
+        rows, columns = size
+        config["consoleSize"] = {"height": rows, "width": columns}
     return config
 
 
@@ -278,7 +278,7 @@ def _config(
         "mounts": container_mounts(spec, storage, shared),
         "linux": {
             "namespaces": [
-                *({"type": each} for each in ("pid", "mount", "uts", "ipc", "cgroup")),
+                *({"type": kind} for kind in ("pid", "mount", "uts", "ipc", "cgroup")),
                 {"type": "network", "path": str(netns)},
             ],
             "cgroupsPath": f"/overswarm-{spec.id}",

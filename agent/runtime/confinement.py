@@ -9,8 +9,8 @@ from typing import Any, Final
 CAPABILITIES: Final = [
     f"CAP_{name}"
     for name in (
-        "AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD", "NET_BIND_SERVICE",
-        "NET_RAW", "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
+        "AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD",
+        "NET_BIND_SERVICE", "NET_RAW", "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
     )
 ]  # fmt: skip
 """The capabilities that Docker grants a container by default."""
@@ -35,51 +35,55 @@ READONLY_PATHS: Final = [
 
 _ALLOWED_CALLS: Final = {
     "files": """
-        access cachestat chdir chmod chown close close_range copy_file_range creat dup dup2 dup3 faccessat
-        faccessat2 fadvise64 fallocate fanotify_mark fchdir fchmod fchmodat fchmodat2 fchown fchownat fcntl
-        fdatasync fgetxattr flistxattr flock fremovexattr fsetxattr fstat fstatfs fsync ftruncate futimesat
-        getcwd getdents getdents64 getxattr inotify_add_watch inotify_init inotify_init1 inotify_rm_watch ioctl
-        lchown lgetxattr link linkat listxattr llistxattr lremovexattr lseek lsetxattr lstat mkdir mkdirat mknod
-        mknodat name_to_handle_at newfstatat open openat openat2 readlink readlinkat removexattr rename renameat
-        renameat2 rmdir setxattr stat statfs statx symlink symlinkat sync sync_file_range syncfs truncate umask
-        unlink unlinkat utime utimensat utimes
+        access cachestat chdir chmod chown close close_range copy_file_range creat dup dup2 dup3
+        faccessat faccessat2 fadvise64 fallocate fanotify_mark fchdir fchmod fchmodat fchmodat2
+        fchown fchownat fcntl fdatasync fgetxattr flistxattr flock fremovexattr fsetxattr fstat
+        fstatfs fsync ftruncate futimesat getcwd getdents getdents64 getxattr inotify_add_watch
+        inotify_init inotify_init1 inotify_rm_watch ioctl lchown lgetxattr link linkat listxattr
+        llistxattr lremovexattr lseek lsetxattr lstat mkdir mkdirat mknod mknodat name_to_handle_at
+        newfstatat open openat openat2 readlink readlinkat removexattr rename renameat renameat2
+        rmdir setxattr stat statfs statx symlink symlinkat sync sync_file_range syncfs truncate
+        umask unlink unlinkat utime utimensat utimes
     """,
     "input and output": """
-        epoll_create epoll_create1 epoll_ctl epoll_pwait epoll_pwait2 epoll_wait eventfd eventfd2 io_cancel
-        io_destroy io_getevents io_pgetevents io_setup io_submit pipe pipe2 poll ppoll pread64 preadv preadv2
-        pselect6 pwrite64 pwritev pwritev2 read readahead readv select sendfile signalfd signalfd4 splice tee
-        timerfd_create timerfd_gettime timerfd_settime vmsplice write writev
+        epoll_create epoll_create1 epoll_ctl epoll_pwait epoll_pwait2 epoll_wait eventfd eventfd2
+        io_cancel io_destroy io_getevents io_pgetevents io_setup io_submit pipe pipe2 poll ppoll
+        pread64 preadv preadv2 pselect6 pwrite64 pwritev pwritev2 read readahead readv select
+        sendfile signalfd signalfd4 splice tee timerfd_create timerfd_gettime timerfd_settime
+        vmsplice write writev
     """,
     "sockets": """
-        accept accept4 bind connect getpeername getsockname getsockopt listen recvfrom recvmmsg recvmsg sendmmsg
-        sendmsg sendto setsockopt shutdown socketpair
+        accept accept4 bind connect getpeername getsockname getsockopt listen recvfrom recvmmsg
+        recvmsg sendmmsg sendmsg sendto setsockopt shutdown socketpair
     """,
     "memory": """
-        brk madvise map_shadow_stack membarrier memfd_create memfd_secret mincore mlock mlock2 mlockall mmap
-        mprotect mq_getsetattr mq_notify mq_open mq_timedreceive mq_timedsend mq_unlink mremap mseal msgctl
-        msgget msgrcv msgsnd msync munlock munlockall munmap pkey_alloc pkey_free pkey_mprotect remap_file_pages
-        semctl semget semop semtimedop shmat shmctl shmdt shmget
+        brk madvise map_shadow_stack membarrier memfd_create memfd_secret mincore mlock mlock2
+        mlockall mmap mprotect mq_getsetattr mq_notify mq_open mq_timedreceive mq_timedsend
+        mq_unlink mremap mseal msgctl msgget msgrcv msgsnd msync munlock munlockall munmap
+        pkey_alloc pkey_free pkey_mprotect remap_file_pages semctl semget semop semtimedop shmat
+        shmctl shmdt shmget
     """,
     "processes, threads and signals": """
-        arch_prctl execve execveat exit exit_group fork futex futex_requeue futex_wait futex_waitv futex_wake
-        get_robust_list getcpu getpgid getpgrp getpid getppid getpriority getrlimit getrusage getsid gettid
-        ioprio_get ioprio_set kill modify_ldt pause pidfd_open pidfd_send_signal prctl prlimit64
-        process_mrelease process_vm_readv process_vm_writev ptrace restart_syscall rseq rt_sigaction
-        rt_sigpending rt_sigprocmask rt_sigqueueinfo rt_sigreturn rt_sigsuspend rt_sigtimedwait
-        rt_tgsigqueueinfo sched_get_priority_max sched_get_priority_min sched_getaffinity sched_getattr
-        sched_getparam sched_getscheduler sched_rr_get_interval sched_setaffinity sched_setattr sched_setparam
-        sched_setscheduler sched_yield set_robust_list set_tid_address setpgid setpriority setrlimit setsid
-        sigaltstack tgkill tkill vfork wait4 waitid
+        arch_prctl execve execveat exit exit_group fork futex futex_requeue futex_wait futex_waitv
+        futex_wake get_robust_list getcpu getpgid getpgrp getpid getppid getpriority getrlimit
+        getrusage getsid gettid ioprio_get ioprio_set kill modify_ldt pause pidfd_open
+        pidfd_send_signal prctl prlimit64 process_mrelease process_vm_readv process_vm_writev ptrace
+        restart_syscall rseq rt_sigaction rt_sigpending rt_sigprocmask rt_sigqueueinfo rt_sigreturn
+        rt_sigsuspend rt_sigtimedwait rt_tgsigqueueinfo sched_get_priority_max
+        sched_get_priority_min sched_getaffinity sched_getattr sched_getparam sched_getscheduler
+        sched_rr_get_interval sched_setaffinity sched_setattr sched_setparam sched_setscheduler
+        sched_yield set_robust_list set_tid_address setpgid setpriority setrlimit setsid sigaltstack
+        tgkill tkill vfork wait4 waitid
     """,
     "users and rights": """
-        capget capset chroot getegid geteuid getgid getgroups getresgid getresuid getuid landlock_add_rule
-        landlock_create_ruleset landlock_restrict_self seccomp setfsgid setfsuid setgid setgroups setregid
-        setresgid setresuid setreuid setuid
+        capget capset chroot getegid geteuid getgid getgroups getresgid getresuid getuid
+        landlock_add_rule landlock_create_ruleset landlock_restrict_self seccomp setfsgid setfsuid
+        setgid setgroups setregid setresgid setresuid setreuid setuid
     """,
     "time and the system": """
-        adjtimex alarm clock_adjtime clock_getres clock_gettime clock_nanosleep getitimer getrandom gettimeofday
-        nanosleep setitimer sysinfo time timer_create timer_delete timer_getoverrun timer_gettime timer_settime
-        times uname
+        adjtimex alarm clock_adjtime clock_getres clock_gettime clock_nanosleep getitimer getrandom
+        gettimeofday nanosleep setitimer sysinfo time timer_create timer_delete timer_getoverrun
+        timer_gettime timer_settime times uname
     """,
 }
 """The system calls that containers may use, grouped by purpose.
@@ -89,10 +93,11 @@ an architecture lacks are ignored. As in Docker 25 and later, io_uring is exclud
 """
 
 _FORBIDDEN_CALLS: Final = """
-    acct add_key bpf clock_settime delete_module fanotify_init finit_module fsconfig fsmount fsopen fspick
-    init_module ioperm iopl kcmp kexec_file_load kexec_load keyctl mount mount_setattr move_mount open_by_handle_at
-    open_tree perf_event_open pidfd_getfd pivot_root quotactl quotactl_fd reboot request_key setdomainname
-    sethostname setns settimeofday swapoff swapon syslog umount umount2 unshare userfaultfd vhangup
+    acct add_key bpf clock_settime delete_module fanotify_init finit_module fsconfig fsmount fsopen
+    fspick init_module ioperm iopl kcmp kexec_file_load kexec_load keyctl mount mount_setattr
+    move_mount open_by_handle_at open_tree perf_event_open pidfd_getfd pivot_root quotactl
+    quotactl_fd reboot request_key setdomainname sethostname setns settimeofday swapoff swapon
+    syslog umount umount2 unshare userfaultfd vhangup
 """
 """System calls that fail with EPERM in a container.
 
@@ -123,8 +128,9 @@ def can_filter_devices() -> bool:
     """
     if not Path("/sys/fs/cgroup/cgroup.controllers").exists():
         return True
-    bounding_set = Path("/proc/self/status").read_bytes().partition(b"CapBnd:")[2].split()[0]
-    return bool(int(bounding_set, 16) >> _CAP_SYS_RESOURCE & 1)
+    _, _, rest = Path("/proc/self/status").read_bytes().partition(b"CapBnd:")
+    bounding_set = int(rest.split()[0], 16)
+    return bool(bounding_set & (1 << _CAP_SYS_RESOURCE))
 
 
 def capabilities() -> list[str]:
@@ -159,6 +165,6 @@ def seccomp() -> dict[str, Any]:
             # clone.
             allow("clone", "MASKED_EQ", _NAMESPACE_FLAGS),
             *(allow("socket", "EQ", family) for family in _SOCKET_FAMILIES),
-            *(allow("personality", "EQ", each) for each in _PERSONALITIES),
+            *(allow("personality", "EQ", persona) for persona in _PERSONALITIES),
         ],
     }

@@ -45,20 +45,20 @@ class LogReader:
         Raises:
             HostError: the log is damaged.
         """
-        found: list[LogLine] = []
+        entries: list[LogLine] = []
         while True:
             if self._file is not None:
                 *lines, self._rest = (self._rest + self._file.read()).split(b"\n")
-                found += [parse_line(line) for line in lines]
+                entries += [parse_line(line) for line in lines]
             try:
                 current = self._path.open("rb")
             except FileNotFoundError:
-                return found
+                return entries
             if self._file is not None and os.path.sameopenfile(
                 current.fileno(), self._file.fileno()
             ):
                 current.close()
-                return found
+                return entries
             self.close()
             self._file, self._rest = current, b""
 
@@ -71,9 +71,12 @@ class LogReader:
 def parse_line(line: bytes) -> LogLine:
     try:
         time, stream, tag, text = line.split(b" ", 3)
-        seconds = int(datetime.fromisoformat((time[:19] + time[29:]).decode()).timestamp())
-        return LogLine(
-            stream.decode(), seconds, int(time[20:29]), text if tag == b"P" else text + b"\n"
-        )
+        date_time = time[:19]
+        nanos = time[20:29]
+        zone = time[29:]
+        seconds = int(datetime.fromisoformat((date_time + zone).decode()).timestamp())
+        if tag != b"P":
+            text += b"\n"
+        return LogLine(stream.decode(), seconds, int(nanos), text)
     except ValueError as error:
         raise HostError(f"damaged container log: {line!r:.80}") from error

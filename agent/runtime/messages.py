@@ -11,13 +11,13 @@ from swarm.errors import InvalidArgumentError, UnimplementedError
 
 def environment(lines: Iterable[str]) -> dict[str, str]:
     """Parse ``NAME=value`` lines."""
-    found: dict[str, str] = {}
+    variables: dict[str, str] = {}
     for line in lines:
         name, equals, value = line.partition("=")
         if not name or not equals:
             raise InvalidArgumentError(f"invalid environment variable {line!r:.80}")
-        found[name] = value
-    return found
+        variables[name] = value
+    return variables
 
 
 def mounts(messages: Iterable[specs_pb2.Mount]) -> tuple[Mount, ...]:
@@ -32,8 +32,8 @@ def mounts(messages: Iterable[specs_pb2.Mount]) -> tuple[Mount, ...]:
 def _mount(message: specs_pb2.Mount) -> Mount:
     if message.type not in {specs_pb2.MOUNT_TYPE_BIND, specs_pb2.MOUNT_TYPE_TMPFS}:
         raise UnimplementedError(
-            f"volumes such as {message.source or message.target!r:.80} need a container engine and an image;"
-            " mount a directory of the host instead"
+            f"volumes such as {message.source or message.target!r:.80} need a container engine"
+            " and an image; mount a directory of the host instead"
         )
     return Mount(
         source=message.source,

@@ -55,7 +55,7 @@ def container_mounts(spec: ContainerSpec, storage: Path, shared: Sequence[str]) 
         InvalidArgumentError: the source of a mount does not exist.
     """
     top_level = (f"/{name}" for name in TOP_LEVEL if not Path("/", name).is_symlink())
-    return [
+    mounts = [
         _mount("/proc", "proc", "noexec", "nodev"),
         _mount("/sys", "sysfs", "noexec", "nodev", "ro"),
         _mount("/dev", "tmpfs", "mode=755", "size=64k"),
@@ -65,23 +65,22 @@ def container_mounts(spec: ContainerSpec, storage: Path, shared: Sequence[str]) 
         _mount("/dev/shm", "tmpfs", "noexec", "nodev", "mode=1777", "size=64m"),  # noqa: S108  # inside the container
         _mount("/tmp", "tmpfs", "nodev", "mode=1777"),  # noqa: S108  # inside the container
         _bind("/dev/init", INIT, "ro"),
-        *(
-            _bind(path, path, "ro")
-            for path in (*_SHARED, *top_level, *shared)
-            if Path(path).exists()
-        ),
-        *(_bind(str(path), str(path), "ro") for path in public_settings(Path("/etc"))),
-        *(
-            _bind(f"/etc/{name}", str(storage / name), "ro" if spec.read_only else "rw")
-            for name in NAME_FILES
-        ),
-        *map(_user_mount, spec.mounts),
     ]
+    host_paths = [path for path in (*_SHARED, *top_level, *shared) if Path(path).exists()]
+    host_paths.extend(str(path) for path in public_settings(Path("/etc")))
+    mounts.extend(_bind(path, path, "ro") for path in host_paths)
+    access = "ro" if spec.read_only else "rw"
+    mounts.extend(_bind(f"/etc/{name}", str(storage / name), access) for name in NAME_FILES)
+    mounts.extend(_user_mount(mount) for mount in spec.mounts)
+    return mounts
 
 
 def public_settings(etc: Path) -> Iterator[Path]:
     """Yield the files and directories of the host's ``/etc`` that containers may read."""
-    return (path for pattern in _ETC for path in etc.glob(pattern) if path.exists())
+    for pattern in _ETC:
+        for path in etc.glob(pattern):
+            if path.exists():
+                yield path
 
 
 def protect_submounts(pid: int, configured: Sequence[OciMount]) -> None:
@@ -108,13 +107,11 @@ def _remount(pid: int, configured: Sequence[OciMount]) -> None:
         libc.unshare(libc.CLONE_FS)
         libc.setns(namespace.fileno(), libc.CLONE_NEWNS)
     # A later mount covers the earlier ones.
-    rules = [
-        (
-            f"{os.path.realpath(mount['destination'])}/",
-            recursive.intersection(mount["options"] if mount["type"] == "bind" else ()),
-        )
-        for mount in reversed(configured)
-    ]
+    rules = []
+    for entry in reversed(configured):
+        destination = os.path.realpath(entry["destination"])
+        bind_options = entry["options"] if entry["type"] == "bind" else ()
+        rules.append((f"{destination}/", recursive.intersection(bind_options)))
     for mount in mounts:
         path = f"{mount.path}/"
         wanted = next((options for top, options in rules if path.startswith(top)), set[str]())

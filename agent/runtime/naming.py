@@ -34,4 +34,4 @@ def generate_name(rng: Random, taken: Container[str]) -> str:
             name += str(rng.randrange(10 ** (1 + attempt // 10)))
         if name not in taken:
             return name
-    raise AssertionError("a hundred digits are not enough for everybody")
+    raise AssertionError("cannot generate an unused container name")

@@ -54,17 +54,23 @@ class OciRuntime:
             HostError: the runtime failed; the text is its own.
         """
         _require("conmon", "crun", "tini-static")
-        command = [
-            *UNPROTECTED,
-            *(_HIDE_UNIFIED if _UNIFIED.is_dir() else ()),
-            "conmon", "--api-version", "1", "--cid", identity, "--cuuid", identity, "--name", identity,
-            "--runtime", "/usr/bin/crun", "--runtime-arg", f"--root={self.root}", "--bundle", str(bundle),
+        command = list(UNPROTECTED)
+        if _UNIFIED.is_dir():
+            command += _HIDE_UNIFIED
+        command += [
+            "conmon", "--api-version", "1",
+            "--cid", identity, "--cuuid", identity, "--name", identity,
+            "--runtime", "/usr/bin/crun", "--runtime-arg", f"--root={self.root}",
+            "--bundle", str(bundle),
             "--full-attach", "--no-sync-log", "--persist-dir", str(bundle),
-            "--container-pidfile", str(bundle / "pid"), "--conmon-pidfile", str(bundle / "conmon.pid"),
+            "--container-pidfile", str(bundle / "pid"),
+            "--conmon-pidfile", str(bundle / "conmon.pid"),
             "--log-path", f"k8s-file:{bundle / 'log'}", "--log-size-max", str(MAX_LOG),
-            *(("--terminal",) if tty else ()),
-            *(("--stdin",) if stdin else ()),
         ]  # fmt: skip
+        if tty:
+            command.append("--terminal")
+        if stdin:
+            command.append("--stdin")
         reader, writer = os.pipe()
         try:
             process = await asyncio.create_subprocess_exec(
@@ -132,7 +138,7 @@ class OciRuntime:
 
 def _require(*programs: str) -> None:
     """Raise HostError unless these programs are installed."""
-    missing = [each for each in programs if not shutil.which(each, path=_ENVIRONMENT["PATH"])]
+    missing = [name for name in programs if not shutil.which(name, path=_ENVIRONMENT["PATH"])]
     if missing:
         raise HostError(
             f"cannot find {' or '.join(missing)} on this host: {how_to_install(*missing)}"
@@ -193,8 +199,11 @@ def _handles_signals(pid: int) -> bool:
         status = Path(f"/proc/{pid}/status").read_text(encoding="ascii", errors="replace")
     except OSError:
         return True
-    ignored = int(status.partition("SigIgn:")[2].split()[0], 16)
-    return "\nState:\tZ" in status or bool(ignored & 1 << (signal.SIGTTOU - 1))
+    _, _, rest = status.partition("SigIgn:")
+    ignored = int(rest.split()[0], 16)
+    ignores_sigttou = bool(ignored & (1 << (signal.SIGTTOU - 1)))  # part of tini's setup
+    is_zombie = "\nState:\tZ" in status
+    return is_zombie or ignores_sigttou
 
 
 async def _first_line(descriptor: int) -> dict[str, Any]:

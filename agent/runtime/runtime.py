@@ -140,8 +140,10 @@ class Runtime:
         """Return all containers, oldest first."""
         for container in self._containers.values():
             self._refresh(container)
-        found = (container.current for container in self._containers.values())
-        return tuple(sorted(found, key=lambda each: (each.spec.created_at, each.spec.id)))
+        snapshots = (container.current for container in self._containers.values())
+        return tuple(
+            sorted(snapshots, key=lambda snapshot: (snapshot.spec.created_at, snapshot.spec.id))
+        )
 
     def get(self, reference: str) -> Container:
         """Return a container by its ID, its name, or a unique prefix of its ID.
@@ -163,7 +165,7 @@ class Runtime:
             HostError: the runtime cannot create it.
         """
         validate(spec)
-        names = {each.current.spec.name: key for key, each in self._containers.items()}
+        names = {other.current.spec.name: key for key, other in self._containers.items()}
         if spec.id in self._containers or spec.id in self._reserved:
             raise ConflictError(f"container id {spec.id} is taken")
         if spec.name in names or spec.name in self._reserved:
@@ -387,8 +389,8 @@ class Runtime:
         variables = environment(current.spec) | terminal | dict(env or {})
         directory = cwd or current.spec.cwd
         container.bundle.check_command(argv, variables, directory)
-        found = find_user(user or current.spec.user)
-        process = process_config(argv, variables, directory, user=found, tty=tty, size=size)
+        account = find_user(user or current.spec.user)
+        process = process_config(argv, variables, directory, user=account, tty=tty, size=size)
         command = self._oci.exec(current.spec.id, container.path, process)
         await container.execs.acquire()
         return await execute(
@@ -426,12 +428,12 @@ class Runtime:
         if container := self._containers.get(reference):
             return container
         containers = self._containers
-        found = lookup(
+        container_id = lookup(
             "container", reference, containers, lambda id_: (id_, containers[id_].current.spec.name)
         )
-        if found is None:
+        if container_id is None:
             raise NotFoundError(f"no such container: {reference}")
-        return containers[found]
+        return containers[container_id]
 
     def _refresh(self, container: _Container) -> None:
         """Read a container's state from its files."""

@@ -176,13 +176,17 @@ async def execute(
         terminal, outside = os.openpty()
         os.set_blocking(terminal, False)
         termios.tcsetwinsize(terminal, size if all(size) else (0, 0))
-    pipe, null = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
+    if outside is not None:
+        source = sink = outside
+    else:
+        source = asyncio.subprocess.PIPE if stdin else asyncio.subprocess.DEVNULL
+        sink = asyncio.subprocess.PIPE
     try:
         process = await asyncio.create_subprocess_exec(
             *command,
-            stdin=outside if tty else pipe if stdin else null,
-            stdout=outside if tty else pipe,
-            stderr=outside if tty else pipe,
+            stdin=source,
+            stdout=sink,
+            stderr=sink,
             start_new_session=True,
         )
     except OSError as error:
@@ -215,7 +219,9 @@ class ExecSession(CommandSession):
         if terminal is not None:
             sources = {"stdout": partial(_read_terminal, terminal)}
         self._open_streams = len(sources)
-        self._readers = [asyncio.create_task(self._copy(*source)) for source in sources.items()]
+        self._readers = [
+            asyncio.create_task(self._copy(name, read)) for name, read in sources.items()
+        ]
 
     async def __aiter__(self) -> AsyncIterator[tuple[str, bytes]]:
         while self._open_streams:
@@ -258,7 +264,8 @@ class ExecSession(CommandSession):
             self._process.send_signal(number)
 
     async def hang_up(self) -> None:
-        if self._process.returncode is None and (commands := children(self._process.pid)):
+        commands = children(self._process.pid) if self._process.returncode is None else ()
+        if commands:
             await asyncio.gather(*map(hang_up, commands))
         else:
             await super().hang_up()
@@ -301,7 +308,8 @@ async def _write_terminal(terminal: int, data: bytes) -> None:
     loop = asyncio.get_running_loop()
     while data:
         try:
-            data = data[os.write(terminal, data) :]
+            written = os.write(terminal, data)
+            data = data[written:]
         except BlockingIOError:
             has_room = asyncio.Event()
             loop.add_writer(terminal, has_room.set)

@@ -160,8 +160,11 @@ def _copy_log(directory: Path, bundle: Path) -> None:
         offset = 0
     with (directory / "log").open("rb") as source, (bundle / "log").open("ab") as target:
         source.seek(offset)
-        while len(head := source.read(_RECORD.size)) == _RECORD.size:
-            stream, length, nanoseconds = _RECORD.unpack(head)
+        while True:
+            header = source.read(_RECORD.size)
+            if len(header) < _RECORD.size:
+                break
+            stream, length, nanoseconds = _RECORD.unpack(header)
             if offset + _RECORD.size + length > size:
                 break
             seconds, fraction = divmod(nanoseconds, 10**9)

@@ -136,13 +136,14 @@ def validate(spec: ContainerSpec) -> None:
     """Refuse a spec that can never run.
 
     Raises:
-        InvalidArgumentError: says what is wrong with it.
+        InvalidArgumentError: the spec is invalid.
     """
     if not _ID.fullmatch(spec.id):
         raise InvalidArgumentError("a container id must have 64 hex digits")
     if not _NAME.fullmatch(spec.name):
         raise InvalidArgumentError(
-            f"invalid container name {spec.name!r}: letters, digits, '_', '.' and '-' only, at most 128"
+            f"invalid container name {spec.name!r}:"
+            " letters, digits, '_', '.' and '-' only, at most 128"
         )
     if not _HOSTNAME.fullmatch(spec.effective_hostname):
         raise InvalidArgumentError(f"invalid host name {spec.hostname!r}")

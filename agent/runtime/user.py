@@ -44,12 +44,12 @@ def find_user(text: str) -> User:
             return User(uid=uid, home=home)
         groups = tuple(os.getgrouplist(entry.pw_name, entry.pw_gid))
         return User(uid=uid, gid=entry.pw_gid, groups=groups, home=home)
-    found = _find(grp.getgrnam, grp.getgrgid, group)
-    if found is None and not _is_id(group):
+    group_entry = _find(grp.getgrnam, grp.getgrgid, group)
+    if group_entry is None and not _is_id(group):
         raise InvalidArgumentError(
             f"unable to find group {group}: no matching entries in group file"
         )
-    return User(uid=uid, gid=int(group) if found is None else found.gr_gid, home=home)
+    return User(uid=uid, gid=int(group) if group_entry is None else group_entry.gr_gid, home=home)
 
 
 def _find(by_name: Callable[[str], T], by_id: Callable[[int], T], text: str) -> T | None:
