@@ -21,11 +21,12 @@ class Operator:
 
     Attributes:
         socket: where ``docker`` connects by default.
+        root: run as root, for a socket that only root can reach.
         variables: the environment of ``docker``.
     """
 
-    def __init__(self, socket: Path) -> None:
-        self.socket = socket
+    def __init__(self, socket: Path, *, root: bool = False) -> None:
+        self.socket, self.root = socket, root
 
     def __enter__(self) -> Self:
         self.home = Path(tempfile.mkdtemp(prefix="operator-", dir="/tmp"))
@@ -41,7 +42,7 @@ class Operator:
     def attempt(
         self, *words: str, stdin: str = "", socket: Path | None = None, seconds: float = 300
     ) -> subprocess.CompletedProcess[str]:
-        user = {"user": _NOBODY, "group": _NOBODY, "extra_groups": ["docker"]}
+        user = {} if self.root else {"user": _NOBODY, "group": _NOBODY, "extra_groups": ["docker"]}
         result = subprocess.run(
             [self.home / "docker", "-H", f"unix://{socket or self.socket}", *words],
             cwd=self.home,
