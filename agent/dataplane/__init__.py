@@ -4,9 +4,9 @@ The caller declares the wanted state, and the kernel converges to it::
 
     wanted state  ->  kernel objects  ->  plan  ->  kernel
 
-``reconciler`` holds the wanted state. It turns each network into kernel objects, compares them with the existing ones
-and executes the difference. So a repeated call changes nothing, and a restarted agent continues with the containers that
-it finds.
+``reconciler`` holds the wanted state, and is the place to start reading. It turns each network into
+kernel objects, compares them with the existing ones and applies the difference. Calls are therefore
+idempotent, and a restarted agent adopts the containers that it finds.
 
 ::
 
@@ -19,26 +19,25 @@ it finds.
         await plane.change_remote_endpoints(network.id, {remote.ip: remote})
         await plane.detach(endpoint.id)
 
-Each network has a router in a network namespace of its own, with a VXLAN device per VNI and a veth pair per local
-container. There is no bridge: each container has a host route, so there is no port limit, and only groups are flooded.
+Each network has a router in its own network namespace, with a VXLAN device per VNI and a veth pair
+per local container. Each container has a host route instead of a bridge port, so there is no port
+limit, and only multicast and broadcast packets are flooded.
 
-- ``dataplane``: the asynchronous interface; ``model``: its arguments and results; ``names``: of the kernel objects.
-- ``reconciler`` (routers and local endpoints), ``remote`` and ``takeover`` run in the thread of
-  ``worker``. ``repair`` checks what other programs may have changed, together
-  with the tables of :mod:`agent.nft`. ``paths`` probes the paths to other nodes, and ``mtu`` derives the MTU.
-  ``key_exchange`` negotiates the associations of ESP inside UDP (``plan.esp_link``).
-- ``plan``: kernel objects as values (``objects``), those that a network needs (``wanted``, with ``firewall``, ``multicast``
-  and ``gateways``), and the ``planner``. ``examination`` and ``delivery`` explain where packets are lost.
-  ``roll_call`` is the packet that tells an absent agent from a dead host.
-- ``host``: ``encryption`` keeps encrypted networks inside IPsec, ``senders`` accepts VXLAN packets from cluster members
-  only, and ``outbound`` connects containers with the world outside the overlay.
-  ``mesh`` is the routing mesh's link. ``underlay`` and ``routes`` follow the host's configuration.
-- ``kernel``: ``kernel`` manages the routers' namespaces and keeps :mod:`agent.fastpath` in step. ``runner`` runs plans
-  with ``observer`` and ``executor``. ``features`` and ``preflight`` check the host.
-- ``drivers``: a container's interface, IPsec, the host's routes and forwarding, iptables and firewalld.
-- ``watch``: the kernel's notifications.
+- ``dataplane`` is the asynchronous interface, and ``model`` defines its arguments and results.
+- ``names`` derives the names of kernel objects, and ``mtu`` computes the MTU.
+- ``reconciler`` (routers and local endpoints), ``remote`` (endpoints of other nodes) and
+  ``takeover`` (after a restart) run in the thread of ``worker``.
+- ``repair`` reverts changes by other programs, including those to :mod:`agent.nft` tables.
+- ``paths`` probes the paths to other nodes. ``key_exchange`` negotiates keys for ESP inside UDP.
+- ``plan`` computes the wanted kernel objects and the operations that create them, without I/O.
+- ``host`` manages the state that all networks share: IPsec, the accepted VXLAN senders, outbound
+  access, forwarding, the routing mesh's link and the underlay.
+- ``kernel`` manages the routers' namespaces, executes plans, keeps :mod:`agent.fastpath` up to
+  date, and checks the host's features.
+- ``drivers`` configure container interfaces, IPsec, forwarding, iptables and firewalld.
+- ``watch`` receives the kernel's change notifications.
 
-More in ``docs/internals/dataplane.md``.
+See ``docs/internals/dataplane.md`` for details.
 """
 
 from agent.dataplane.dataplane import Dataplane

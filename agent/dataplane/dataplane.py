@@ -37,7 +37,10 @@ log = structlog.get_logger(component="agent.dataplane")
 def _in_worker(
     method: Callable[Concatenate[Reconciler, P], T],
 ) -> Callable[Concatenate[Dataplane, P], Coroutine[Any, Any, T]]:
-    """Return a method of the reconciler as a coroutine. Its arguments must not change until it returns."""
+    """Wrap a reconciler method in a coroutine that runs it in the worker thread.
+
+    The caller must not modify the arguments until the call returns.
+    """
 
     async def call(self: Dataplane, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return await self._call(method, *args, **kwargs)
@@ -48,21 +51,22 @@ def _in_worker(
 def _in_part(
     select: Callable[[Reconciler], Callable[P, T]],
 ) -> Callable[Concatenate[Dataplane, P], Coroutine[Any, Any, T]]:
-    """Do the same for a method of one of the reconciler's parts."""
+    """Like :func:`_in_worker`, for a method of one of the reconciler's components."""
     return _in_worker(lambda node, /, *args, **kwargs: select(node)(*args, **kwargs))
 
 
 class Dataplane:
     """Implements one node's overlay networks. See the package documentation.
 
-    A call that fails changes nothing. Each can raise HostError (the kernel refused), and those about a network
-    NotFoundError (it is not on this node).
+    A call that fails changes nothing. Any call can raise HostError if the kernel rejects a change.
+    Calls that name a network raise NotFoundError if it is not on this node.
 
     Args:
         settings: the node's settings.
-        gone: called in the event loop with the ids of endpoints whose containers have ended without being
-            detached. They are already forgotten.
-        routes_changed: called in the event loop when the host reaches a subnet that it did not reach before.
+        gone: called in the event loop with the ids of endpoints whose containers have ended without
+            being detached. They are already forgotten.
+        routes_changed: called in the event loop when the host reaches a subnet that it did not
+            reach before.
         problem_changed: called in the event loop when ``problem`` has changed.
         esp_socket: keeps encrypted networks receiving while no data plane runs.
 
@@ -112,22 +116,25 @@ class Dataplane:
 
     @property
     def worn_key(self) -> int | None:
-        """The lamport time of an IPsec key that has carried so many packets that it must rotate."""
+        """The Lamport time of an exhausted IPsec key, which must be rotated, or None."""
         return self._worker.reconciler.encryption.worn_key if self._worker.reconciler else None
 
     @property
     def intact_networks(self) -> set[str]:
-        """The ids of the networks in which the last check has left nothing to repair."""
+        """The ids of the networks that were in their wanted state after the last check."""
         return self._repairs.intact
 
     @property
     def table_repairs(self) -> Counter[str]:
-        """How often the keeper has restored an nftables table, by its owner."""
+        """The number of times that nftables tables were restored, by table owner."""
         return self._worker.reconciler.tables.repairs if self._worker.reconciler else Counter()
 
     @property
     def unrepaired(self) -> str:
-        """What the keeper or the routing mesh cannot restore on the host or in a router; empty if nothing."""
+        """The error from a failed repair of a table or the routing mesh's link, or "".
+
+        Tables inside containers are not considered.
+        """
         if self._worker.reconciler is None:
             return ""
         problems = self._worker.reconciler.tables.problems.copy().items()
@@ -156,7 +163,7 @@ class Dataplane:
     # --- life cycle --------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Serve calls until cancelled. The kernel's state stays.
+        """Serve calls until cancelled. The kernel's state is left in place on exit.
 
         Raises:
             HostError: the process lacks privileges.
@@ -178,7 +185,7 @@ class Dataplane:
                 self.key_exchange.close()
 
     async def ready(self) -> None:
-        """Wait until calls are served."""
+        """Wait until the data plane accepts calls."""
         await self._ready.wait()
 
     def _underlay_changed(self) -> None:
@@ -194,10 +201,10 @@ class Dataplane:
     # --- questions ---------------------------------------------------------------------------
 
     async def preflight(self) -> tuple[Problem, ...]:
-        """Check what the host supports, raise limits that are too low, and return warnings for the operator.
+        """Check the host's features, raise low limits, and return warnings for the operator.
 
         Raises:
-            HostError: something that every network needs is missing; the text says what helps.
+            HostError: a feature that every network needs is missing. The message has the remedy.
         """
         warnings = await self._call(lambda node: preflight.run(self._settings, node.kernel))
         if self._settings.raise_limits:
@@ -217,11 +224,11 @@ class Dataplane:
     # --- wanted state ------------------------------------------------------------------------
 
     async def attach(self, endpoint: LocalEndpoint) -> None:
-        """Connect a container; packets pass when this returns.
+        """Connect a container to a network. The link carries traffic once this returns.
 
         Raises:
-            NotFoundError: also if the container's namespace does not exist.
-            InvalidArgumentError: an address is not one of the network.
+            NotFoundError: the network or the container's namespace does not exist.
+            InvalidArgumentError: an address does not belong to the network.
             ConflictError: the address, MAC or interface name is in use.
         """
         start = time.perf_counter()
@@ -238,8 +245,8 @@ class Dataplane:
     async def set_keys(self, keys: Iterable[IpsecKey]) -> None:
         """Replace the IPsec keys of encrypted networks, at most three, without losing packets.
 
-        Before the first call, associations of an earlier agent stay as they are, and new nodes cannot be reached.
-        Without keys, encrypted networks have no connection.
+        Before the first call, associations of an earlier agent stay as they are, and new nodes
+        cannot be reached. Without keys, encrypted networks have no connection.
 
         Raises:
             InvalidArgumentError: there are too many keys, or two with the same lamport time.
@@ -251,19 +258,26 @@ class Dataplane:
     async def tables(
         self, method: Callable[Concatenate[TableKeeper, P], T], *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Call a method of the keeper of nftables tables."""
+        """Call a :class:`TableKeeper` method in the worker thread."""
         return await self._call(lambda reconciler: method(reconciler.tables, *args, **kwargs))
 
     def keep_table(self, place: Place, table: Table) -> None:
-        """Have the keeper restore a table that the caller has written, without waiting for the worker."""
+        """Register an already written table for automatic repair, without waiting."""
         self._worker.submit(lambda reconciler: reconciler.tables.adopt(place, table, {}))
 
     def watch(self, callback: Callable[[Place], None]) -> None:
-        """Report that another program may have changed a place, after everything there was repaired."""
+        """Register a callback for possible changes to a namespace by other programs.
+
+        It is called after the data plane has repaired its own objects in that namespace.
+        """
         self._repairs.watchers.append(callback)
 
     def keep_sysctls(self, values: Mapping[str, str], *, are_minimums: bool = False) -> None:
-        """Restore sysctls of the host, by path below ``/proc/sys``, which the caller has set, until their interface is gone."""
+        """Register host sysctls that the caller has set for automatic repair.
+
+        The keys of ``values`` are paths below ``/proc/sys``. An interface's sysctl is watched until
+        the interface is removed.
+        """
 
         def keep(_: Reconciler) -> None:
             add = self._worker.kernel.monitor.sysctls.add
@@ -273,7 +287,7 @@ class Dataplane:
         self._worker.submit(keep)
 
     async def destroy(self) -> None:
-        """Remove everything of ours from this host."""
+        """Remove all of the data plane's kernel objects from this host."""
         self._repairs.watchers.clear()  # they would restore what is removed
         async with self._paths.paused():
             await self._call(Reconciler.destroy)

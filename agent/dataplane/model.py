@@ -1,7 +1,7 @@
 """The data plane's inputs and results.
 
-All values are validated when they are created, so a plan never contains an address outside its subnet or an
-interface name that the kernel would truncate.
+All values are validated when they are created, so a plan never contains an address outside its
+subnet or an interface name that the kernel would truncate.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MIN_MTU: Final = 576
 MIN_MTU_IPV6: Final = 1280
 MAX_MTU: Final = 65535
 MAX_KEYS: Final = 3
-"""IPsec keys in use at the same time."""
+"""Maximum number of IPsec keys in use at the same time."""
 
 _BROADCAST: Final = IPv4Address("255.255.255.255")
 _ID = re.compile(r"[A-Za-z0-9_-]{1,64}")
@@ -38,7 +38,7 @@ def _require(condition: bool, text: str) -> None:
 
 
 def check_outbound_pools(pool: IPv4Network | None, pool6: IPv6Network | None) -> None:
-    """Raise InvalidArgumentError if containers cannot get their outbound addresses from these pools."""
+    """Raise InvalidArgumentError if an outbound pool is too small or has no usable addresses."""
     for each, longest in ((pool, 24), (pool6, 112)):
         if each is not None:
             _require(
@@ -70,10 +70,10 @@ class OverlaySubnet:
     """A subnet of a network.
 
     Attributes:
-        cidr: its addresses.
+        cidr: the address range.
         gateway: the router's address in it.
-        vni: VXLAN network identifier, 1 to 2^24-1. None for an IPv6 subnet that shares the VNI of the network's
-            first subnet that has one.
+        vni: VXLAN network identifier, 1 to 2^24-1. None for an IPv6 subnet that shares the VNI of
+            the network's first subnet that has one.
     """
 
     cidr: IPNetwork
@@ -87,7 +87,7 @@ class OverlaySubnet:
         )
 
     def is_assignable(self, ip: IPAddress) -> bool:
-        """Tell whether a container can have an address: not the gateway, the network or the broadcast address."""
+        """Return whether ``ip`` is neither the gateway, the network nor the broadcast address."""
         cidr = self.cidr
         if ip == self.gateway:
             return False
@@ -104,7 +104,8 @@ class OverlayNetwork:
         id: cluster-wide id.
         name: for errors and logs.
         subnets: at least one of them has a VNI.
-        mtu: MTU of the containers' interfaces in bytes; 0 for the default. It is capped at what the underlay allows.
+        mtu: MTU of the containers' interfaces in bytes; 0 for the default. It is capped at what the
+            underlay allows.
         encrypted: whether packets leave the node only inside IPsec.
         internal: whether containers have no outbound access through it.
         l2: whether it needs a bridge instead of a router.
@@ -144,7 +145,7 @@ class OverlayNetwork:
 
     @property
     def min_mtu(self) -> int:
-        """The smallest MTU that its protocols allow, bytes."""
+        """The smallest MTU that the network's IP versions allow, in bytes."""
         return MIN_MTU_IPV6 if self.has_ipv6 else MIN_MTU
 
     @property
@@ -156,7 +157,7 @@ class OverlayNetwork:
         return next((subnet for subnet in self.subnets if ip in subnet.cidr), None)
 
     def check_address(self, ip: IPAddress, prefixlen: int) -> None:
-        """Raise InvalidArgumentError unless a container of this network can have an address."""
+        """Raise InvalidArgumentError unless the address is valid for a container here."""
         subnet = self.subnet_of(ip)
         if subnet is None:
             raise InvalidArgumentError(f"{ip} is not in a subnet of network {self.name}")
@@ -170,7 +171,7 @@ class OverlayNetwork:
             )
 
     def vni_of(self, subnet: OverlaySubnet) -> int:
-        """Return the VNI of a subnet's packets."""
+        """Return the VNI that carries a subnet's packets."""
         return next(each.vni for each in (subnet, *self.subnets) if each.vni is not None)
 
 
@@ -179,7 +180,7 @@ class IpsecKey:
     """A key for encrypted networks, as the managers distribute it.
 
     Attributes:
-        lamport: orders the keys.
+        lamport: the Lamport time, which orders the keys.
         key: AES-128, 16 bytes.
     """
 
@@ -204,14 +205,15 @@ class LocalEndpoint:
         id: 64 hex digits; the same after a restart of the agent.
         network_id: the network that it is attached to.
         container: name, for errors and logs.
-        netns: path of the container's network namespace. Empty: the interface waits in the host's namespace, where
-            the container's engine takes it from.
+        netns: path of the container's network namespace. If empty, the interface is created in the
+            host's namespace, and the engine moves it into the container.
         ifname: name of the interface in that namespace, at most 15 bytes.
         mac: unicast address, unique in the network.
-        addresses: with the prefix length of their subnet.
+        addresses: the IP addresses, each with the prefix length of its subnet.
         default_route: whether the container has outbound access through this endpoint.
-        mesh_protocols: protocols of the ports that the routing mesh sends to this endpoint, such as ``tcp``.
-        names: in lower case, by which the network's options may refer to it.
+        mesh_protocols: protocols of the ports that the routing mesh sends to this endpoint, such as
+            ``tcp``.
+        names: the lower-case names by which the network's options may refer to the endpoint.
     """
 
     id: str
@@ -267,7 +269,7 @@ class RemoteEndpoint:
         _check_mac(self.mac)
 
     def check(self, network: OverlayNetwork, own_vtep: IPAddress) -> None:
-        """Raise InvalidArgumentError unless this can be an endpoint of a network on another node."""
+        """Raise InvalidArgumentError unless this is a valid remote endpoint of ``network``."""
         if self.network_id != network.id:
             raise InvalidArgumentError(f"{self.ip} is on network {self.network_id}")
         network.check_address(self.ip, self.prefixlen)
@@ -281,22 +283,24 @@ class DataplaneSettings:
     """Settings of a node's data plane.
 
     Attributes:
-        vtep: this node's tunnel address: what other nodes are told, and the source with which VXLAN packets arrive
-            there. Docker's engines drop packets from any other source.
+        vtep: this node's advertised tunnel address. VXLAN packets must arrive with this source
+            address, or Docker engines drop them.
         local: the address on this host's interface, if 1:1 NAT translates it to ``vtep``.
         port: UDP port of VXLAN in this cluster.
         run_dir: directory for the routers' namespaces.
-        state_dir: directory for what must survive a reboot.
-        check_interval: seconds between two comparisons of the kernel with the wanted state. Each takes about
-            1 ms per endpoint.
-        repair_delay: seconds between a notification of the kernel and the repair, so that another program can
-            finish what it is doing.
-        raise_limits: whether :meth:`Dataplane.preflight` raises limits of the host, or only reports them.
-        outbound_pool: IPv4 addresses for containers' outbound interfaces, which no other host sees. None: a range
-            that this host has no route to.
+        state_dir: directory for state that must survive a reboot.
+        check_interval: seconds between two comparisons of the kernel with the wanted state. Each
+            takes about 1 ms per endpoint.
+        repair_delay: seconds between a notification of the kernel and the repair, so that another
+            program can finish what it is doing.
+        raise_limits: whether :meth:`Dataplane.preflight` raises limits of the host, or only reports
+            them.
+        outbound_pool: IPv4 addresses for containers' outbound interfaces, which no other host sees.
+            None: a range that this host has no route to.
         outbound_pool6: the same for IPv6. None: a unique local /64.
         fast_path: whether established connections may take the fast path (:mod:`agent.fastpath`).
-        esp_in_udp: whether to use ESP inside UDP with nodes that announce it, or only Docker's format.
+        esp_in_udp: whether to use ESP inside UDP with nodes that announce it, or only Docker's
+            format.
     """
 
     vtep: IPAddress
@@ -323,7 +327,7 @@ class DataplaneSettings:
 
     @property
     def source(self) -> IPAddress:
-        """The address with which VXLAN packets leave this host."""
+        """The source address of VXLAN packets as they leave this host."""
         return self.local or self.vtep
 
     @property
@@ -337,7 +341,8 @@ class WantedState:
 
     Attributes:
         vips: service addresses, each with its network's id.
-        routes: floating addresses and gateways' prefixes, as (network's id, prefix, address of its holder).
+        routes: floating addresses and gateways' prefixes, as (network's id, prefix, address of its
+            holder).
     """
 
     networks: tuple[OverlayNetwork, ...] = ()
@@ -358,14 +363,14 @@ class ReconcileFailure:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReconcileReport:
-    """What a reconciliation found and did.
+    """The outcome of reconciling a whole node with its wanted state.
 
     Attributes:
         adopted: ids of endpoints that existed already.
         attached: ids of endpoints that were attached.
         gone: ids of endpoints whose container no longer exists; they are forgotten.
         removed: names of routers that were not wanted.
-        failed: what is not in its wanted state.
+        failed: the objects that could not be brought into their wanted state.
         operations: number of kernel operations.
     """
 
@@ -400,11 +405,12 @@ class DataplaneStats:
         networks, endpoints, peers: current numbers.
         operations: kernel operations.
         checks: comparisons of the kernel with the wanted state.
-        drift: operations that these found necessary, because another program has changed our objects.
+        drift: operations that were needed to revert changes by other programs.
         failures: calls that ended with an error.
         attach_seconds: duration of the latest attach.
         path_mtu: smallest path MTU in bytes; 0 if all paths support the device's MTU.
-        software_checksums: whether checksums are computed in software, because the hardware's are wrong.
+        software_checksums: whether checksums are computed in software, because the hardware's are
+            wrong.
     """
 
     networks: int = 0

@@ -12,24 +12,24 @@ from typing import Final
 from swarm.util.ip import IPAddress
 
 HOST_SCOPE: Final = ""
-"""The scope of the host's network namespace; that of a router is its name."""
+"""The scope name of the host's network namespace. A router's scope is the router's name."""
 
 TABLE: Final = "overswarm"
-"""nftables tables of the routers, and of outbound access on the host."""
+"""Name of the main nftables tables in routers, and of the host's table for outbound access."""
 FORWARD_TABLE: Final = "overswarm-forward"
-"""On hosts that did not forward packets before."""
+"""The nftables table that restricts forwarding on hosts where it was disabled before."""
 TUNNEL_TABLE: Final = "overswarm-tunnel"
 IPSEC_TABLE: Final = "overswarm-ipsec"
 REPLIES_TABLE: Final = "overswarm-replies"
-"""In containers with a UDP port in the routing mesh."""
+"""The nftables table that corrects the source of a container's UDP replies to mesh clients."""
 MULTICAST_TABLE: Final = "overswarm-multicast"
-"""Copies multicast and broadcast packets, in routers."""
+"""The nftables table that copies multicast and broadcast packets in a router."""
 SERVICES_TABLE: Final = "overswarm-services"
-"""Of the load balancer, in routers."""
+"""The load balancer's nftables table in a router."""
 MESH_TABLE: Final = "overswarm-ports"
-"""Of the load balancer, on the host."""
+"""The host's nftables table for published ports."""
 MESH_MARK_TABLE: Final = "overswarm-mesh"
-"""Marks the packets of the routing mesh, on the host and in the ingress network's router."""
+"""The nftables table that marks routing mesh packets, on the host and in the ingress router."""
 
 VXLAN_PREFIX: Final = "vx-"
 PORT_PREFIX: Final = "ep"
@@ -37,29 +37,35 @@ OUTBOUND_PREFIX: Final = "gw"
 MESH_DEVICE: Final = "ovmesh0"
 """The host's end of the link to the ingress network's router."""
 MESH_PEER: Final = "host0"
-"""The router's end of that link."""
+"""The ingress router's end of its link to the host."""
 
 DEVICE_GROUP: Final = 0x6F76
-"""Interface group of all devices; one request deletes the whole group."""
+"""Interface group of the data plane's devices, so that one request can delete them all."""
 ROUTE_PROTOCOL: Final = 83
-"""``rtm_protocol`` of all routes."""
+"""The ``rtm_protocol`` value that identifies the data plane's routes."""
 MESH_PROTOCOL: Final = 84
 """``rtm_protocol`` of the load balancer's routes."""
 OPTIONS_PROTOCOL: Final = 85
 """``rtm_protocol`` of the routes that a network's options add to containers."""
 
 MESH_ROUTING_TABLE: Final = 0x6F76
-"""The host's routes to the ingress network, which only connections to published ports use."""
+"""The host's routing table for the ingress network, used only for published ports."""
 
 IPSEC_REQID: Final = 0xD0C4E3
 """``reqid`` of all IPsec associations; Docker's engines use the same."""
 PLAIN_SOURCE_PORTS: Final = (32768, 60999)
-"""First and last UDP source port of plain networks; the kernel's default."""
+"""First and last UDP source port of unencrypted networks. This is the kernel's default."""
 ENCRYPTED_SOURCE_PORTS: Final = (0xF000, 0xFFFF)
-"""The same of encrypted networks, one masked IPsec selector (``docs/decisions/0005-source-ports.md``)."""
+"""First and last UDP source port of encrypted networks.
+
+A single masked IPsec selector matches the range (``docs/decisions/0005-source-ports.md``).
+"""
 SOURCE_PORTS_IN_USE: Final = 64
-"""How many ports at the start of its range a new device uses. Each takes a conntrack entry for
-every peer, on both hosts; several are needed to spread the load over links and CPUs."""
+"""Number of UDP source ports that a new VXLAN device uses.
+
+Several are needed to spread the load over links and CPUs, but each takes a conntrack entry per peer
+on both hosts.
+"""
 TUNNEL_ZONE: Final = 0x6F75
 """The host's conntrack zone for packets to the data path port."""
 
@@ -70,7 +76,7 @@ ROUTER_LINK_LOCAL: Final = IPv6Interface("fe80::1/64")
 
 
 def source_ports(*, encrypted: bool) -> tuple[int, int]:
-    """Return the first UDP source port of a new VXLAN device, and the one after its last."""
+    """Return the UDP source port range of a new VXLAN device, with an exclusive end."""
     first, _ = ENCRYPTED_SOURCE_PORTS if encrypted else PLAIN_SOURCE_PORTS
     return first, first + SOURCE_PORTS_IN_USE
 
@@ -110,9 +116,10 @@ def vxlan_mac(vtep: IPAddress, vni: int) -> str:
 
 
 def router_mac(network_id: str) -> str:
-    """Return the MAC of a router towards its containers.
+    """Return the MAC address that a router uses on its links to containers.
 
-    It is the same on each container's link, so a container's ARP entries stay valid if the link is created anew.
+    It is the same on each container's link, so a container's ARP entries stay valid if the link is
+    created anew.
     """
     return _mac(f"router {network_id}")
 

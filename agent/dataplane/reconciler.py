@@ -1,7 +1,9 @@
-"""Holds the wanted state of this node, and reconciles the kernel with it. Synchronous, for one worker thread.
+"""Holds the wanted state of this node, and reconciles the kernel with it.
 
-Each call validates its arguments, changes the kernel, and then remembers the new state. If the kernel refuses, the
-change is undone and nothing is remembered. A caller that is cancelled only loses the answer.
+The code is synchronous and runs in a single worker thread.
+
+Each call validates its arguments, changes the kernel, and then records the new state. If the kernel
+rejects the change, it is rolled back. Cancelling the caller does not interrupt a call.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ T = TypeVar("T")
 
 
 class Reconciler:
-    """The routers of one node and their local endpoints, and the parts that configure its host.
+    """Manages a node's routers and local endpoints, and owns the host-wide components.
 
     Undocumented methods behave like the :class:`Dataplane` methods of the same name.
     """
@@ -79,7 +81,10 @@ class Reconciler:
         return tuple(network.endpoints) if network else ()
 
     def stats(self, others: DataplaneStats) -> DataplaneStats:
-        """Add the reconciler's numbers. Any thread may call this, so it iterates over copies."""
+        """Return ``others`` with the reconciler's statistics filled in.
+
+        Any thread may call this, so it iterates over copies.
+        """
         networks = self.networks.copy().values()
         return replace(
             others,
@@ -97,7 +102,7 @@ class Reconciler:
         return self.kernel.counters(names.router_name(network_id), devices)
 
     def examine_path(self, endpoint_id: str, ip: IPAddress) -> PathFacts:
-        """Return how packets from a local endpoint to an address of its network are sent, and what is wrong.
+        """Describe how packets travel from a local endpoint to ``ip``, including any faults.
 
         Raises:
             NotFoundError: there is no such endpoint.
@@ -119,7 +124,10 @@ class Reconciler:
         return replace(facts, differences=(*facts.differences, *differences), keys=keys)
 
     def run_in(self, place: Place, step: Callable[[Nftables], T]) -> T:
-        """Call a function with nftables of a place. It must not block or touch our objects."""
+        """Call ``step`` inside a network namespace, with that namespace's nftables context.
+
+        The function must not block or modify the reconciler's kernel objects.
+        """
         if isinstance(place, ContainerNetns):
             with in_netns(place.path), Nftables() as nft:
                 return step(nft)
@@ -171,7 +179,7 @@ class Reconciler:
         self.runner.apply(network.router, wanted, self.kernel.observe(network.router, wanted))
 
     def _finish(self, network_id: str) -> None:
-        """Note that a router matches :attr:`networks` again."""
+        """Record that a router matches its wanted state again, and remove unused host rules."""
         self.encryption.unfinished.pop(network_id, None)
         self.senders.settle(network_id)
         self.remove_unused_rules()
@@ -212,9 +220,10 @@ class Reconciler:
         network.vips = vips
 
     def set_routes(self, network_id: str, routes: Mapping[IPNetwork, IPAddress]) -> None:
-        """Route a network's floating addresses and gateways' prefixes through the endpoints with these addresses.
+        """Set the routes to a network's floating addresses and to prefixes behind gateways.
 
-        Those that are left out, or whose endpoint is unknown, are unreachable.
+        ``routes`` maps each target to the address of the endpoint that holds it. A target is
+        unreachable if it is omitted or its endpoint is unknown.
         """
         network = self.networks[network_id]
         old, before = network.routes, keyed(network.route_objects())
@@ -226,7 +235,7 @@ class Reconciler:
             raise
 
     def wanted_network(self, requested: OverlayNetwork) -> WantedNetwork:
-        """Return a network without endpoints, if this node can carry it."""
+        """Check that this node supports a network, and return its state without endpoints."""
         mtu = self.underlay.network_mtu(requested)
         if requested.encrypted:
             self.encryption.require_support(requested)
@@ -255,9 +264,9 @@ class Reconciler:
         )
 
     def remove_unused_rules(self) -> None:
-        """Remove what no network needs any more from the host.
+        """Remove the host's IPsec state and tunnel rules that no network needs any more.
 
-        A failure does no harm: the call has succeeded, and the next check tries again and reports.
+        Errors are ignored here. The next check retries and reports them.
         """
         with contextlib.suppress(SwarmError):
             self.encryption.reduce()
@@ -302,13 +311,15 @@ class Reconciler:
         endpoint = network.endpoints[endpoint_id]
         network.remove_endpoint(endpoint_id)
         without, with_it = network.add_with_objects(endpoint)
-        # It counts as attached until it is gone, so that a second attempt finds it after a failure.
-        # The list of multicast receivers must lead past it before it is taken out.
+        # Keep the endpoint registered until it is gone, so that a retry finds it after a failure.
+        # The linked list of multicast receivers must bypass it before its entry is deleted.
         self.runner.apply(network.router, without, with_it, create_first=True)
         network.remove_endpoint(endpoint_id)
 
     def settle(self, endpoint: LocalEndpoint) -> None:
-        """Configure an interface that an engine has moved into its container, and add outbound access.
+        """Configure an interface that an engine has moved into its container.
+
+        This also adds outbound access if the endpoint needs it.
 
         Raises:
             NotFoundError: the endpoint or its namespace does not exist.
@@ -330,7 +341,7 @@ class Reconciler:
     # --- checks --------------------------------------------------------------------------------
 
     def check_host(self) -> CheckResult:
-        """Compare outbound interfaces and the host's rules with the wanted state, and repair them."""
+        """Check and repair the outbound interfaces and the host's rules."""
         if not self.networks and self.kernel.routers():
             return CheckResult()  # before the takeover, this would remove everything
         for endpoint_id in list(self.outbound.endpoints):
@@ -340,7 +351,7 @@ class Reconciler:
         return self.senders.check() + self.outbound.repair() + self.forwarding.repair()
 
     def check_router(self, network_id: str) -> CheckResult:
-        """Compare a router with its wanted state, except for the containers' interfaces, and repair it."""
+        """Check and repair a router, except for the interfaces inside containers."""
         network = self.networks.get(network_id)
         if network is None:
             return CheckResult()
@@ -399,7 +410,11 @@ class Reconciler:
 
 
 def _copy_endpoints(old: WantedNetwork, new: WantedNetwork) -> None:
-    """Copy what is still valid; a local endpoint that is not valid is an error."""
+    """Copy endpoints, service addresses and routes to a new version of a network.
+
+    Remote endpoints and service addresses that are no longer valid are dropped. An invalid local
+    endpoint raises an error.
+    """
     for endpoint in old.endpoints.values():
         new.check_endpoint(endpoint)
         new.add_endpoint(endpoint)

@@ -13,7 +13,10 @@ from swarm.errors import HostError, SwarmError
 from swarm.util.ip import IPAddress
 
 MAX_REFUSED: Final = 16
-"""Remote endpoints that the kernel may refuse in one change. More indicate a host problem."""
+"""Maximum number of remote endpoints that the kernel may reject in one change.
+
+More than that indicates a problem with the host.
+"""
 
 
 def change_remote_endpoints(
@@ -29,7 +32,7 @@ def change_remote_endpoints(
     refused: list[ReconcileFailure] = []
 
     def bisect(put: list[RemoteEndpoint], remove: list[IPAddress]) -> None:
-        """Make the changes together; if the kernel refuses, leave out as few as possible."""
+        """Apply the changes as one batch, bisecting it on failure to isolate the bad ones."""
         try:
             if put or remove:
                 _change(node, network, put, remove)

@@ -1,4 +1,7 @@
-"""The one repair loop: compares the kernel with the wanted state after notifications and regularly, and retries."""
+"""Reverts changes that other programs make to the data plane's kernel objects.
+
+Checks run periodically and after kernel notifications. Failed repairs are retried.
+"""
 
 from __future__ import annotations
 
@@ -30,23 +33,32 @@ from swarm.linux.libc import malloc_trim
 from swarm.linux.nftables import Nftables
 
 CONTAINERS_PER_STEP: Final = 32
-"""Container interfaces that are checked in one step of the worker; an attach waits no longer than that."""
+"""Maximum number of container interfaces checked in one call to the worker thread.
+
+This bounds how long a check can delay an attach.
+"""
 
 POLL_INTERVAL: Final = 1.0
 """Polling interval in seconds, for sysctls, the routers' files and iptables-legacy."""
 
 CONTAINER_DELAY: Final = 0.5
-"""Seconds more before a repair inside a container, where a script often changes the network in several commands."""
+"""Extra delay before a repair inside a container, in seconds.
+
+Scripts there often change the network with several commands in a row.
+"""
 
 RETRY_PAUSE: Final = 0.5
-"""Seconds until a failed repair is tried again; doubled each time, up to the check interval."""
+"""Initial delay before a failed repair is retried, in seconds.
+
+It doubles each time, up to the check interval.
+"""
 
 log = structlog.get_logger(component="agent.dataplane")
 
 
 @dataclass(slots=True)
 class _Suspects:
-    """What other programs may have changed: networks by id, parts of the host, containers' interfaces and namespaces."""
+    """The objects that need a check because another program may have changed them."""
 
     networks: set[str] = field(default_factory=set)
     topics: set[Topic] = field(default_factory=set)
@@ -58,7 +70,7 @@ class _Suspects:
 
 
 class Events(NamedTuple):
-    """Called with what checks find out: ended endpoints, changes of the host, and why no network can work."""
+    """Callbacks for the findings of a check: ended containers, host changes and fatal problems."""
 
     gone: Callable[[tuple[str, ...]], None]
     routes_changed: Callable[[], None]
@@ -67,10 +79,12 @@ class Events(NamedTuple):
 
 
 class Repairs:
-    """Repairs what other programs change, and counts ``checks`` and the operations that they need (``drift``).
+    """Detects and reverts changes that other programs make to the data plane.
 
     Attributes:
-        intact: the ids of the networks in which the last check has left nothing to repair.
+        checks: the number of checks so far.
+        drift: the number of kernel operations that repairs have needed.
+        intact: the ids of the networks that were in their wanted state after the last check.
     """
 
     def __init__(self, settings: DataplaneSettings, worker: Worker, events: Events) -> None:
@@ -131,7 +145,7 @@ class Repairs:
         return own + CheckResult(failures=tuple(failures))
 
     async def _follow_host(self) -> bool:
-        """Read the host's own configuration; return whether our objects may have to adapt to it."""
+        """Read the host's routes and underlay, and return whether either has changed."""
         try:
             if new_routes := await self._worker.call(lambda node: node.routes.read()):
                 self._events.routes_changed()
@@ -174,7 +188,7 @@ class Repairs:
             await self._check(lambda _: malloc_trim())  # libnftables has freed several MiB
 
     async def _poll(self, kernel: Kernel) -> None:
-        """Restore sysctls and the routers' files, and expire connections that were reset."""
+        """Periodically restore sysctls and namespace files, and expire reset connections."""
         sysctls = kernel.monitor.sysctls
         due: deque[list[Polled]] = deque()
 
@@ -182,7 +196,10 @@ class Repairs:
             return _restore_sysctls(sysctls, due.popleft() if due else ())
 
         def first_step(reconciler: Reconciler) -> CheckResult:
-            """Usually the only one: switching threads costs more than the reads."""
+            """Do the periodic work and read the first batch of sysctls in one worker call.
+
+            There is usually only one batch, and switching threads costs more than reading it.
+            """
             due.extend(sysctls.steps())
             kernel.expire_resets()
             restored = sum(map(kernel.restore_router_file, kernel.monitor.namespaces))
@@ -197,7 +214,7 @@ class Repairs:
                 self._report(result)
 
     async def _watch(self, kernel: Kernel) -> None:
-        """Repair what the kernel's notifications are about, and try again what fails."""
+        """Repair the objects named in kernel notifications, retrying failures with backoff."""
         suspects, retry = _Suspects(), RETRY_PAUSE
         while True:
             longest = POLL_INTERVAL if kernel.legacy_iptables else self._settings.check_interval
@@ -217,7 +234,7 @@ class Repairs:
             await asyncio.sleep(min(time.monotonic() - start, POLL_INTERVAL))
 
     def _read_notifications(self, node: Reconciler, suspects: _Suspects) -> None:
-        """Add what other programs may have changed. This runs in the worker."""
+        """Add the objects in pending notifications to ``suspects``. Runs in the worker."""
         notifications = node.kernel.notifications()
         for network_id, network in node.networks.items():
             if (notes := notifications.get(network.router)) is not None:
@@ -236,7 +253,7 @@ class Repairs:
         suspects.containers.update(map(ContainerNetns, containers.tables))
 
     async def _check_ports(self, ports: Collection[Port]) -> list[CheckResult]:
-        """Check the interfaces of some containers."""
+        """Check and repair the container interfaces behind ``ports``."""
         steps = []
         scopes = {scope for scope, _ in ports}
         for network_id in await self._worker.call(Reconciler.network_ids):
@@ -250,7 +267,7 @@ class Repairs:
         return steps
 
     async def _repair(self, suspects: _Suspects) -> bool:
-        """Check some routers, containers and parts of the host; return whether nothing failed."""
+        """Check and repair all ``suspects``, and return whether every repair succeeded."""
         topics = suspects.topics
         steps = []
         if Topic.ANYTHING in topics or Topic.ENCRYPTION in topics:

@@ -1,4 +1,4 @@
-"""Takes over what an earlier agent left in the kernel, without interrupting traffic."""
+"""Adopts the kernel state of a previous agent without interrupting traffic."""
 
 from __future__ import annotations
 
@@ -63,7 +63,10 @@ def reconcile(node: Reconciler, wanted: WantedState) -> ReconcileReport:
 
 
 def _protect_encrypted(node: Reconciler, networks: list[OverlayNetwork]) -> list[ReconcileFailure]:
-    """Protect encrypted networks, or else remove their routers, which might send clear text."""
+    """Set up IPsec for encrypted networks, and return the failures.
+
+    On failure their routers are removed, because they might send clear text.
+    """
     node.encryption.unfinished = {network.id: network.vnis for network in networks}
     node.encryption.take_over()
     try:
@@ -82,7 +85,7 @@ def _protect_encrypted(node: Reconciler, networks: list[OverlayNetwork]) -> list
 def _adopt(
     node: Reconciler, overlay: OverlayNetwork, wanted: WantedState, failures: list[ReconcileFailure]
 ) -> list[LocalEndpoint]:
-    """Repair a network's router with the endpoints that it has; return the missing ones."""
+    """Adopt and repair a network's router, and return the endpoints that it lacks."""
     network = node.wanted_network(overlay)
     for endpoint in wanted.endpoints:
         if endpoint.network_id == overlay.id:
@@ -121,6 +124,7 @@ def _adopt_outbound_access(node: Reconciler, failures: list[ReconcileFailure]) -
 def _recording(
     failures: list[ReconcileFailure], kind: Literal["network", "endpoint"], id_: str
 ) -> Iterator[None]:
+    """Catch a SwarmError in the block and append it to ``failures``."""
     try:
         yield
     except SwarmError as error:

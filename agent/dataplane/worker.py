@@ -24,7 +24,7 @@ class Worker:
 
     Attributes:
         reconciler: None while the thread is not running.
-        kernel: exists while it is.
+        kernel: only valid while the thread is running.
         failures: calls that ended in an error.
     """
 
@@ -68,7 +68,7 @@ class Worker:
             raise
 
     def submit(self, step: Callable[[Reconciler], object]) -> None:
-        """Queue a step that cannot fail, if the thread is running."""
+        """Queue a function without waiting, if the thread is running. It must not raise."""
         if self.reconciler is not None:
             self._thread.submit(step, self.reconciler)
 

@@ -1,1 +1,1 @@
-"""Each module reads and changes one part of the kernel, or one other firewall."""
+"""Low-level access to kernel subsystems and to the host's firewalls, one per module."""

@@ -1,4 +1,4 @@
-"""The interface inside a container: read and configured in the container's network namespace."""
+"""Reads and configures an interface inside a container's network namespace."""
 
 from __future__ import annotations
 
@@ -35,39 +35,48 @@ from swarm.linux.nftables import Nftables
 from swarm.util.ip import IPAddress, IPInterface, IPNetwork
 
 REPLY_TABLE: Final = 6007
-"""Routing table, and priority of its rule, for replies into the routing mesh: the default route leads elsewhere."""
+"""Routing table number and rule priority for replies to clients of the routing mesh.
+
+These replies must not follow the container's default route.
+"""
 
 OPTIONS_METRIC: Final = 10_000
-"""Of the routes that a network's options add; the container's own take precedence. The interface's index is added, so that
-routes of several networks to one target exist side by side, and the network that was connected first is used."""
+"""Base metric of the routes that a network's options add to a container.
+
+It is high so that the container's own routes take precedence. The interface index is added, so that
+several networks can route the same target, and the network that was connected first wins.
+"""
 
 OPTIONS_TABLES: Final = 6500
-"""Routes through a gateway are not in the main table, where Docker would refuse every further interface whose address they
-cover. There is a table for each prefix length, with rules that keep the order of a single table: the longest prefix wins, and
-of two equal ones the container's own. The numbers of tables and priorities count down from here."""
+"""Highest table number and rule priority for routes through a gateway container.
+
+If these routes were in the main table, Docker would refuse any new interface whose address they
+cover. Each prefix length has its own table, and the rules emulate a single table: the longest
+prefix wins, and the container's own route wins a tie.
+"""
 
 ARP_INTERVAL: Final = 20
-"""Milliseconds between two ARP requests, which go to the router and no further.
+"""Interval between a container's ARP retries, in milliseconds.
 
-A container may answer a new one before its node has heard of it. At the kernel's usual interval of a second the
-answer would be delayed by that; so it takes 20 ms at most.
+A container may reply to a new remote container before its node has learned that address. The
+kernel's default interval would delay the reply by a second. The requests only reach the router.
 """
 
 ARP_ATTEMPTS: Final = 50
-"""Requests until an address is considered unreachable."""
+"""Number of ARP requests after which an address is considered unreachable."""
 
 _RTPROT_KERNEL, _RTA_PREFSRC = 2, 7
 
 
 def observe(wanted: ContainerInterface, port_index: int) -> ContainerInterface | None:
-    """Return the interface as it is; None if it does not exist, or lacks something that every interface has.
+    """Return the current state of a container interface, or None if it is missing or incomplete.
 
-    If the namespace's path no longer exists although the port does (its first process has ended, another is
-    still running), the interface cannot be read, and is assumed to be right.
+    If the namespace's path no longer exists although the port does (its first process has ended,
+    another is still running), the interface cannot be read, and is assumed to be right.
 
     Args:
-        wanted: says where it is.
-        port_index: of the other end of the veth pair.
+        wanted: identifies the namespace and the interface.
+        port_index: the interface index of the other end of the veth pair.
     """
     try:
         with in_netns(wanted.netns), RouteSocket() as netlink:
@@ -106,16 +115,17 @@ def configure(wanted: ContainerInterface) -> None:
         if link is None:
             raise NotFoundError(f"the container no longer has an interface {wanted.name}")
         index = link.index
-        # The MTU comes first: below 1280 the kernel removes IPv6 from an interface with all its settings, and
-        # above that it enables it again with defaults.
+        # The MTU comes first: below 1280 the kernel removes IPv6 from an interface with all its
+        # settings, and above that it enables it again with defaults.
         if (link.mtu, link.mac) != (wanted.mtu, wanted.mac):
             netlink.request(set_link(index, mtu=wanted.mtu, mac=wanted.mac))
             link = netlink.link(wanted.name) or link
         if wanted.ipv6:
             _enable_ipv6(wanted.name)
         elif link.ipv6:
-            # Nothing would filter packets from a link-local address. Disabling IPv6 would do the same, but
-            # opening sysctls takes longer with each network namespace on the host: 3 ms with 1000.
+            # Nothing would filter packets from a link-local address. Disabling IPv6 would do the
+            # same, but opening sysctls takes longer with each network namespace on the host: 3 ms
+            # with 1000.
             netlink.request(set_link(index, link_local=False))
         netlink.results([set_arp_retries(index, interval=ARP_INTERVAL, attempts=ARP_ATTEMPTS)])
         requests = [set_link(LOOPBACK, up=True), set_link(index, up=True)]
@@ -172,7 +182,7 @@ def _table(protocol: int, target: IPNetwork, via: IPAddress | None) -> int:
 
 
 def _rules(option_routes: ContainerRoutes) -> list[Rule]:
-    """Return the rules that lead to the tables of some routes, in the order of their priority."""
+    """Return the routing rules that select the tables of ``option_routes``, sorted by priority."""
     rules = set()
     for target, via in option_routes:
         if (table := _table(OPTIONS_PROTOCOL, target, via)) != RT_TABLE_MAIN:
@@ -185,7 +195,7 @@ def _rules(option_routes: ContainerRoutes) -> list[Rule]:
 def _has_rules(
     netlink: RouteSocket, routes: ContainerRoutes, entries: Iterable[RouteEntry]
 ) -> bool:
-    """Tell whether the routes of a network's options have their rules, and none is in another table."""
+    """Return whether a network's option routes are in the right tables and have their rules."""
     rules = set(_rules(routes))
     versions = {rule.version for rule in rules}
     return rules <= {rule for version in versions for rule in netlink.rules(version)} and all(
@@ -202,7 +212,7 @@ def _reply_rule(source: IPAddress) -> Rule:
 def _reply_routes(
     netlink: RouteSocket, wanted: ContainerInterface, index: int
 ) -> frozenset[tuple[IPAddress, IPAddress]]:
-    """Return the wanted reply routes that exist, with their rules."""
+    """Return the wanted reply routes for which both the route and its rule exist."""
     return frozenset(
         (source, via)
         for source, via in wanted.reply_routes
@@ -241,7 +251,7 @@ def _own_routes(entries: Iterable[RouteEntry], protocol: int) -> ContainerRoutes
 def _missing_subnets(
     wanted: ContainerInterface, entries: Collection[RouteEntry]
 ) -> list[IPInterface]:
-    """Return the IPv4 addresses whose subnet is not on the link."""
+    """Return the IPv4 addresses whose subnet has no on-link route."""
     on_link = {each.target for each in entries if each.direct}
     return [
         each
@@ -251,13 +261,13 @@ def _missing_subnets(
 
 
 def _put_subnet_route(address: IPInterface, index: int) -> Message:
-    """Add the route that the kernel adds for an address."""
+    """Build a request for the subnet route that the kernel normally adds with an address."""
     route = put_route(address.network, protocol=_RTPROT_KERNEL, index=index)
     return route._replace(body=route.body + attribute(_RTA_PREFSRC, address.ip))
 
 
 def _has_basics(netlink: RouteSocket, wanted: ContainerInterface, index: int) -> bool:
-    """Tell whether ``lo`` is up, and the IPv6 next hop has its neighbour entry."""
+    """Return whether ``lo`` is up, and the IPv6 next hop has its neighbour entry."""
     loopback = netlink.link("lo")
     next_hop = (index, NUD_PERMANENT, wanted.gateway_mac, ROUTER_LINK_LOCAL.ip)
     return (loopback is None or loopback.up) and (

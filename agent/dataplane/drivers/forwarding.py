@@ -1,8 +1,8 @@
-"""IP forwarding of the host's network namespace, enabled without side effects on the rest of the host.
+"""Enables IP forwarding on the host without side effects on its interfaces.
 
-In IPv6 the same sysctl has two effects: the host forwards packets, and each interface becomes a router's, which
-ignores router advertisements and loses the default routes that it got from them. This module restores the
-second part for each interface.
+In IPv6, the forwarding sysctl also puts every interface into router mode, in which it ignores
+router advertisements and loses the default routes learned from them. This module undoes that second
+effect for each interface.
 
 Source: Linux ``Documentation/networking/ip-sysctl.rst`` (``conf/all/forwarding``, ``accept_ra``);
 ``net/ipv6/addrconf.c`` (``addrconf_fixup_forwarding``).
@@ -20,7 +20,7 @@ _SYSCTLS: Final = {4: "net/ipv4/ip_forward", 6: "net/ipv6/conf/all/forwarding"}
 
 
 def is_enabled(version: int) -> bool:
-    """Tell whether the host forwards packets of an IP version."""
+    """Return whether the host forwards packets of an IP version."""
     return sysctl.read(_SYSCTLS[version]) not in {"0", None}
 
 
@@ -41,7 +41,7 @@ def enable(version: int, *, on: bool = True) -> None:
         forwarding = [f"{directory}/{name}/forwarding" for name in interfaces]
         accept_ra = [f"{directory}/{name}/accept_ra" for name in interfaces]
         before = {path: sysctls.read(path) for path in forwarding}
-        # With accept_ra=2 an interface keeps its routes when it becomes a router's.
+        # With accept_ra=2, an interface keeps its routes when it enters router mode.
         listening = [path for path in accept_ra if on and sysctls.read(path) == "1"]
         for path in listening:
             sysctls.write(path, "2")

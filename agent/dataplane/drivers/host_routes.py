@@ -1,4 +1,7 @@
-"""The host's own routes: our addresses must not shadow them. Reads the calling thread's network namespace."""
+"""Reads the host's own routes, which overlay addresses must not shadow.
+
+All functions read the calling thread's network namespace.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +12,14 @@ from agent.linux.rtnetlink import LOOPBACK, RTN_UNICAST, Link, RouteEntry, Route
 from swarm.settings.routes import HostRoute, encode_routes
 
 MIN_PREFIX: Final = 8
-"""Wider routes stand for the default route, such as the two /1 routes of a VPN client."""
+"""Shortest prefix length of a route that counts as a route to a subnet.
+
+Wider routes act as default routes, such as the two /1 routes of a VPN client.
+"""
 
 
 def is_ours(link: Link) -> bool:
-    """Tell whether the agent created one of the host's interfaces."""
+    """Return whether the agent created one of the host's interfaces."""
     return link.group == DEVICE_GROUP or link.name == MESH_DEVICE
 
 
@@ -28,12 +34,12 @@ def host_routes() -> tuple[HostRoute, ...]:
 
 
 def routes_label() -> str:
-    """Return what this host reports to the managers (:mod:`swarm.settings.routes`)."""
+    """Return the host's routes, encoded for the managers (see :mod:`swarm.settings.routes`)."""
     return encode_routes(host_routes())
 
 
 def uplink() -> Link | None:
-    """Return the interface of the widest route, usually the default route; None without any."""
+    """Return the interface of the widest route (usually the default route), or None."""
     routes, links = _foreign_routes()
     routes = [each for each in routes if each.ifindex in links and each.ifindex != LOOPBACK]
     widest = min(routes, key=lambda each: (each.target.prefixlen, each.direct), default=None)
