@@ -1,1 +1,6 @@
-"""What all networks share on the host: IPsec, the accepted senders, outbound access, forwarding and the underlay."""
+"""Host-wide state that all networks share.
+
+``encryption`` manages IPsec, and ``senders`` filters incoming VXLAN packets. ``outbound`` and
+``host_forwarding`` connect containers to the outside, and ``mesh`` connects the host to the ingress
+network. ``underlay`` and ``routes`` track the host's own configuration.
+"""

@@ -1,8 +1,9 @@
 """Lets the host forward container traffic alongside its other firewalls.
 
-A host that did not forward before must not become a router: what its interfaces exchange is dropped, except for our
-packets. Bridges that appear later belong to container engines and virtual machines, which expect a forwarding host.
-They may send, and receive replies and what was sent to a published port.
+A host that did not forward before must not become a router, so all forwarded packets except ours
+are dropped. Bridges that appear later are exempt, because they belong to container engines and
+virtual machines, which expect forwarding. They may send packets, and receive replies and
+connections to published ports.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class ForwardingControl:
         self._bridges: frozenset[str] = frozenset()
 
     def enable(self, versions: Collection[int]) -> None:
-        """Forward our packets of some IP versions.
+        """Enable forwarding of container traffic for the given IP versions.
 
         Raises:
             HostError: the kernel refused.
@@ -62,11 +63,11 @@ class ForwardingControl:
         except SwarmError:
             self._versions, self._closed, self._bridges = before
             raise
-        # Another firewall that fails must not prevent containers; the next check reports it.
+        # An error in another firewall must not block containers. The next check reports it.
         self._runner.repair(FORWARDING, others, _split(observed)[1])
 
     def disable(self) -> None:
-        """Restore the host's forwarding, unless interfaces of ours or later bridges need it."""
+        """Restore the original forwarding setting, unless our links or newer bridges need it."""
         kernel = self._runner.kernel
         if kernel.needs_forwarding():
             return
@@ -97,7 +98,7 @@ class ForwardingControl:
         return self._runner.repair(FORWARDING, wanted, observed)
 
     def _recall(self) -> None:
-        """Read from the kernel what an earlier agent found when it enabled forwarding."""
+        """Recover the host's original forwarding state from our nftables table."""
         observed = self._runner.kernel.observe(FORWARDING, {}).values()
         self._closed = frozenset(
             version
@@ -125,7 +126,7 @@ class ForwardingControl:
 
 
 def _split(state: ScopeState) -> tuple[dict[Key, KernelObject], dict[Key, KernelObject]]:
-    """Return our own objects, and what we have in other firewalls."""
+    """Split a state into our own objects and our entries in iptables and firewalld."""
     others: dict[Key, KernelObject] = {
         key: item for key, item in state.items() if isinstance(item, AcceptRule | TrustedInterface)
     }

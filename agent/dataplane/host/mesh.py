@@ -17,7 +17,10 @@ from swarm.util.ip import IPAddress, IPInterface
 
 
 class MeshConnection:
-    """Keeps both ends of the link configured; ``problem`` says why it cannot."""
+    """Maintains the link between the host and the ingress router.
+
+    ``problem`` is the error from the last check, or empty if it succeeded.
+    """
 
     def __init__(
         self, runner: PlanRunner, networks: WantedNetworks, forwarding: ForwardingControl
@@ -30,7 +33,7 @@ class MeshConnection:
     def connect(
         self, network_id: str, on_host: Iterable[KernelObject], in_router: Iterable[KernelObject]
     ) -> None:
-        """Create the link, with these objects at its ends."""
+        """Create the link, and configure the given kernel objects at each end."""
         network = self._networks[network_id]
         self._forwarding.enable({subnet.cidr.version for subnet in network.requested.subnets})
         self._ends = {MESH: keyed(on_host), network.router + MESH: keyed(in_router)}
@@ -55,7 +58,7 @@ class MeshConnection:
         return tasks
 
     def check(self) -> CheckResult:
-        """Compare both ends with their wanted state, and repair them."""
+        """Check and repair both ends of the link."""
         result, observe = CheckResult(), self._runner.kernel.observe
         if self.network_id is None or self.network_id not in self._networks:
             return result

@@ -1,11 +1,11 @@
 """Outbound access: how containers reach the world outside the overlay.
 
-An overlay has no default route. A container that needs one gets a second interface, ``gw0``: a veth pair to the
-host, with an address that only this node knows, which the host translates to its own (masquerade). It has IPv6 if
-the container's network or the data path has.
+An overlay has no default route. A container that needs one gets a second interface, ``gw0``. This
+is a veth pair to the host with a node-local address, which the host masquerades. It has IPv6 if the
+container's network or the data path does.
 
-Neither end has a route to the pool, only to the other end. So only the addresses in use can hide something, and
-they come from a range that the host has no route to.
+Each end has a route only to the other end, not to the whole pool. Only the addresses in use can
+therefore shadow other hosts, and they come from a range to which the host has no route.
 """
 
 from __future__ import annotations
@@ -35,24 +35,30 @@ from swarm.settings.routes import HostRoute
 from swarm.util.ip import IPAddress, IPNetwork
 
 IFNAME: Final = "gw0"
-"""Name of the interface in the container; endpoints never have it."""
+"""Name of the outbound interface inside a container. No endpoint uses this name."""
 
 _DEFAULT_ROUTE: Final[Mapping[int, IPNetwork]] = {
     4: ipaddress.ip_network("0.0.0.0/0"),
     6: ipaddress.ip_network("::/0"),
 }
 _GATEWAY: Final = 1
-"""Number of the host's address in both address pools."""
+"""Index of the host's address within the IPv4 and IPv6 outbound pools."""
 
 POOLS: Final = (
     *(ipaddress.IPv4Network(f"172.{second}.192.0/18") for second in range(30, 15, -1)),
     *map(ipaddress.IPv4Network, ("192.168.192.0/18", "198.19.192.0/18", "169.254.64.0/18")),
 )
-"""Automatic IPv4 pools, by preference. They avoid the start of a /16, where sites put routers and servers."""
+"""Candidates for the default IPv4 outbound pool, in order of preference.
+
+They avoid the start of a /16, where sites put routers and servers.
+"""
 POOL6: Final = ipaddress.IPv6Network("fd6f:7673:7761:726d::/64")
 
 _PREFIX: Final = {4: 32, 6: 64}
-"""Of the container's addresses. IPv6 addresses never get a route to their prefix."""
+"""Prefix length of a container's outbound addresses, by IP version.
+
+IPv6 addresses never get a route to their prefix.
+"""
 
 
 class _Lease(NamedTuple):
@@ -66,9 +72,9 @@ class OutboundAccess:
     """The outbound interfaces of all containers on this node.
 
     Attributes:
-        endpoints: those with an outbound interface, by id.
+        endpoints: the endpoints that have an outbound interface, by id.
         mtu: MTU of the interfaces in bytes.
-        host_routes: what new addresses must avoid.
+        host_routes: the host's routes, which new addresses must not overlap.
     """
 
     def __init__(
@@ -80,7 +86,8 @@ class OutboundAccess:
         self.endpoints: dict[str, LocalEndpoint] = {}
         self.mtu = 1500
         self.host_routes: tuple[HostRoute, ...] = ()
-        # By endpoint and IP version. An interface keeps its addresses, across restarts and changes of the pool.
+        # By endpoint and IP version. An interface keeps its addresses, across restarts and changes
+        # of the pool.
         self._leases: dict[str, dict[int, _Lease]] = {}
 
     def attach(self, endpoint: LocalEndpoint) -> None:
@@ -120,7 +127,7 @@ class OutboundAccess:
         self._forwarding.disable()
 
     def addresses(self, endpoint_id: str) -> tuple[IPAddress, ...]:
-        """Return the addresses of a container's outbound interface, IPv4 first; none without one."""
+        """Return a container's outbound addresses, if it has any, with IPv4 first."""
         endpoint = self.endpoints.get(endpoint_id)
         if endpoint is None:
             return ()
@@ -128,7 +135,7 @@ class OutboundAccess:
         return tuple(leases[version].address for version in self._versions(endpoint))
 
     def needs(self, subjects: Container[object]) -> bool:
-        """Tell whether one of the interfaces, or of the containers' addresses, is among ``subjects``."""
+        """Return whether ``subjects`` contains an outbound interface's name or address."""
         return any(
             subject in subjects
             for each in self.endpoints
@@ -161,10 +168,10 @@ class OutboundAccess:
                 self._leases.setdefault(owners[item.ifname], {})[ip.version] = _Lease(ip, gateway)
 
     def add(self, endpoint: LocalEndpoint) -> None:
-        """Note that a container needs outbound access, without changing the kernel.
+        """Allocate outbound addresses for a container, without changing the kernel.
 
         Raises:
-            ConflictError: the container has it through another network.
+            ConflictError: the container already has outbound access through another network.
             ExhaustedError: all addresses are in use.
         """
         others = [other for other in self.endpoints.values() if other.id != endpoint.id]
@@ -219,7 +226,7 @@ class OutboundAccess:
         return CheckResult(drift=len(observed))
 
     def repair_interfaces(self, ports: Container[str]) -> CheckResult:
-        """Like :meth:`repair`, but only inside containers; ``ports`` are the names of the host's ends."""
+        """Repair the container ends of the outbound links whose host ends are in ``ports``."""
         wanted = keyed(
             item
             for endpoint in self.endpoints.values()
@@ -231,7 +238,7 @@ class OutboundAccess:
         return self._runner.repair(OUTBOUND, wanted, observed)
 
     def _move_gateways(self) -> None:
-        """Give up addresses of the host that hide a part of one of its routes."""
+        """Replace gateway addresses that now shadow part of one of the host's routes."""
         gateway = self._pool(4)[_GATEWAY]
         former = {each[4].gateway for each in self._leases.values() if 4 in each} - {gateway}
         hiding = {ip for ip in former if any(ip in route.target for route in self.host_routes)}
@@ -253,7 +260,7 @@ class OutboundAccess:
     # --- kernel objects ----------------------------------------------------------------------
 
     def objects(self) -> dict[Key, KernelObject]:
-        """Return everything that the host must have; nothing while no container needs it."""
+        """Return the kernel objects for outbound access, or none if no container needs it."""
         if not self.endpoints:
             return {}
         found: list[KernelObject] = [firewall.outbound_table(self._settings.port)]

@@ -14,16 +14,16 @@ from swarm.errors import HostError
 from swarm.util.ip import IPAddress
 
 MAX_EXAMINED: Final = 1024
-"""Nodes without endpoints on our networks whose paths can be probed."""
+"""Maximum number of probed nodes that share no network with this node."""
 
 
 def missing_address(settings: DataplaneSettings) -> str:
-    """Return the problem of a host that lacks the data path address."""
+    """Return the error message for a host that lacks the data path address."""
     return f"no interface has the data path address {settings.source}: restore it, or choose another one"
 
 
 class Underlay:
-    """What is known about the device with the tunnel address, and about the paths to other nodes.
+    """Tracks the interface that carries the tunnels, and the paths to other nodes.
 
     Attributes:
         path_mtus: path MTUs below the device's MTU, by tunnel endpoint.
@@ -43,11 +43,11 @@ class Underlay:
 
     @property
     def checksum_offload(self) -> bool:
-        """Whether the device's checksums arrived intact on every path, when that was last probed."""
+        """Whether offloaded checksums arrived intact in the latest probe of every path."""
         return not self._bad_checksums
 
     def problem(self) -> str:
-        """Return why the device cannot carry tunnels; empty if it can."""
+        """Return the reason why the underlay interface cannot carry tunnels, or ""."""
         device = self._kernel.underlay()
         if device is None:
             return missing_address(self._settings)
@@ -55,20 +55,20 @@ class Underlay:
         return "" if device.up else f"{down}: run 'ip link set {device.name} up'"
 
     def has_changed(self) -> bool:
-        """Tell whether this device or the host's uplink has changed since the last call."""
+        """Return whether the underlay interface or uplink MTU changed since the last call."""
         before, link = self._devices, self._kernel.underlay()
         self._devices = link and (link.index, link.name, link.mtu), self._kernel.uplink_mtu()
         return before not in {(), self._devices}
 
     def device_mtu(self) -> int:
-        """Return the MTU of the device; the last known one while no device has the tunnel address."""
+        """Return the underlay interface's MTU, or the last known MTU if it is missing."""
         device = self._kernel.underlay()
         if device is not None:
             self._mtu = device.mtu
         return self._mtu or ETHERNET_MTU
 
     def default_mtu(self, network: OverlayNetwork | None = None) -> int:
-        """Return the MTU that containers get on a network, or on one without options."""
+        """Return the container MTU for ``network``, or for a default network if it is None."""
         if network is None:
             return network_mtu(0, self._path_mtu(), self._version, encrypted=False)
         mtu = network_mtu(network.mtu, self._path_mtu(), self._version, network.encrypted)
@@ -92,13 +92,13 @@ class Underlay:
         return mtu
 
     def _path_mtu(self) -> int:
-        """Return the smallest MTU on the way to another node."""
+        """Return the smallest path MTU to any peer."""
         vteps = self._networks.vteps()
         paths = (mtu for vtep, mtu in self.path_mtus.items() if vtep in vteps)
         return min([self.device_mtu(), *paths])
 
     def open_probe_device(self, vni: int, others: Collection[IPAddress]) -> ProbeDevice | None:
-        """Return the device that probes our networks' nodes and ``others``, if there is one."""
+        """Return a device for probing all peers and ``others``, or None without an underlay."""
         device = self._kernel.open_probe_device(vni)
         self._examined = tuple(dict.fromkeys((*others, *self._examined)))[:MAX_EXAMINED]
         if device is not None:
@@ -106,7 +106,10 @@ class Underlay:
         return device
 
     def record_path(self, vtep: IPAddress, result: PathResult) -> bool:
-        """Note what a path carries; return whether that is new. The next check adapts to it."""
+        """Record the result of a path probe, and return whether anything changed.
+
+        The next check applies the change to the kernel.
+        """
         before = self.path_mtus.pop(vtep, None), self.checksum_offload
         mtu = result.mtu + VXLAN_OVERHEAD[vtep.version]
         if mtu < self.device_mtu():

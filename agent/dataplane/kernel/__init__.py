@@ -1,1 +1,5 @@
-"""Observes scopes and executes plans in their network namespaces, and probes what the host supports."""
+"""Reads and changes kernel state in network namespaces, and probes the host's features.
+
+Start with ``kernel``, which owns the namespaces. ``runner`` runs plans, ``observer`` reads the
+current state, and ``executor`` applies operations. ``features`` and ``preflight`` check the host.
+"""

@@ -36,7 +36,10 @@ _BATCHES: Final = {
     objects.RoutingRule: "netlink",
     objects.Alias: "netlink",
 }
-"""Consecutive operations on these objects go to the kernel together."""
+"""The batch type of each kind of kernel object.
+
+Consecutive operations with the same batch type are sent to the kernel together.
+"""
 
 _ROUTE_KINDS: Final = {
     "unicast": rtnetlink.RTN_UNICAST,
@@ -48,7 +51,9 @@ _ROUTE_KINDS: Final = {
 def execute(
     operations: Sequence[Operation], *, settings: DataplaneSettings, host: int, nft: Nftables
 ) -> None:
-    """Execute operations in order, up to the first failure; ``host`` is the host's network namespace.
+    """Execute operations in order, stopping at the first failure.
+
+    ``host`` is a file descriptor of the host's network namespace.
 
     Raises:
         ConflictError: another program's object is in the way.
@@ -186,7 +191,8 @@ def _create_port(port: objects.VethPort, netlink: RouteSocket, host: int) -> Non
             )
         )
         if port.ifname.startswith(OUTBOUND_PREFIX):
-            # In a router the default sysctls prevent link-local addresses; the host's are not ours to change.
+            # In a router the default sysctls prevent link-local addresses; the host's are not ours
+            # to change.
             netlink.request(rtnetlink.set_link(netlink.index(port.ifname), link_local=False))
     except NetlinkError as error:
         if error.number == errno.EEXIST:
@@ -211,7 +217,8 @@ def _create_mesh_link(link: objects.MeshLink, netlink: RouteSocket) -> None:
 def delete_links(request: Message, is_gone: Callable[[], bool]) -> None:
     """Delete links, and return as soon as they are gone, which takes 2 ms.
 
-    The kernel answers 25 to 50 ms later (``rcu_barrier`` in ``netdev_run_todo``), so a thread waits for that.
+    The kernel only acknowledges the request 25 to 50 ms later (``rcu_barrier`` in
+    ``netdev_run_todo``), so a background thread waits for the reply.
     """
     netlink = RouteSocket()
     errors: list[NetlinkError] = []
@@ -247,7 +254,7 @@ def _request(netlink: RouteSocket, operations: Sequence[Operation]) -> None:
             if not index:
                 if put:
                     raise NetlinkError(f"there is no interface {ifname}", errno.ENODEV)
-                continue  # it is gone with everything on it
+                continue  # the object disappeared with its interface
             indexes[ifname] = index
         sent.append(operation)
         messages.append(_message(operation, indexes[ifname]))

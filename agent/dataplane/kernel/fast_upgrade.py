@@ -1,8 +1,8 @@
 """Defers the parts of the fast path that an upgrade cannot start without losing packets.
 
-The kernel stops an interface for a moment when it gets a qdisc. A marker in the run directory tells
-which interfaces have one: 0.1.0 wrote no marker and had no fast path, and up to 0.3.0 it was empty
-and the routing mesh had none.
+Compatibility with 0.3 and earlier: the kernel briefly stops an interface when a qdisc is added. A
+marker file in the run directory records which interfaces already have one. Release 0.1.0 had no
+fast path and wrote no marker. Up to 0.3.0, the marker was empty and the routing mesh had no qdisc.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _MESH: Final = Problem(
 
 
 class Router(NamedTuple):
-    """A router that an earlier agent has left."""
+    """The state of a router that a previous agent created."""
 
     name: str
     is_ingress: bool
@@ -44,7 +44,7 @@ class Router(NamedTuple):
 
 
 def inspect(name: str) -> Router:
-    """Describe a router; call it in its network namespace."""
+    """Return the state of a router. Must be called in the router's network namespace."""
     with RouteSocket() as netlink, IpSysctls() as sysctls:
         links = {link.name for link in netlink.links()}
         return Router(
@@ -57,7 +57,10 @@ def inspect(name: str) -> Router:
 
 
 def deferred(settings: DataplaneSettings, existing: Iterable[Router]) -> dict[str, Problem]:
-    """Return why a scope must not get the fast path yet; the host's stands for all."""
+    """Return the reasons to defer the fast path, by scope.
+
+    An entry for the host applies to all routers.
+    """
     marker = settings.run_dir / _MARKER
     with contextlib.suppress(OSError):
         if marker.read_bytes() == _COMPLETE:

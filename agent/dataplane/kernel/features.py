@@ -45,8 +45,8 @@ class Feature:
     """A kernel feature.
 
     Attributes:
-        name: what it is.
-        needed_for: what does not work without it.
+        name: the display name.
+        needed_for: the functionality that depends on the feature.
         error: why it does not work, with the remedy; empty if it works.
         optional: the agent has a fallback.
     """
@@ -58,7 +58,10 @@ class Feature:
 
 
 def try_features() -> list[Feature]:
-    """Try every feature. It blocks for a moment, needs root, and changes nothing on the host."""
+    """Test every kernel feature.
+
+    This blocks briefly and needs root, but does not change the host.
+    """
     nat = functools.partial(
         _create, firewall.outbound_table(VXLAN_PORT), firewall.closed_table([4])
     )
@@ -103,7 +106,7 @@ def try_features() -> list[Feature]:
 
 @functools.cache
 def has_egress_hook() -> bool:
-    """Tell whether nftables can see packets as they leave a device (Linux 5.16)."""
+    """Return whether nftables can see packets as they leave a device (Linux 5.16)."""
     return not _try(lambda: _run(_EGRESS), "")
 
 
@@ -113,6 +116,7 @@ def can_copy_packets() -> bool:
 
 
 def _try(probe: Callable[[], object], options: str) -> str:
+    """Run a probe in a temporary namespace, and return its error message or ""."""
     try:
         with in_new_netns():
             probe()

@@ -1,4 +1,4 @@
-"""The kernel's side of the data plane: namespaces, and the state of each scope. For one worker thread."""
+"""Access to the routers' namespaces and their kernel objects, from one worker thread."""
 
 from __future__ import annotations
 
@@ -72,7 +72,10 @@ _DISABLED: Final = Problem(text=FAST_PATH_DISABLED)
 
 
 def _multicast_dropped(nft: Nftables) -> int:
-    """Read the counting chains only: the lists of receivers can be long."""
+    """Return the number of multicast packets that a router has dropped.
+
+    Only the chains with counters are listed, because the sets of receivers can be large.
+    """
     dropped = 0
     for family in multicast.FAMILIES.values():
         with contextlib.suppress(NftablesError):  # the network has no such table
@@ -83,11 +86,11 @@ def _multicast_dropped(nft: Nftables) -> int:
 
 
 class Kernel:
-    """Creates and removes routers, and reads and changes what is in a scope.
+    """Creates and removes routers, and reads and changes the kernel objects of each scope.
 
-    Routers have the fast path (:mod:`agent.fastpath`), unless their network is encrypted. Every step
-    in a namespace ends by emptying its cache, whether it has changed something or not. That costs
-    each connection two packets on the ordinary path, and no feature has to know about the cache.
+    Routers of unencrypted networks use the fast path (:mod:`agent.fastpath`). Its cache is flushed
+    after every operation in a namespace, even a read. This costs each connection two packets on the
+    ordinary path, but no other code has to deal with the cache.
     """
 
     def __init__(self, settings: DataplaneSettings) -> None:
@@ -98,14 +101,14 @@ class Kernel:
         self._nftables: dict[str, Nftables] = {}
         self._probe_devices: dict[int, ProbeDevice] = {}
         self.legacy_iptables: tuple[bytes, ...] = ()
-        """Not empty if the host has old iptables, which must be polled."""
+        """The state of the host's iptables-legacy tables, if any. They must be polled."""
         with self._inside(HOST_SCOPE):
             self.monitor: Monitor = Monitor()
             self.monitor.watch(HOST_SCOPE)
         self._start_fast_path(settings)
 
     def close(self) -> None:
-        """Release everything; the kernel's state stays."""
+        """Close all descriptors and probe devices. Routers and rules are left in place."""
         self._fast.close()
         self.close_probe_device()
         while self._nftables:
@@ -115,7 +118,7 @@ class Kernel:
 
     @contextlib.contextmanager
     def _inside(self, scope: str) -> Iterator[None]:
-        """Run the body in a scope's network namespace; errors of system calls become HostErrors."""
+        """Enter a scope's network namespace, and convert OSError to HostError in the block."""
         router = scope.partition("/")[0]
         netns = self.monitor.namespaces.get(router) if router else self._host
         try:
@@ -127,10 +130,10 @@ class Kernel:
             self._fast.empty()
 
     def _nft(self, scope: str) -> Nftables:
-        """Return nftables of a scope, called in its namespace.
+        """Return the nftables context of a scope. Must be called in the scope's namespace.
 
-        The latest contexts are kept, because closing one after a deletion delays the next change by 13 ms.
-        Not all of them are, because libnftables cannot use more than 1024 descriptors.
+        Recently used contexts are cached, because closing one after a deletion delays the next
+        change by 13 ms. The cache is bounded because libnftables is limited to 1024 descriptors.
         """
         name = scope.partition("/")[0]
         context = self._nftables.pop(name, None) or Nftables()
@@ -142,13 +145,16 @@ class Kernel:
     # --- scopes ------------------------------------------------------------------------------
 
     def observe(self, scope: str, wanted: ScopeState) -> dict[Key, KernelObject]:
-        """Return our objects in a scope; some kinds only if ``wanted`` has them."""
+        """Return our current kernel objects in a scope.
+
+        Some kinds are only read if they are in ``wanted``.
+        """
         self.monitor.expect(scope, wanted.values())
         with self._inside(scope):
             return observer.observe(scope, wanted, self._nft(scope), self._settings.source)
 
     def observe_containers(self, router: str, wanted: ScopeState) -> dict[Key, KernelObject]:
-        """Return the wanted container interfaces as they are."""
+        """Return the current state of the container interfaces in ``wanted``."""
         with self._inside(router):
             return keyed(observer.observe_containers(wanted))
 
@@ -179,7 +185,7 @@ class Kernel:
             return step(self._nft(scope))
 
     def notifications(self) -> dict[str, Notifications]:
-        """Return what has changed since the last call, by scope."""
+        """Return the kernel's change notifications since the last call, by scope."""
         self.expire_resets()
         with self._inside(HOST_SCOPE):
             found = self.monitor.read()
@@ -192,7 +198,7 @@ class Kernel:
     # --- routers -----------------------------------------------------------------------------
 
     def routers(self) -> tuple[str, ...]:
-        """Return the names of all routers, whoever created them."""
+        """Return the names of all routers, including those that a previous agent created."""
         return self._routers.names()
 
     def create_router(self, name: str) -> bool:
@@ -208,7 +214,7 @@ class Kernel:
         return created
 
     def restore_router_file(self, name: str) -> bool:
-        """Mount a running router again if somebody has removed its file; return whether that was necessary."""
+        """Remount a router's namespace file if it was removed, and return whether it was."""
         netns = self.monitor.namespaces.get(name)
         if netns is None:
             return False
@@ -224,7 +230,8 @@ class Kernel:
         self._fast.forget_router(name)
         self._deferred.pop(name, None)
         with contextlib.suppress(NotFoundError), self._inside(name), RouteSocket() as netlink:
-            # The devices first: the namespace ends some time later, and would keep their VNIs until then.
+            # Delete the devices first. The kernel destroys a namespace asynchronously, and the VNIs
+            # would stay in use until then.
             executor.delete_links(
                 delete_link_group(DEVICE_GROUP), lambda: len(netlink.links()) == 1
             )
@@ -239,7 +246,7 @@ class Kernel:
         fast_upgrade.remove_marker(self._settings)
 
     def counters(self, router: str, devices: Iterable[str]) -> VxlanCounters:
-        """Return the traffic of a router's devices."""
+        """Return the summed traffic counters of a router's devices."""
         with self._inside(router), RouteSocket() as netlink:
             links = [netlink.link(device) for device in devices]
             dropped = _multicast_dropped(self._nft(router))
@@ -255,9 +262,9 @@ class Kernel:
     # --- the host ----------------------------------------------------------------------------
 
     def underlay(self) -> Link | None:
-        """Return the interface that carries the tunnels; None if no interface has the tunnel address.
+        """Return the interface that carries the tunnels, or None if none has their address.
 
-        If ``lo`` has it, as is usual with BGP to the host, packets leave through the uplink.
+        If the address is on ``lo``, as is usual with BGP to the host, this is the uplink.
         """
         with self._inside(HOST_SCOPE), RouteSocket() as netlink:
             index = netlink.find_address(self._settings.source)
@@ -283,7 +290,7 @@ class Kernel:
             return foreign_tunnels.find(self._settings.port, self._settings.vtep.version)
 
     def forwards(self, version: int) -> bool:
-        """Tell whether the host forwards packets of an IP version."""
+        """Return whether the host forwards packets of an IP version."""
         with self._inside(HOST_SCOPE):
             return forwarding.is_enabled(version)
 
@@ -293,7 +300,7 @@ class Kernel:
             return frozenset(link.name for link in netlink.links() if link.kind == "bridge")
 
     def shares_outbound_prefix(self) -> bool:
-        """Tell whether an interface of another program is named like our outbound interfaces."""
+        """Return whether an interface of another program is named like our outbound interfaces."""
         with self._inside(HOST_SCOPE), RouteSocket() as netlink:
             similar = {
                 index for index, name in socket.if_nameindex() if name.startswith(OUTBOUND_PREFIX)
@@ -306,7 +313,7 @@ class Kernel:
             return ipsec.host_policies()
 
     def needs_forwarding(self) -> bool:
-        """Tell whether the host has an interface of ours whose packets it forwards."""
+        """Return whether the host has an outbound interface or the routing mesh's link."""
         with self._inside(HOST_SCOPE), RouteSocket() as netlink:
             return any(
                 link.name == MESH_DEVICE or (link.alias and link.name == outbound_name(link.alias))
@@ -314,16 +321,16 @@ class Kernel:
             )
 
     def has_lasting_routers(self) -> bool:
-        """Tell whether routers outlive this process."""
+        """Return whether routers outlive this process."""
         return self._routers.is_lasting()
 
     def iptables_programs(self, version: int) -> list[str]:
-        """Return the variants of iptables with which the host filters an IP version."""
+        """Return the iptables programs (legacy or nft) that the host uses for an IP version."""
         with self._inside(HOST_SCOPE):
             return list(iptables.programs(version, self._nft(HOST_SCOPE)))
 
     def has_firewalld(self) -> bool:
-        """Tell whether firewalld filters what the host forwards."""
+        """Return whether firewalld filters the host's forwarded packets."""
         with self._inside(HOST_SCOPE):
             return firewalld.is_used(self._nft(HOST_SCOPE))
 
@@ -335,7 +342,10 @@ class Kernel:
                 self._nft(HOST_SCOPE).run("\n".join(delete_commands(f"inet {table}")))
 
     def forget_untranslated(self, sources: Collection[IPAddress]) -> None:
-        """Delete unanswered connections that began without masquerading: they would never get it."""
+        """Delete unanswered conntrack entries from ``sources`` that were not masqueraded.
+
+        NAT is chosen for the first packet, so these connections would never be translated.
+        """
         packed = {ip.packed for ip in sources}
         with self._inside(HOST_SCOPE):
             conntrack.delete_if(
@@ -344,15 +354,15 @@ class Kernel:
             )
 
     def has_egress_hook(self) -> bool:
-        """Tell whether nftables can see packets as they leave a device."""
+        """Return whether nftables can see packets as they leave a device."""
         return features.has_egress_hook()
 
     def can_copy_packets(self) -> bool:
-        """Tell whether nftables can copy packets, which multicast and broadcast need."""
+        """Return whether nftables can copy packets, which multicast and broadcast need."""
         return features.can_copy_packets()
 
     def container_exists(self, netns: str) -> bool:
-        """Tell whether a container's network namespace exists."""
+        """Return whether a container's network namespace exists."""
         return netns_exists(netns)
 
     def check_encryption_support(self) -> None:
@@ -384,7 +394,7 @@ class Kernel:
                 yield router
 
     def expire_resets(self) -> None:
-        """Tell connection tracking about the ends of connections that it could not follow."""
+        """Expire the conntrack entries of connections that were reset on the fast path."""
         for router, resets in self._fast.take_resets().items():
             with contextlib.suppress(SwarmError), self._inside(router):  # it may be gone
                 tracking.expire(resets)
@@ -406,7 +416,7 @@ class Kernel:
             self._equip(router)
 
     def _equip(self, router: str) -> None:
-        """Give a router the fast path, repair it, or take it away, according to its VXLAN devices."""
+        """Install, repair or remove a router's fast path, depending on its VXLAN devices."""
         # Another program may have removed the router, which its check repairs.
         with contextlib.suppress(SwarmError), self._inside(router), RouteSocket() as netlink:
             links = netlink.links() if self._settings.fast_path else []
@@ -424,7 +434,10 @@ class Kernel:
             )
 
     def check_fast_path(self) -> None:
-        """Repair the programs on the underlay. That is no drift: without them, packets take the ordinary path."""
+        """Repair the BPF programs on the underlay interface.
+
+        This does not count as drift, because packets take the ordinary path without them.
+        """
         self.expire_resets()
         underlay = self.underlay()
         with self._inside(HOST_SCOPE):
@@ -442,13 +455,13 @@ class Kernel:
         return self._fast.problem
 
     def fast_received_bytes(self, vteps: Iterable[IPAddress]) -> dict[IPAddress, int]:
-        """Return how much has arrived from each node without passing the host's nftables."""
+        """Return the bytes received from each node on the fast path, which bypasses nftables."""
         return {vtep: self._fast.received_bytes(vtep) for vtep in vteps}
 
     # --- path probes -------------------------------------------------------------------------
 
     def open_probe_device(self, vni: int) -> ProbeDevice | None:
-        """Return a device for path probes, None without an underlay."""
+        """Return a device for path probes, or None if there is no underlay interface."""
         underlay, devices = self.underlay(), self._probe_devices
         if underlay is not None and vni in devices:
             devices[vni].follow_underlay(underlay.mtu)
@@ -458,7 +471,7 @@ class Kernel:
         return devices.get(vni)
 
     def close_probe_device(self, *vnis: int) -> None:
-        """Remove the devices with these VNIs; by default all."""
+        """Remove the probe devices with the given VNIs, or all of them if none is given."""
         for vni in vnis or tuple(self._probe_devices):
             if device := self._probe_devices.pop(vni, None):
                 device.close()

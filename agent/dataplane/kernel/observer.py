@@ -69,10 +69,10 @@ _ROUTER_TABLES = (
 def observe(
     scope: str, wanted: ScopeState, nft: Nftables, vtep: IPAddress
 ) -> dict[Key, KernelObject]:
-    """Return our objects in a scope.
+    """Read the data plane's kernel objects in a scope.
 
-    Sysctls, offloads and container interfaces are only read if ``wanted`` has them, because others may also
-    configure those. A table counts as changed unless ``wanted`` has it.
+    Sysctls, offloads and container interfaces are only read if ``wanted`` has them, because others
+    may also configure those. A table counts as changed unless ``wanted`` has it.
     """
     if scope.endswith(MESH):
         with RouteSocket() as netlink:
@@ -103,7 +103,7 @@ def observe(
 
 
 def observe_containers(wanted: ScopeState) -> Iterator[KernelObject]:
-    """Yield the wanted interfaces of containers as they are."""
+    """Yield the current state of the container interfaces in ``wanted``."""
     with RouteSocket() as netlink:
         for item in wanted.values():
             if isinstance(item, objects.ContainerInterface):
@@ -130,7 +130,7 @@ def _table_objects(
 def _mesh_objects(
     netlink: RouteSocket, wanted: ScopeState, on_host: bool
 ) -> Iterator[KernelObject]:
-    """Yield what belongs to one end of the routing mesh's link."""
+    """Yield the kernel objects at one end of the routing mesh's link."""
     protocols = {MESH_PROTOCOL, ROUTE_PROTOCOL} if on_host else {MESH_PROTOCOL}
     end, names = MESH_DEVICE if on_host else MESH_PEER, {}
     for link in filter(None, [netlink.link(end)]) if on_host else netlink.links():
@@ -183,7 +183,7 @@ def _netlink_objects(netlink: RouteSocket, links: list[Link]) -> Iterator[Kernel
 
 
 def _link_objects(link: Link) -> Iterator[KernelObject]:
-    # MTU 0 for a link that is down: creating it again corrects both.
+    # Report MTU 0 for a link that is down. The resulting Put sets the MTU and brings it up.
     mtu = link.mtu if link.up else 0
     if link.kind == "vxlan" and link.local is not None:
         yield objects.VxlanDevice(

@@ -1,4 +1,4 @@
-"""Tests whether the host meets the data plane's requirements, and raises limits that are too low."""
+"""Checks that the host meets the data plane's requirements, and raises low limits."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LIMITS: Final = (
     ("net/ipv6/neigh/default/gc_thresh1", 8192),
     ("net/ipv6/neigh/default/gc_thresh2", 49152),
     ("net/ipv6/neigh/default/gc_thresh3", 65536),
-    # Packets that one packet causes on many veth pairs wait here; the default is 1000.
+    # This queue holds the copies of a packet for many veth pairs. The default is 1000.
     ("net/core/netdev_max_backlog", 4096),
     ("fs/inotify/max_user_instances", 8192),
     ("kernel/pid_max", 131072),
@@ -35,7 +35,7 @@ LIMITS: Final = (
 
 
 def run(settings: DataplaneSettings, kernel: Kernel) -> tuple[Problem, ...]:
-    """Check the host, in the worker thread; return what the operator should change, each with the remedy.
+    """Check the host, and return warnings with their remedies. Runs in the worker thread.
 
     Raises:
         HostError: something that every network needs is missing.
@@ -73,7 +73,8 @@ def _try_router(settings: DataplaneSettings) -> None:
     with in_new_netns():
         features.try_vxlan(settings)
         try:
-            features.try_tables()  # also loads connection tracking, whose limits do not exist before
+            # This also loads connection tracking, which creates the sysctls for its limits.
+            features.try_tables()
         except HostError as error:
             raise HostError(
                 f"the kernel rejects the nftables rules of routers ({error}); it needs "
@@ -83,7 +84,10 @@ def _try_router(settings: DataplaneSettings) -> None:
 
 
 def check_limits(*, raise_them: bool) -> Iterator[Problem]:
-    """Yield a warning for each limit that stays too low; those of the whole host only exist in its first network namespace."""
+    """Yield a warning for each kernel limit that remains too low.
+
+    Host-wide limits are only visible in the initial network namespace, and are skipped elsewhere.
+    """
     for path, minimum in LIMITS:
         name, file = path.replace("/", "."), ROOT / path
         try:

@@ -13,12 +13,12 @@ from swarm.errors import SwarmError
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckResult:
-    """What a comparison with the kernel found.
+    """The result of comparing the kernel with the wanted state and repairing it.
 
     Attributes:
         drift: number of operations that were necessary.
         gone: endpoints whose container has ended.
-        failures: what could not be repaired, as sentences.
+        failures: the error messages of failed repairs.
     """
 
     drift: int = 0
@@ -30,13 +30,13 @@ class CheckResult:
         return CheckResult(drift=self.drift + other.drift, gone=gone, failures=failures)
 
     def problem(self, template: str) -> str:
-        """Return the first failure in a sentence; empty if there is none."""
+        """Return ``template`` formatted with the first failure, or "" if there is none."""
         return template.format(self.failures[0]) if self.failures else ""
 
 
 @dataclass(slots=True)
 class PlanRunner:
-    """Runs plans.
+    """Plans and executes the kernel operations that take a scope to its wanted state.
 
     Attributes:
         kernel: executes the plans.
@@ -49,11 +49,11 @@ class PlanRunner:
     def apply(
         self, scope: str, wanted: ScopeState, observed: ScopeState, *, create_first: bool = False
     ) -> None:
-        """Lead a scope from the observed to the wanted state, up to the first failure."""
+        """Change a scope from the observed to the wanted state, stopping at the first error."""
         self.execute(scope, plan(wanted, observed, create_first=create_first))
 
     def execute(self, scope: str, operations: Sequence[Operation]) -> None:
-        """Execute operations, up to the first failure."""
+        """Execute operations in order, stopping at the first error."""
         if operations:
             self.kernel.apply(scope, operations)
         self.operations += len(operations)
@@ -61,7 +61,7 @@ class PlanRunner:
     def change(
         self, scope: str, before: ScopeState, after: ScopeState, *, create_first: bool = False
     ) -> None:
-        """Lead a scope from one state to another; if that fails, lead it back and raise the error."""
+        """Change a scope from one state to another. On error, roll back and re-raise."""
         try:
             self.apply(scope, after, before, create_first=create_first)
         except SwarmError as error:
@@ -71,13 +71,13 @@ class PlanRunner:
     def repair(
         self, scope: str, wanted: ScopeState, observed: ScopeState, *, create_first: bool = False
     ) -> CheckResult:
-        """Lead a scope to the wanted state as far as possible."""
+        """Bring a scope as close to the wanted state as possible, and collect the errors."""
         operations = plan(wanted, observed, create_first=create_first)
         failures: list[str] = []
         try:
             self.execute(scope, operations)
         except SwarmError:
-            for operation in operations:  # repeating those that succeeded changes nothing
+            for operation in operations:  # operations are idempotent
                 try:
                     self.execute(scope, (operation,))
                 except SwarmError as error:
