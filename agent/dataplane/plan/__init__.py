@@ -1,1 +1,7 @@
-"""What the kernel should have, as values, and the plans that lead there. Pure."""
+"""Computes the wanted kernel objects and the operations that create them, without I/O.
+
+Start with ``objects``, which represents kernel objects as values. ``wanted`` derives a network's
+objects, using ``firewall``, ``multicast`` and ``gateways``. ``planner`` compares two states.
+``examination`` and ``delivery`` explain where packets are lost. The remaining modules cover IPsec,
+the tunnel's rules and probe packets.
+"""

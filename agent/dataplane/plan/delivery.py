@@ -1,4 +1,7 @@
-"""Describes how a router delivers packets to groups, floating addresses and gateways' prefixes. Pure."""
+"""Describes how a router delivers multicast, broadcast, floating and gateway traffic.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,10 @@ from swarm.util.ip import IPAddress, IPNetwork
 
 
 def delivery_facts(network: WantedNetwork, endpoint_id: str, ip: IPAddress) -> DeliveryFacts | None:
-    """Return how packets from a local endpoint reach an address; None if it is none of these."""
+    """Describe how packets from a local endpoint reach a special address.
+
+    Return None unless ``ip`` is a multicast, broadcast or floating address, or is behind a gateway.
+    """
     endpoint, options = network.endpoints[endpoint_id], network.requested.options
     if all(address.version != ip.version for address in endpoint.addresses):
         return None

@@ -1,7 +1,7 @@
-"""Routes to floating addresses and to prefixes behind gateways, in the router and in containers. Pure.
+"""Computes the routes to floating addresses and to prefixes behind gateways.
 
-Both are routes through a container, the *holder*. The router's reverse path filter then lets the holder, and nobody
-else, send from these addresses.
+Both kinds lead through a container, the *holder*. The router's reverse path filter then lets only
+the holder send from these addresses. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _GROUPS: Final = (IPv4Network("224.0.0.0/4"), IPv4Network("255.255.255.255/32"))
 
 
 def targets(options: NetworkOptions) -> list[IPNetwork]:
-    """Return all that a network routes through containers."""
+    """Return the floating addresses and prefixes that a network routes through containers."""
     floating = (host_network(each.address) for each in options.floating)
     return [*floating, *(route.prefix for route in options.routes)]
 
@@ -36,16 +36,17 @@ def container_routes(
             hops[address.version] = (
                 subnet.gateway if address.version == 4 else names.ROUTER_LINK_LOCAL.ip
             )
-    # Not by default: they would take these packets away from a macvlan or bridge network of the container.
+    # Multicast routes are opt-in, because they would divert these packets from the container's
+    # macvlan or bridge networks.
     if options.explicit and options.scope is not Scope.OFF and 4 in hops:
         yield from ((target, None) for target in _GROUPS)
     for route in options.routes:
         if route.prefix.version in hops and not _is_gateway(options, route, endpoint):
-            # Two halves take precedence over a default route, which stays.
+            # Split a default route in two, which overrides the existing one without removing it.
             for target in (route.prefix,) if route.prefix.prefixlen else route.prefix.subnets():
                 yield target, hops[target.version]
-    # An address that is added with its prefix length puts the subnet on the link, where nobody answers neighbour
-    # solicitations. Two halves take precedence over that route, too.
+    # An address that is added with its prefix length puts the subnet on the link, where nobody
+    # answers neighbour solicitations. Two halves take precedence over that route, too.
     for floating in options.floating:
         subnet = network.subnet_of(floating.address)
         if subnet and subnet.cidr.version == 6 and 6 in hops and floating.admits(endpoint.names):
@@ -53,7 +54,7 @@ def container_routes(
 
 
 def _is_gateway(options: NetworkOptions, route: GatewayRoute, endpoint: LocalEndpoint) -> bool:
-    """Tell whether an endpoint may become a route's gateway, and so has a way of its own to the prefix."""
+    """Return whether an endpoint can be a route's gateway, and so reaches the prefix itself."""
     if isinstance(route.via, str):
         return route.via in endpoint.names
     if (floating := options.floating_at(route.via)) is not None:

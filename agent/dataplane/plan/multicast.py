@@ -1,13 +1,15 @@
-"""The rules that copy multicast and broadcast packets in a router. Pure.
+"""Builds the rules that copy multicast and broadcast packets in a router, without I/O.
 
-A table for each IP version takes these packets before they are reassembled or routed, checks their source, sends a copy
-to each other container, and drops the original. A copy is routed to the receiver's own address, which selects its port
-and MAC address, while the IP header keeps the group's. One more copy goes to all other nodes, which reassemble it and copy it
-for their containers.
+A table for each IP version takes these packets before they are reassembled or routed, checks their
+source, sends a copy to each other container, and drops the original. A copy is routed to the
+receiver's own address, which selects its port and MAC address, while the IP header keeps the
+group's. One more copy goes to all other nodes, which reassemble it and copy it for their
+containers.
 
-Nothing is attached to a port, and no rule names one: libnftables reads all chains before each command, and all links
-before it parses a device, so attaching would get slower with every container. The receivers are a linked list in the
-map ``next`` instead, with the packet mark as the cursor. nftables has no loops, so the walk is unrolled into nested chains.
+Nothing is attached to a port, and no rule names one: libnftables reads all chains before each
+command, and all links before it parses a device, so attaching would get slower with every
+container. The receivers are a linked list in the map ``next`` instead, with the packet mark as the
+cursor. nftables has no loops, so the walk is unrolled into nested chains.
 
 Source: Linux ``net/ipv4/netfilter/nf_dup_ipv4.c``, ``net/ipv6/netfilter/nf_dup_ipv6.c``.
 """
@@ -42,19 +44,25 @@ FAMILIES: Final = {4: "ip", 6: "ip6"}
 
 _UNROLLED: Final = 16
 MAX_RECEIVERS: Final = _UNROLLED**3
-"""Containers of one network and node that get a copy. The kernel's backlog holds no more packets."""
+"""Maximum number of multicast receivers per network and node.
+
+The kernel's backlog queue cannot hold more copies.
+"""
 
 ALL_NODES: Final[dict[int, IPAddress]] = {4: IPv4Address("192.0.0.8"), 6: IPv6Address("100::1")}
-"""Next hops of the copy for other nodes: addresses that are reserved for no host to have (RFC 7600, RFC 6666)."""
+"""Dummy next hops for the copy of a packet that goes to other nodes, by IP version.
+
+The addresses are reserved, so no host has them (RFC 7600, RFC 6666).
+"""
 
 PROBE: Final = """table ip t { chain c { dup to 192.0.2.1; fib saddr oif missing drop; limit rate 1/second; }; }
 table ip6 t { chain c { dup to 2001:db8::1; }; }"""
-"""Commands that only a kernel that can copy packets accepts."""
+"""nftables commands that test whether the kernel can copy packets."""
 
 KERNEL_OPTIONS: Final = "NFT_DUP_IPV4, NFT_DUP_IPV6, NFT_FIB_IPV4, NFT_LIMIT"
 
 COUNTING_CHAINS: Final = ("local", "copy")
-"""Chains that count the packets over the rate limit, and those that did not reach all receivers."""
+"""The chains that count packets that exceeded the rate limit or missed some receivers."""
 
 _PORT, _VXLAN = f'iifname "{names.PORT_PREFIX}*"', f'iifname "{names.VXLAN_PREFIX}*"'
 _PLUS_ONE: Final = ", ".join(f"{ttl} : {(ttl + 1) % 256}" for ttl in range(256))
@@ -71,7 +79,7 @@ class Multicast:
         self._lists: dict[int, list[int]] = {
             version: [0] for version in sorted(versions) if self.scope is not Scope.OFF
         }
-        """The head of each list, and the receivers' numbers in ascending order."""
+        """The sorted receiver numbers for each IP version, preceded by 0 as the list head."""
         # Every node has the device of the first subnet, so one copy reaches all its containers.
         self._device = names.vxlan_name(network.vni_of(network.subnets[0]))
 
@@ -88,15 +96,15 @@ class Multicast:
         return {version: self._lists[version] for version in versions if version in self._lists}
 
     def receivers(self, version: int) -> int:
-        """Return how many containers on this node get packets of an IP version."""
+        """Return the number of local containers that receive multicast of an IP version."""
         return len(self._lists.get(version, (0,))) - 1
 
     def needs(self, subject: object) -> bool:
-        """Tell whether there are objects for an IP or MAC address."""
+        """Return whether a multicast kernel object uses the IP or MAC address ``subject``."""
         return self.scope is Scope.SWARM and subject in {names.BROADCAST_MAC, *ALL_NODES.values()}
 
     def router_objects(self) -> Iterator[KernelObject]:
-        """Yield the tables with their lists of receivers, and the way to other nodes."""
+        """Yield the multicast tables, their receiver lists, and the routes to other nodes."""
         for version, numbers in self._lists.items():
             yield _table(self._network, version)
             yield from self._links(version, range(1, len(numbers)))
@@ -106,12 +114,12 @@ class Multicast:
                 yield Route(target=host_network(hop), kind="unicast", ifname=self._device)
 
     def flood_entries(self, vteps: Iterable[IPAddress]) -> Iterator[FloodEntry]:
-        """Yield what sends a copy to each of these nodes."""
+        """Yield the forwarding entries that flood a packet to each of ``vteps``."""
         if self.scope is Scope.SWARM:
             yield from (FloodEntry(ifname=self._device, vtep=vtep) for vtep in set(vteps))
 
     def endpoint_objects(self, endpoint: LocalEndpoint) -> Iterator[SetElement]:
-        """Yield the elements that describe a local endpoint."""
+        """Yield the nftables set elements that make a local endpoint a receiver."""
         number, port = _number(endpoint), names.port_name(endpoint.id)
         for version in self._lists_of(endpoint):
             ip = next(each.ip for each in endpoint.addresses if each.version == version)
@@ -121,7 +129,10 @@ class Multicast:
                 yield _element(version, "link_local", f"{port} . {link_local(endpoint.mac)}")
 
     def links_around(self, endpoint: LocalEndpoint) -> Iterator[SetElement]:
-        """Yield the links to and from an endpoint or, if it is not in the lists, those across its place."""
+        """Yield the entries of the linked list of receivers that lead to and from an endpoint.
+
+        If the endpoint is not in the list, yield the entry that skips its position.
+        """
         number = _number(endpoint)
         for version, numbers in self._lists_of(endpoint).items():
             first, last = bisect.bisect_left(numbers, number), bisect.bisect(numbers, number)
@@ -133,14 +144,17 @@ class Multicast:
 
 
 def require_unused(network: OverlayNetwork) -> None:
-    """Raise HostError if a network's options ask for multicast; for kernels that cannot copy packets."""
+    """Raise HostError if a network requests multicast.
+
+    This is called when the kernel cannot copy packets.
+    """
     if network.options.explicit and network.options.scope is not Scope.OFF:
         needed = ", ".join(f"CONFIG_{each}" for each in KERNEL_OPTIONS.split(", "))
         raise HostError(f"network {network.name} needs multicast: use a kernel built with {needed}")
 
 
 def _number(endpoint: LocalEndpoint) -> int:
-    """Return the number of a receiver, which is the same after a restart."""
+    """Return the number that identifies a multicast receiver. It is stable across restarts."""
     for address in endpoint.addresses:
         if address.version == 4:
             return int(address)
@@ -148,7 +162,7 @@ def _number(endpoint: LocalEndpoint) -> int:
 
 
 def link_local(mac: str) -> IPv6Address:
-    """Return the link-local address that an interface derives from its MAC address (RFC 4291, appendix A)."""
+    """Return the IPv6 link-local address derived from a MAC address (RFC 4291, appendix A)."""
     raw = bytes.fromhex(mac.replace(":", ""))
     return IPv6Address(b"\xfe\x80" + bytes((*bytes(6), raw[0] ^ 2, *raw[1:3], 255, 254, *raw[3:])))
 
@@ -176,11 +190,12 @@ def _table(network: OverlayNetwork, version: int) -> PlannedTable:
             f"ip daddr != 224.0.0.0/4 ip daddr != {{ 255.255.255.255{broadcasts} }} accept",
             "ip protocol igmp accept",
         )
-        # The lookup lets these sources pass, for DHCP.
+        # The fib lookup accepts 0.0.0.0/8 for the sake of DHCP, so drop it explicitly.
         forged: tuple[str, ...] = ("ip saddr 0.0.0.0/8 drop", "fib saddr . iif oif missing drop")
     else:
         sets["link_local"] = "ifname . ipv6_addr"
-        # Listener and neighbour discovery are for the router. No container may be another one's router.
+        # Listener and neighbour discovery are for the router. No container may be another one's
+        # router.
         ignored = (
             "ip6 daddr != ff00::/8 accept",
             "icmpv6 type 130-137 accept",
@@ -229,8 +244,9 @@ def _table(network: OverlayNetwork, version: int) -> PlannedTable:
         ),
     }
     if across:
-        # A packet out of the tunnel may carry a sum of its bytes (CHECKSUM_COMPLETE), which "dup" leaves stale, so
-        # receivers would discard it. Connection tracking verifies the checksum and drops that sum.
+        # A packet out of the tunnel may carry a sum of its bytes (CHECKSUM_COMPLETE), which "dup"
+        # leaves stale, so receivers would discard it. Connection tracking verifies the checksum and
+        # drops that sum.
         tracked = f"meta pkttype broadcast {_VXLAN} ct state != untracked goto remote"
         chains["remote"] = Chain("", (*ignored, "goto copy"))
         chains["tracked"] = Chain("prerouting priority -150", (tracked,))

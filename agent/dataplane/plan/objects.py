@@ -1,7 +1,8 @@
-"""Kernel objects as values, and the two operations on them.
+"""Immutable descriptions of kernel objects, and the Put and Delete operations on them.
 
-Objects that are planned together form a *scope*: the router of one network, or one of the scopes below,
-which are in the host's network namespace. The state of a scope, wanted or observed, maps keys to objects.
+Objects that are planned together form a *scope*: the router of one network, or one of the scopes
+below, which are in the host's network namespace. The state of a scope, wanted or observed, maps
+keys to objects.
 """
 
 from __future__ import annotations
@@ -30,11 +31,14 @@ ENCRYPTION: Final = "/encryption"
 """Scope: IPsec, and the nftables rules that keep encrypted networks inside it."""
 
 MESH: Final = "/mesh"
-"""Scope: the host's end of the routing mesh's link. After a router's name, the scope of the other end."""
+"""Scope: the host's end of the routing mesh's link.
+
+Appended to a router's name, it gives the scope of the router's end.
+"""
 
 Key = tuple[Hashable, ...]
 ContainerRoutes = frozenset[tuple[IPNetwork, IPAddress | None]]
-"""Targets with their next hops; a target without one is on the link."""
+"""A container's routes as (target, next hop) pairs. On-link routes have no next hop."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +46,8 @@ class KernelObject:
     """Base class of all kernel objects.
 
     Attributes:
-        identifiers: attributes that the key consists of. Two objects with the same key replace each other.
+        identifiers: attributes that the key consists of. Two objects with the same key replace each
+            other.
         ifname: the interface that the object disappears with, if any.
     """
 
@@ -55,11 +60,11 @@ class KernelObject:
 
     @property
     def order(self) -> int:
-        """Plans create objects in ascending and delete them in descending order."""
+        """The object's rank in a plan. Lower ranks are created first and deleted last."""
         raise NotImplementedError
 
     def matches(self, observed: KernelObject) -> bool:
-        """Tell whether an observed object with the same key is in this wanted state."""
+        """Return whether an observed object with the same key is in this wanted state."""
         return self == observed
 
 
@@ -114,11 +119,14 @@ class VxlanDevice(KernelObject):
 
     @property
     def fixed(self) -> tuple[object, ...]:
-        """What can only be changed by creating the device anew."""
+        """The attributes that cannot change without recreating the device."""
         return (self.vni, self.port, self.local, self.mac, self.source_ports[0])
 
     def matches(self, observed: KernelObject) -> bool:
-        """A device of an earlier release has more source ports, and stays in use."""
+        """Return whether an observed device has the wanted fixed attributes and MTU.
+
+        Compatibility with 0.3 and earlier: a device with a wider source port range also matches.
+        """
         return (
             isinstance(observed, VxlanDevice)
             and observed.fixed == self.fixed
@@ -133,8 +141,8 @@ class VethPort(KernelObject):
     Attributes:
         endpoint_id: read from the interface's alias, which is set last: a port without it was left
             incomplete by a crash, and is created anew.
-        netns, peer_name, peer_mac: describe the container's end, for creating it; without ``netns`` it is in the host's
-            namespace.
+        netns, peer_name, peer_mac: describe the container's end, for creating it; without ``netns``
+            it is in the host's namespace.
     """
 
     ifname: str
@@ -148,13 +156,16 @@ class VethPort(KernelObject):
 
     @property
     def fixed(self) -> tuple[object, ...]:
-        """What can only be changed by creating the port anew."""
+        """The attributes that cannot change without recreating the port."""
         return (self.endpoint_id, self.mac)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeshLink(KernelObject):
-    """One end of the veth pair between the host and the ingress router; the host's has that router's ``netns``."""
+    """One end of the veth pair between the host and the ingress router.
+
+    For the host's end, ``netns`` is the path of the router's namespace.
+    """
 
     ifname: str
     mtu: int
@@ -171,11 +182,13 @@ class ContainerInterface(KernelObject):
         netns: path of the container's network namespace.
         name, mac, mtu: the interface's name, MAC and MTU.
         addresses: the wanted ones, or all that were observed: users may add their own.
-        routes, option_routes: ours; the latter are those that the network's options add.
-        ipv6: whether IPv6 is enabled. Without it, the interface does not even have a link-local address.
+        routes, option_routes: the standard routes, and those added by the network's options.
+        ipv6: whether IPv6 is enabled. Without it, the interface does not even have a link-local
+            address.
         reply_routes: (source, next hop) of replies to clients of the routing mesh.
         udp_replies: whether such replies in UDP get their source address corrected.
-        gateway_mac: MAC of the other end, the IPv6 next hop: no packet waits for neighbour discovery.
+        gateway_mac: MAC of the other end, the IPv6 next hop: no packet waits for neighbour
+            discovery.
     """
 
     ifname: str
@@ -209,14 +222,14 @@ class ContainerInterface(KernelObject):
         )
 
     def outdated(self, addresses: Iterable[IPInterface]) -> list[IPInterface]:
-        """Return those of some addresses that are wanted, but with another prefix length."""
+        """Return the ``addresses`` that have a wanted IP but the wrong prefix length."""
         own = {address.ip for address in self.addresses}
         return [each for each in addresses if each.ip in own and each not in self.addresses]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChecksumOffload(KernelObject):
-    """Whether a device may leave checksums to the hardware; only wanted where that is broken."""
+    """A device's checksum offload setting, which is turned off if the hardware is faulty."""
 
     ifname: str
     enabled: bool
@@ -236,7 +249,10 @@ class Address(KernelObject):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Neighbour(KernelObject):
-    """A static neighbour entry. Those of the routing mesh are not ``permanent``, which tells the scopes apart."""
+    """A static neighbour entry.
+
+    The routing mesh's entries are not ``permanent``, which distinguishes them from the router's.
+    """
 
     identifiers: ClassVar = ("ifname", "ip")
     ifname: str
@@ -272,9 +288,10 @@ class PlannedTable(KernelObject):
     """An nftables table; see :mod:`agent.dataplane.plan.firewall`.
 
     Attributes:
-        definition: its chains and sets. Of an observed table that is not as wanted, only the names of the chains.
+        definition: the chains and sets. An observed table that differs from the wanted one has only
+            the names of its chains.
         devices: interfaces of the same scope that its chains are attached to.
-        previous: what the kernel has, if the table is to be changed rather than replaced.
+        previous: the kernel's current table, if it is to be updated rather than replaced.
     """
 
     identifiers: ClassVar = ("family", "name")
@@ -304,7 +321,7 @@ class SetElement(KernelObject):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Route(KernelObject):
-    """A route to an interface, to the router itself (local), or an unreachable one; ``via`` is the next hop."""
+    """A unicast, local or unreachable route. ``via`` is the next hop, if any."""
 
     identifiers: ClassVar = ("local", "target", "table")
     target: IPNetwork
@@ -333,7 +350,7 @@ class RoutingRule(KernelObject):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Alias(KernelObject):
-    """The alias of a port, the endpoint's id: it marks the port as complete."""
+    """A port's interface alias, which holds the endpoint id and marks the port as complete."""
 
     ifname: str
     text: str
@@ -342,7 +359,7 @@ class Alias(KernelObject):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostForwarding(KernelObject):
-    """The host forwards packets of an IP version."""
+    """The host setting that enables forwarding for one IP version."""
 
     identifiers: ClassVar = ("version",)
     version: int
@@ -355,14 +372,14 @@ class AcceptRule(KernelObject):
 
     identifiers: ClassVar = ("program", "match")
     program: str
-    """Selects the IP version and the backend, as ``ip6tables-nft`` does."""
+    """The iptables program, such as ``ip6tables-nft``, which selects IP version and backend."""
     match: str
     order: ClassVar[int] = 11
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrustedInterface(KernelObject):
-    """Our interfaces that firewalld trusts; ``interface`` is a name or, with a plus sign, a prefix."""
+    """An interface that firewalld trusts. A trailing ``+`` makes ``interface`` a prefix."""
 
     identifiers: ClassVar = ("interface",)
     interface: str
@@ -457,25 +474,28 @@ Operation = Put | Delete
 
 
 def host_network(ip: IPAddress) -> IPNetwork:
-    """Return the network that has only this address; ``ip_network(ip)`` would write and parse it as text."""
+    """Return the /32 or /128 network of ``ip``.
+
+    This is faster than ``ip_network(ip)``, which formats and parses a string.
+    """
     kind = IPv4Network if ip.version == 4 else IPv6Network
     return kind((int(ip), ip.max_prefixlen))
 
 
 def keyed(objects: Iterable[KernelObject]) -> dict[Key, KernelObject]:
-    """Return objects by key."""
+    """Return a dictionary of the objects, indexed by their keys."""
     return {item.key: item for item in objects}
 
 
 def container_link(
     interface: ContainerInterface, endpoint_id: str, sysctls: Mapping[str, str]
 ) -> Iterator[KernelObject]:
-    """Yield a container's interface, and what the other end of the veth pair needs.
+    """Yield the kernel objects for both ends of a container's veth pair.
 
     Args:
-        interface: of the container.
-        endpoint_id: of the endpoint that the interface belongs to.
-        sysctls: of the other end; ``{}`` in a path stands for its name.
+        interface: the container's end.
+        endpoint_id: the endpoint that the interface belongs to.
+        sysctls: settings for the other end. ``{}`` in a path is replaced by its name.
     """
     ifname, addresses = interface.ifname, [address.ip for address in interface.addresses]
     yield VethPort(

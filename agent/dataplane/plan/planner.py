@@ -1,4 +1,4 @@
-"""The difference between the wanted and the observed state of a scope, as a plan. Pure."""
+"""Computes the operations that turn an observed state into the wanted one, without I/O."""
 
 from __future__ import annotations
 
@@ -21,13 +21,14 @@ def plan(
 ) -> tuple[Operation, ...]:
     """Return the operations that lead from the observed to the wanted state.
 
-    Deletions leave out what disappears with its interface or table. An object whose content changes is
-    replaced, not deleted first.
+    Objects that disappear with their interface or table are not deleted explicitly. An object whose
+    content changes is replaced, not deleted first.
 
     Args:
-        wanted: what there must be.
-        observed: what there is. It may be a part of the scope's objects if ``wanted`` is the same part.
-        create_first: whether to delete last, so that packets always find either the old or the new state.
+        wanted: the objects that must exist.
+        observed: the objects that exist. Both states may cover just the same part of a scope.
+        create_first: whether to delete last, so that packets always find either the old or the new
+            state.
     """
     lost_links = {
         old.ifname

@@ -1,4 +1,4 @@
-"""What one network needs on this node: its endpoints, and the kernel objects derived from them. Pure.
+"""Tracks a network's endpoints and derives its kernel objects from them, without I/O.
 
 IPv4 and IPv6 share all code paths; only the objects differ.
 """
@@ -42,7 +42,10 @@ from swarm.errors import ConflictError, InvalidArgumentError, NotFoundError
 from swarm.util.ip import IPAddress, IPNetwork
 
 HALF_CLOSE_TIMEOUT: Final = 3600
-"""Seconds for which a half-closed TCP connection may be silent. The kernel's 60 lose slow answers."""
+"""Conntrack timeout for half-closed TCP connections, in seconds.
+
+The kernel's default of 60 would drop slow responses.
+"""
 
 _SYSCTLS: Final = (
     ("net/ipv4/ip_forward", "1"),
@@ -52,9 +55,10 @@ _SYSCTLS: Final = (
     ("net/ipv4/conf/all/accept_redirects", "0"),
     # The kernel uses the larger value of "all" and the interface: 0 here, 1 on each port.
     ("net/ipv4/conf/all/rp_filter", "0"),
-    ("net/ipv4/conf/all/arp_ignore", "0"),  # inherited from the host; see roll_call
+    ("net/ipv4/conf/all/arp_ignore", "0"),  # inherited from the host; liveness probes use ARP
     ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", str(HALF_CLOSE_TIMEOUT)),
-    # A late or reordered segment would otherwise pass untranslated, and make its receiver reset the connection.
+    # A late or reordered segment would otherwise pass untranslated, and make its receiver reset the
+    # connection.
     ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
 )
 _SYSCTLS_IPV6: Final = (
@@ -76,19 +80,21 @@ _PORT_SYSCTLS: Final = {
 
 @dataclass(slots=True)
 class WantedNetwork:
-    """A network with its endpoints.
+    """The wanted state of one network on this node, including its endpoints.
 
     Attributes:
         requested: the network as requested.
         mtu: the requested MTU in bytes, capped at what the underlay allows.
         settings: the node's settings.
-        checksum_offload: whether the hardware may compute checksums. None leaves the devices as they are, until a probe tells.
+        checksum_offload: whether the hardware may compute checksums. None leaves the devices
+            unchanged until a path has been probed.
         can_copy: whether the kernel can copy packets, for ``multicast``.
-        endpoints: local ones by id.
+        endpoints: the local endpoints, by id.
         owners: id of the local endpoint that has an address, a MAC or a port's name.
         remote: remote endpoints by address; those with the address of a local one are not used.
         vips: service addresses that the router answers for.
-        routes: for each floating address and gateway's prefix that has a holder, the holder's own address.
+        routes: for each floating address and gateway's prefix that has a holder, the holder's own
+            address.
     """
 
     requested: OverlayNetwork
@@ -103,7 +109,7 @@ class WantedNetwork:
     vips: set[IPAddress] = field(default_factory=set)
     routes: dict[IPNetwork, IPAddress] = field(default_factory=dict)
     _sharing: dict[tuple[str, str], set[IPAddress]] = field(default_factory=dict)
-    """Remote addresses by device and MAC, because they share a forwarding entry."""
+    """Remote addresses grouped by (device, MAC). Each group shares one forwarding entry."""
     _fdb_keys: dict[IPAddress, tuple[str, str]] = field(default_factory=dict)
     """The device and MAC of each remote address."""
 
@@ -122,7 +128,7 @@ class WantedNetwork:
     def validate_remote(
         self, endpoints: Iterable[RemoteEndpoint]
     ) -> tuple[list[RemoteEndpoint], list[ReconcileFailure]]:
-        """Separate the remote endpoints that fit this network from those that do not."""
+        """Return the valid remote endpoints, and a failure for each invalid one."""
         valid, failures = [], []
         for endpoint in endpoints:
             try:
@@ -144,8 +150,8 @@ class WantedNetwork:
         """Check that an endpoint can be attached.
 
         Raises:
-            InvalidArgumentError: an address is not one of this network.
-            ConflictError: an address the MAC or the id's beginning belongs to another container.
+            InvalidArgumentError: an address does not belong to this network.
+            ConflictError: another container has the same address, MAC or id prefix.
         """
         for address in endpoint.addresses:
             self.requested.check_address(address.ip, address.network.prefixlen)
@@ -169,7 +175,8 @@ class WantedNetwork:
     def add_with_objects(self, endpoint: LocalEndpoint) -> tuple[ScopeState, ScopeState]:
         """Add an endpoint; return the affected part of the router's state before and after that.
 
-        Remote endpoints with one of its addresses are affected, too, because the local one takes precedence.
+        Remote endpoints with one of its addresses are affected, too, because the local one takes
+        precedence.
         """
         ips = self.affected(address.ip for address in endpoint.addresses)
         before = keyed((*self.remote_objects(ips), *self.multicast.links_around(endpoint)))
@@ -201,7 +208,7 @@ class WantedNetwork:
     def affected(
         self, ips: Iterable[IPAddress], added: Iterable[RemoteEndpoint] = ()
     ) -> list[IPAddress]:
-        """Return these addresses, and those that share a forwarding entry with them or with ``added``."""
+        """Return ``ips`` and all addresses sharing a forwarding entry with them or ``added``."""
         found = dict.fromkeys(ips)
         keys = {self._fdb_keys[ip] for ip in found if ip in self._fdb_keys}
         for key in keys.union(map(self._fdb_key, added)):
@@ -223,7 +230,7 @@ class WantedNetwork:
     # --- kernel objects ----------------------------------------------------------------------
 
     def needs(self, subject: object) -> bool:
-        """Tell whether the router has objects for an IP address, a MAC address or an interface name."""
+        """Return whether the router uses the IP address, MAC or interface name ``subject``."""
         if subject in self.owners or subject in self.remote or subject in self.vips:
             return True
         if self.multicast.needs(subject) or any(
@@ -237,7 +244,7 @@ class WantedNetwork:
         )
 
     def objects(self) -> dict[Key, KernelObject]:
-        """Return everything that the network's router must have."""
+        """Return all kernel objects that the network's router needs."""
         found = [*self._router_objects(), *self.remote_objects(self.remote), *vip_routes(self.vips)]
         found += (*self.route_objects(), *self._flood_entries())
         for endpoint in self.endpoints.values():
@@ -261,8 +268,9 @@ class WantedNetwork:
     def _vxlan_objects(self, vni: int) -> Iterator[KernelObject]:
         name = names.vxlan_name(vni)
         yield VxlanDevice.create(self.settings, vni, self.mtu, encrypted=self.requested.encrypted)
-        # Docker's engines route between the subnets of a network before they send, so a frame of one subnet
-        # may have a source address of another. A strict reverse path filter would drop it.
+        # Docker's engines route between the subnets of a network before they send, so a frame of
+        # one subnet may have a source address of another. A strict reverse path filter would drop
+        # it.
         for key in ("rp_filter", "proxy_arp", "arp_ignore"):
             yield Sysctl(path=f"net/ipv4/conf/{name}/{key}", value="0", ifname=name)
         # Other routers report a smaller MTU from the gateway's address, which this one has, too.
@@ -271,7 +279,7 @@ class WantedNetwork:
             yield ChecksumOffload(ifname=name, enabled=self.checksum_offload)
 
     def endpoint_objects(self, endpoint: LocalEndpoint) -> Iterator[KernelObject]:
-        """Yield what the router needs for a local endpoint."""
+        """Yield the kernel objects for a local endpoint."""
         name = names.port_name(endpoint.id)
         interface = ContainerInterface(
             ifname=name,
@@ -302,8 +310,8 @@ class WantedNetwork:
     def _container_routes(self, endpoint: LocalEndpoint) -> Iterator[tuple[IPNetwork, IPAddress]]:
         """Yield the routes of a container to the network's subnets.
 
-        In IPv4 its own subnet is on the link, where the router answers ARP requests, and the others are behind
-        the gateway. In IPv6 all are behind the router's link-local address.
+        In IPv4 its own subnet is on the link, where the router answers ARP requests, and the others
+        are behind the gateway. In IPv6 all are behind the router's link-local address.
         """
         addresses = (address.ip for address in endpoint.addresses)
         own = {subnet.cidr: subnet for subnet in map(self._subnet, addresses)}
@@ -315,28 +323,32 @@ class WantedNetwork:
                 yield cidr, hops[4]
 
     def remote_objects(self, ips: Collection[IPAddress]) -> Iterator[KernelObject]:
-        """Yield what the router needs for remote endpoints; nothing for unknown addresses."""
+        """Yield the kernel objects for the remote endpoints at ``ips``, skipping unknown ones."""
         for ip in ips:
             endpoint = self.remote.get(ip)
             if endpoint is None or ip in self.owners:
                 continue
             key = device, mac = self._fdb_keys[ip]
-            # If records place a MAC behind different nodes, the result must not depend on their order.
+            # If records place a MAC behind different nodes, the result must not depend on their
+            # order.
             last = max(self._sharing[key], key=lambda other: (other.version, other))
             yield Neighbour(ifname=device, ip=ip, mac=mac)
             yield FdbEntry(ifname=device, mac=mac, vtep=self.remote[last].vtep)
             yield Route(target=host_network(ip), kind="unicast", ifname=device)
 
     def remote_state(self, ips: Collection[IPAddress]) -> ScopeState:
-        """Return the part of the router's state that a change of these remote endpoints can affect."""
+        """Return the kernel objects that a change to the remote endpoints ``ips`` can affect."""
         return keyed((*self.remote_objects(ips), *self.route_objects(ips), *self._flood_entries()))
 
     def _flood_entries(self) -> Iterator[KernelObject]:
-        """Yield what sends multicast and broadcast packets to the network's other nodes."""
+        """Yield the forwarding entries that flood multicast and broadcast to other nodes."""
         return self.multicast.flood_entries(endpoint.vtep for endpoint in self.remote.values())
 
     def route_objects(self, holders: Collection[IPAddress] | None = None) -> Iterator[Route]:
-        """Yield the routes to floating addresses and gateways' prefixes: all, or those through some addresses."""
+        """Yield the routes to floating addresses and to prefixes behind gateways.
+
+        If ``holders`` is given, yield only the routes through these addresses.
+        """
         for target in gateways.targets(self.requested.options):
             via = self.routes.get(target)
             if holders is not None and via not in holders:
@@ -351,19 +363,19 @@ class WantedNetwork:
 
 
 def vip_routes(vips: Iterable[IPAddress]) -> Iterator[Route]:
-    """Yield the routes with which a router answers for service addresses."""
+    """Yield the local routes that make a router accept packets for service addresses."""
     for ip in vips:
         yield Route(target=host_network(ip), kind="local")
 
 
 def _unique_values(endpoint: LocalEndpoint) -> list[IPAddress | str]:
-    """Return what no two endpoints of a network may have in common."""
+    """Return an endpoint's addresses, MAC and port name, which must be unique in a network."""
     addresses = [address.ip for address in endpoint.addresses]
     return [*addresses, endpoint.mac, names.port_name(endpoint.id)]
 
 
 class WantedNetworks(dict[str, WantedNetwork]):
-    """The networks of this node, by id. Looking up any other raises NotFoundError."""
+    """The networks of this node, by id. An unknown id raises NotFoundError."""
 
     def __missing__(self, network_id: str) -> WantedNetwork:
         raise NotFoundError(f"network {network_id} is not on this node")

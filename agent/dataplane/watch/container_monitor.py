@@ -1,10 +1,11 @@
-"""Notices when a program changes what we have configured inside a container.
+"""Detects changes to the network configuration that the agent set up inside containers.
 
-A socket in a container's network namespace would keep that alive after the container has ended. So the sockets
-are in an empty namespace of their own, and receive the notifications of all namespaces that have an id (nsid)
-there. Two sockets serve any number of containers.
+A socket in a container's network namespace would keep that alive after the container has ended. So
+the sockets are in an empty namespace of their own, and receive the notifications of all namespaces
+that have an id (nsid) there. Two sockets serve any number of containers.
 
-Source: Linux ``net/core/net_namespace.c``, and ``do_one_broadcast`` in ``net/netlink/af_netlink.c``.
+Source: Linux ``net/core/net_namespace.c``, and ``do_one_broadcast`` in
+``net/netlink/af_netlink.c``.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ log = structlog.get_logger(component="agent.dataplane")
 
 @dataclass(slots=True)
 class ContainerChanges:
-    """What other programs may have changed in containers.
+    """The container interfaces and nftables tables that other programs may have changed.
 
     Attributes:
         ports: interfaces to compare with their wanted state.
@@ -69,7 +70,7 @@ class ContainerChanges:
 
 
 class ContainerMonitor:
-    """Notifications of all containers.
+    """Receives netlink notifications from the network namespaces of all containers.
 
     Raises:
         OSError: the process lacks a privilege.
@@ -103,7 +104,7 @@ class ContainerMonitor:
         return port in self._nsids or port in self._new
 
     def add(self, scope: str, interface: ContainerInterface) -> None:
-        """Watch an interface from the next call of :meth:`subscribe` on."""
+        """Register an interface. Watching starts with the next call to :meth:`subscribe`."""
         self._new[scope, interface.ifname] = interface
 
     def remove(self, port: Port) -> None:
@@ -114,7 +115,10 @@ class ContainerMonitor:
                 del self._containers[nsid]
 
     def subscribe(self) -> None:
-        """Begin to watch the added interfaces. Doing it after all of them are configured spares notifications."""
+        """Start watching the added interfaces.
+
+        Calling this after they are configured avoids notifications about our own changes.
+        """
         nsids: dict[str, int] = {}
         for port, interface in tuple(self._new.items()):
             self.remove(port)
@@ -125,7 +129,10 @@ class ContainerMonitor:
                 self._containers.setdefault(nsid, {})[port] = interface
 
     def _nsid(self, path: str) -> int:
-        """Give a namespace an id unless it has one, and return that. The id lasts as long as the namespace."""
+        """Return a namespace's nsid, assigning one if needed.
+
+        The id lasts as long as the namespace.
+        """
         netns, number = open_netns(path), next(self._numbers) % (1 << 31)
         try:
             body = _RTGENMSG + attribute(_NETNSA_FD, netns)
@@ -140,7 +147,7 @@ class ContainerMonitor:
             os.close(netns)
 
     def read(self) -> ContainerChanges:
-        """Return what has happened since the last call."""
+        """Return the changes in containers since the last call."""
         changed, with_tables = set[int](), set[int]()
         for data, nsid in self._receive(NETLINK_ROUTE):
             if data is None:
@@ -171,7 +178,7 @@ class ContainerMonitor:
                 yield from subscription.receive(sock)
 
     def _changes_table(self, nsid: int, data: bytes) -> bool:
-        """Tell whether notifications are about a change to one of our tables, other than its creation."""
+        """Return whether notifications report a change to one of our existing tables."""
         changed = False
         for kind, _, _, body in split(data):
             if kind == _NEWGEN:  # the end of a transaction

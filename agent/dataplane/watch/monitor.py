@@ -1,10 +1,11 @@
-"""Notices when another program changes our objects, or the host's own configuration.
+"""Detects changes to the data plane's kernel objects and to the host's configuration.
 
-The kernel sends notifications about links, addresses, routes, rules, neighbours, forwarding, tc, nftables and IPsec.
-Most are about our own changes. An nftables transaction names the thread that made it, and some other notifications
-name the socket. The rest are reduced to their *subject*, an address or an interface name, and count only if that is
-still wanted. :mod:`~agent.dataplane.watch.container_monitor` and :mod:`~agent.dataplane.watch.sysctl_monitor` watch the inside
-of containers and the sysctls.
+The kernel sends notifications about links, addresses, routes, rules, neighbours, forwarding, tc,
+nftables and IPsec. Most are about our own changes. An nftables transaction names the thread that
+made it, and some other notifications name the socket. The rest are reduced to their *subject*, an
+address or an interface name, and count only if that is still wanted.
+:mod:`~agent.dataplane.watch.container_monitor` and :mod:`~agent.dataplane.watch.sysctl_monitor`
+watch the inside of containers and the sysctls.
 
 Source: rtnetlink(7); Linux ``include/uapi/linux/{netconf,xfrm}.h``, ``netfilter/nf_tables.h``.
 """
@@ -112,10 +113,10 @@ _MESH_LINK_SUBNETS: Final = (ip_network("169.254.6.0/24"), ip_network("fe80::/80
 
 
 class Topic(enum.Enum):
-    """What a notification is about, if it has no single subject."""
+    """The category of a kernel notification that is not about one address or interface."""
 
     ANYTHING = enum.auto()
-    """Any of our objects in the namespace."""
+    """Any of the data plane's objects in the namespace may have changed."""
     FORWARDING = enum.auto()
     """The host's forwarding, and our rules in other firewalls."""
     ENCRYPTION = enum.auto()
@@ -130,7 +131,7 @@ Subject = Topic | IPAddress | str
 
 @dataclass(slots=True)
 class Notifications:
-    """What happened in one namespace.
+    """A summary of the kernel's change notifications for one namespace.
 
     Attributes:
         mtus: the latest MTU of our links that changed.
@@ -144,13 +145,16 @@ class Notifications:
     filters: bool = False
 
     def changed(self, wanted_mtu: int) -> set[Subject]:
-        """Return the subjects, and the interfaces that have been given another MTU."""
+        """Return the subjects of all changes, including interfaces with the wrong MTU."""
         return self.subjects | {name for name, mtu in self.mtus.items() if mtu != wanted_mtu}
 
 
 @dataclass(slots=True)
 class _Subscription:
-    """A socket; ``pending`` has the topics of an nftables transaction whose author is not known yet."""
+    """A netlink socket that receives the notifications of one namespace.
+
+    ``pending`` collects the topics of an nftables transaction until its author is known.
+    """
 
     scope: str
     protocol: int
@@ -159,10 +163,13 @@ class _Subscription:
 
 
 class Monitor:
-    """Watches the host, the routers and the containers. Create and use it in the thread that changes the kernel.
+    """Watches the host, the routers and the containers.
+
+    Create and use it in the thread that changes the kernel.
 
     Attributes:
-        namespaces: a descriptor of each watched router's namespace, which works even if its file is removed.
+        namespaces: a descriptor of each watched router's namespace, which works even if its file is
+            removed.
 
     Raises:
         OSError: the process lacks a privilege.
@@ -192,7 +199,7 @@ class Monitor:
         return in_netns(self.namespaces[scope])
 
     def watch(self, scope: str) -> None:
-        """Subscribe to the calling thread's network namespace, unless that is done already."""
+        """Subscribe to notifications from the calling thread's network namespace. Idempotent."""
         if scope in self._scopes:
             return
         numbers = self._scopes[scope] = []
@@ -202,7 +209,7 @@ class Monitor:
             try:
                 sock = subscribe(protocol, _GROUPS[protocol], clauses)
             except OSError as error:
-                if error.errno == errno.EPROTONOSUPPORT:  # so nobody can change it
+                if error.errno == errno.EPROTONOSUPPORT:  # the kernel lacks this subsystem
                     continue
                 self.unwatch(scope)
                 raise
@@ -215,7 +222,7 @@ class Monitor:
             os.close(netns)
 
     def unwatch(self, scope: str) -> None:
-        """Close a namespace's descriptors, which keep it alive."""
+        """Stop watching a namespace, and close the descriptors that would keep it alive."""
         for number in self._scopes.pop(scope, ()):
             self._poll.unregister(number)
             self._subscriptions.pop(number).socket.close()
@@ -232,7 +239,10 @@ class Monitor:
         os.close(self._host)
 
     def expect(self, scope: str, wanted: Iterable[KernelObject]) -> None:
-        """Also watch the sysctls and containers among some objects, which an earlier agent may have set up."""
+        """Watch the sysctls and container interfaces in ``wanted``.
+
+        This covers objects that a previous agent set up.
+        """
         for item in wanted:
             if isinstance(item, Sysctl) and (scope, item.path) not in self.sysctls:
                 self.sysctls.add(scope, item)
@@ -240,7 +250,7 @@ class Monitor:
                 self.containers.add(scope, item)
 
     def follow(self, scope: str, operations: Iterable[Operation]) -> None:
-        """Watch the sysctls and containers that we have just changed."""
+        """Update the watched sysctls and container interfaces after executing ``operations``."""
         for operation in operations:
             item = operation.object
             if not isinstance(operation, Put):
@@ -252,7 +262,10 @@ class Monitor:
                 self.containers.add(scope, item)
 
     def read(self) -> dict[str, Notifications]:
-        """Return what has happened on the host and in the routers, by scope. Call it in the host's namespace."""
+        """Return the pending notifications of the host and the routers, by scope.
+
+        Must be called in the host's namespace.
+        """
         found: dict[str, Notifications] = {}
         for number, _ in self._poll.poll(0):
             if (subscription := self._subscriptions.get(number)) is None:
@@ -331,7 +344,7 @@ def _subjects(kind: int, flags: int, body: bytes, *, on_host: bool) -> Iterator[
         route = rtnetlink.parse_route(body)
         if route.table == rtnetlink.RT_TABLE_LOCAL and route.target[0] in MESH_ADDRESSES.values():
             yield Topic.ANYTHING
-        if kind == NEWROUTE and flags & NLM_F_REPLACE:  # it does not tell what it has replaced
+        if kind == NEWROUTE and flags & NLM_F_REPLACE:  # the replaced route is not reported
             ours = not on_host or route.table == names.MESH_ROUTING_TABLE
             ours |= route.target.network_address in _MESH_LINK_SUBNETS[0]
             yield Topic.ANYTHING if ours else route.target.network_address
@@ -371,7 +384,10 @@ def _route_subjects(route: rtnetlink.RouteEntry, *, deleted: bool) -> Iterator[S
 
 
 def _in_router(ip: IPAddress) -> Subject:
-    """Return the subject of a router's address or neighbour; those of the routing mesh have none."""
+    """Return the notification subject for an IP address in a router.
+
+    The routing mesh's addresses are not tracked individually, so they map to ``Topic.ANYTHING``.
+    """
     of_mesh = ip != names.ROUTER_LINK_LOCAL.ip and any(ip in each for each in _MESH_LINK_SUBNETS)
     return Topic.ANYTHING if of_mesh else ip
 

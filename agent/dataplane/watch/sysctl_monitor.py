@@ -1,7 +1,9 @@
-"""Notices when another program changes our sysctls. The kernel announces only a few, so they are polled.
+"""Detects changes to the data plane's sysctls.
 
-Their files stay open: then a read takes a microsecond, and works from any network namespace. An open file keeps
-neither its interface nor its namespace alive.
+They are polled, because the kernel sends notifications for only a few of them.
+
+Their files stay open: then a read takes a microsecond, and works from any network namespace. An
+open file keeps neither its interface nor its namespace alive.
 """
 
 from __future__ import annotations
@@ -20,17 +22,17 @@ from swarm.errors import SwarmError
 
 READS_PER_STEP: Final = 1024
 OPENS_PER_STEP: Final = 64
-"""Sysctls in one step of the worker; an attach waits no longer than that."""
+"""Maximum number of sysctls opened in one worker call, so that attaches are not delayed."""
 
 _ANNOUNCED: Final = ("/ip_forward", "/forwarding", "/rp_filter", "/proxy_arp")
-"""These are read only after a notification (RTM_NEWNETCONF)."""
+"""Suffixes of the sysctls that are only read after an RTM_NEWNETCONF notification."""
 _CLOSED: Final = -1
 _MAX_VALUE: Final = 64
 
 
 @dataclass(slots=True)
 class Polled:
-    """A sysctl, with the text that its file had last."""
+    """A watched sysctl and its last known value."""
 
     scope: str
     wanted: Sysctl
@@ -40,7 +42,7 @@ class Polled:
 
 
 class SysctlMonitor:
-    """The sysctls of all scopes.
+    """Polls the sysctls of the host and all routers for changes.
 
     Args:
         inside: enters the network namespace of a scope.
@@ -61,7 +63,10 @@ class SysctlMonitor:
         return key in self._silent or key in self._announcing or key in self._closed
 
     def add(self, scope: str, wanted: Sysctl, *, is_minimum: bool = False) -> None:
-        """Watch a sysctl until its interface or scope is gone; with ``is_minimum``, larger values are right, too."""
+        """Watch a sysctl until its interface or scope is removed.
+
+        With ``is_minimum``, larger values are accepted too.
+        """
         self._remove((scope, wanted.path))
         text = f"{wanted.value}\n".encode()
         self._closed[scope, wanted.path] = Polled(scope, wanted, text, is_minimum)
@@ -82,7 +87,7 @@ class SysctlMonitor:
             polled.descriptor = _CLOSED
 
     def steps(self) -> list[list[Polled]]:
-        """Return what is to be read now, in parts for :meth:`read`."""
+        """Return the sysctls that are due for polling, in batches for :meth:`read`."""
         due = [*self._silent.values(), *(self._announcing.values() if self.announced else ())]
         self.announced = False
         closed = sorted(self._closed.values(), key=lambda each: each.scope)
@@ -93,7 +98,10 @@ class SysctlMonitor:
         ]
 
     def read(self, step: Sequence[Polled]) -> list[Polled]:
-        """Return those of some sysctls that have become wrong. Each change is reported once."""
+        """Read a batch of sysctls, and return the ones that have changed to a wrong value.
+
+        Each change is reported once.
+        """
         changed: list[Polled] = []
         closed: list[Polled] = []
         for polled in step:
@@ -112,7 +120,7 @@ class SysctlMonitor:
         return [each for each in changed if _is_wrong(each)]
 
     def restore(self, polled: Polled) -> None:
-        """Write the wanted value.
+        """Reset a sysctl to its wanted value.
 
         Raises:
             HostError: the kernel refused.
@@ -122,7 +130,10 @@ class SysctlMonitor:
         polled.text = f"{polled.wanted.value}\n".encode()
 
     def _open(self, sysctls: IpSysctls, closed: Sequence[Polled]) -> Iterator[Polled]:
-        """Open sysctls, and yield those that have changed. If descriptors are scarce, they are closed again."""
+        """Open sysctls, and yield those that have changed.
+
+        If descriptors are scarce, they are closed again.
+        """
         for polled in closed:
             key = polled.scope, polled.wanted.path
             if self._closed.get(key) is not polled:  # removed or replaced since the steps were made
