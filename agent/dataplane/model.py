@@ -39,17 +39,17 @@ def _require(condition: bool, text: str) -> None:
 
 def check_outbound_pools(pool: IPv4Network | None, pool6: IPv6Network | None) -> None:
     """Raise InvalidArgumentError if an outbound pool is too small or has no usable addresses."""
-    for each, longest in ((pool, 24), (pool6, 112)):
-        if each is not None:
+    for network, max_prefixlen in ((pool, 24), (pool6, 112)):
+        if network is not None:
             _require(
-                each.prefixlen <= longest,
-                f"the outbound pool {each} is too small: use a /{longest} or a larger one",
+                network.prefixlen <= max_prefixlen,
+                f"the outbound pool {network} is too small: use a /{max_prefixlen} or a larger one",
             )
-            first = each[1]
+            first = network[1]
             _require(
-                not (first.is_loopback or first.is_multicast or each[0].is_unspecified)
-                and not (each.version == 6 and first.is_link_local),
-                f"the outbound pool {each} has no usable addresses: use a private range",
+                not (first.is_loopback or first.is_multicast or network[0].is_unspecified)
+                and not (network.version == 6 and first.is_link_local),
+                f"the outbound pool {network} has no usable addresses: use a private range",
             )
 
 
@@ -59,10 +59,10 @@ def _is_unicast(ip: IPAddress) -> bool:
 
 
 def _check_mac(mac: str) -> None:
-    _require(
-        _MAC.fullmatch(mac) is not None and not int(mac[:2], 16) & 1 and mac != "00" + ":00" * 5,
-        f"{mac!r} is not a unicast MAC address in lower case with colons",
-    )
+    message = f"{mac!r} is not a unicast MAC address in lower case with colons"
+    _require(_MAC.fullmatch(mac) is not None, message)
+    is_multicast = int(mac[:2], 16) & 1
+    _require(not is_multicast and mac != "00:00:00:00:00:00", message)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -172,7 +172,9 @@ class OverlayNetwork:
 
     def vni_of(self, subnet: OverlaySubnet) -> int:
         """Return the VNI that carries a subnet's packets."""
-        return next(each.vni for each in (subnet, *self.subnets) if each.vni is not None)
+        return next(
+            candidate.vni for candidate in (subnet, *self.subnets) if candidate.vni is not None
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -191,7 +191,8 @@ class Reconciler:
             return
         if network is not None and network.endpoints:
             raise PreconditionError(
-                f"network {network.requested.name} still has {len(network.endpoints)} endpoints here"
+                f"network {network.requested.name} still has "
+                f"{len(network.endpoints)} endpoints here"
             )
         self.remove_router(names.router_name(network_id))
         self.networks.pop(network_id, None)
@@ -215,7 +216,8 @@ class Reconciler:
             if network.requested.subnet_of(ip) is None:
                 raise InvalidArgumentError(f"{ip} is not in a subnet of {network.requested.name}")
         vips = network.vips.difference(remove).union(add)
-        before, after = vip_routes(network.vips - vips), vip_routes(vips - network.vips)
+        before = vip_routes(network.vips - vips)
+        after = vip_routes(vips - network.vips)
         self.runner.change(network.router, keyed(before), keyed(after))
         network.vips = vips
 
@@ -226,7 +228,8 @@ class Reconciler:
         unreachable if it is omitted or its endpoint is unknown.
         """
         network = self.networks[network_id]
-        old, before = network.routes, keyed(network.route_objects())
+        old = network.routes
+        before = keyed(network.route_objects())
         network.routes = dict(routes)
         try:
             self.runner.change(network.router, before, keyed(network.route_objects()))
@@ -246,7 +249,8 @@ class Reconciler:
         can_copy = self.kernel.can_copy_packets()
         if not can_copy:
             multicast.require_unused(requested)
-        for other in (network.requested for network in self.networks.values()):
+        for network in self.networks.values():
+            other = network.requested
             if other.id == requested.id:
                 continue
             if names.router_name(other.id) == names.router_name(requested.id):
@@ -277,7 +281,8 @@ class Reconciler:
 
     def attach(self, endpoint: LocalEndpoint) -> None:
         network = self.networks[endpoint.network_id]
-        if (existing := self.networks.of_endpoint(endpoint.id)) is not None:
+        existing = self.networks.of_endpoint(endpoint.id)
+        if existing is not None:
             if existing.endpoints[endpoint.id] == endpoint:
                 return
             raise ConflictError(
@@ -310,10 +315,10 @@ class Reconciler:
         self.outbound.detach(endpoint_id)
         endpoint = network.endpoints[endpoint_id]
         network.remove_endpoint(endpoint_id)
-        without, with_it = network.add_with_objects(endpoint)
+        detached, attached = network.add_with_objects(endpoint)
         # Keep the endpoint registered until it is gone, so that a retry finds it after a failure.
         # The linked list of multicast receivers must bypass it before its entry is deleted.
-        self.runner.apply(network.router, without, with_it, create_first=True)
+        self.runner.apply(network.router, detached, attached, create_first=True)
         network.remove_endpoint(endpoint_id)
 
     def settle(self, endpoint: LocalEndpoint) -> None:
@@ -329,7 +334,8 @@ class Reconciler:
             raise NotFoundError(f"endpoint {endpoint.id[:12]} is not attached")
         before = network.endpoints[endpoint.id]
         network.endpoints[endpoint.id] = endpoint
-        old, new = (keyed(network.endpoint_objects(state)) for state in (before, endpoint))
+        old = keyed(network.endpoint_objects(before))
+        new = keyed(network.endpoint_objects(endpoint))
         try:
             self.runner.change(network.router, old, new)
             if network.needs_outbound_access(endpoint) and not self.outbound.addresses(endpoint.id):
@@ -384,13 +390,13 @@ class Reconciler:
         network = self.networks.get(network_id)
         if network is None:
             return CheckResult()
-        endpoints = filter(None, map(network.endpoints.get, endpoint_ids))
-        wanted = keyed(
-            item
-            for endpoint in endpoints
-            for item in network.endpoint_objects(endpoint)
-            if isinstance(item, ContainerInterface)
-        )
+        interfaces = []
+        for endpoint_id in endpoint_ids:
+            endpoint = network.endpoints.get(endpoint_id)
+            if endpoint is not None:
+                objects = network.endpoint_objects(endpoint)
+                interfaces += [item for item in objects if isinstance(item, ContainerInterface)]
+        wanted = keyed(interfaces)
         observed = self.kernel.observe_containers(network.router, wanted)
         return self.runner.repair(network.router, wanted, observed)
 
@@ -418,7 +424,8 @@ def _copy_endpoints(old: WantedNetwork, new: WantedNetwork) -> None:
     for endpoint in old.endpoints.values():
         new.check_endpoint(endpoint)
         new.add_endpoint(endpoint)
-    for remote in new.validate_remote(old.remote.values())[0]:
+    valid, _ = new.validate_remote(old.remote.values())
+    for remote in valid:
         new.add_remote_endpoint(remote)
     new.vips = {ip for ip in old.vips if new.requested.subnet_of(ip) is not None}
     new.routes = old.routes

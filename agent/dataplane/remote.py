@@ -38,9 +38,10 @@ def change_remote_endpoints(
                 _change(node, network, put, remove)
         except HostError as error:
             if len(put) + len(remove) > 1:
-                i, j = (len(put) + 1) // 2, len(remove) // 2
-                bisect(put[:i], remove[:j])
-                bisect(put[i:], remove[j:])
+                put_middle = (len(put) + 1) // 2
+                remove_middle = len(remove) // 2
+                bisect(put[:put_middle], remove[:remove_middle])
+                bisect(put[put_middle:], remove[remove_middle:])
                 return
             ip = put[0].ip if put else remove[0]
             refused.append(ReconcileFailure("peer", str(ip), str(error)))
@@ -48,7 +49,8 @@ def change_remote_endpoints(
                 raise HostError(refused[0].text) from error
 
     removed = [ip for ip, endpoint in changes.items() if endpoint is None and ip in network.remote]
-    bisect([endpoint for endpoint in valid if network.remote.get(endpoint.ip) != endpoint], removed)
+    changed = [endpoint for endpoint in valid if network.remote.get(endpoint.ip) != endpoint]
+    bisect(changed, removed)
     return (*invalid, *refused)
 
 

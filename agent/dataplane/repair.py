@@ -88,7 +88,9 @@ class Repairs:
     """
 
     def __init__(self, settings: DataplaneSettings, worker: Worker, events: Events) -> None:
-        self._settings, self._worker, self._events = settings, worker, events
+        self._settings = settings
+        self._worker = worker
+        self._events = events
         self.watchers: list[Callable[[Place], None]] = []
         self.checks = self.drift = 0
         self.intact: set[str] = set()
@@ -140,8 +142,9 @@ class Repairs:
             return result
 
         restored, failures = await self._worker.call(check_tables)
-        for callback in self.watchers if force or own.drift or restored else ():
-            callback(place)
+        if force or own.drift or restored:
+            for callback in self.watchers:
+                callback(place)
         return own + CheckResult(failures=tuple(failures))
 
     async def _follow_host(self) -> bool:
@@ -215,7 +218,8 @@ class Repairs:
 
     async def _watch(self, kernel: Kernel) -> None:
         """Repair the objects named in kernel notifications, retrying failures with backoff."""
-        suspects, retry = _Suspects(), RETRY_PAUSE
+        suspects = _Suspects()
+        retry = RETRY_PAUSE
         while True:
             longest = POLL_INTERVAL if kernel.legacy_iptables else self._settings.check_interval
             pause = min(retry, longest) if suspects else longest
@@ -227,9 +231,13 @@ class Repairs:
             except SwarmError as error:
                 log.warning("notifications.unreadable", reason=str(error))
                 continue
-            start += CONTAINER_DELAY if suspects.ports else 0
-            if await self._repair(suspects) or (retry := 2 * retry) > self._settings.check_interval:
-                suspects, retry = _Suspects(), RETRY_PAUSE
+            if suspects.ports:
+                start += CONTAINER_DELAY
+            repaired = await self._repair(suspects)
+            retry *= 2
+            if repaired or retry > self._settings.check_interval:
+                suspects = _Suspects()
+                retry = RETRY_PAUSE
             # A program that keeps changing things must not occupy the worker.
             await asyncio.sleep(min(time.monotonic() - start, POLL_INTERVAL))
 
@@ -237,7 +245,8 @@ class Repairs:
         """Add the objects in pending notifications to ``suspects``. Runs in the worker."""
         notifications = node.kernel.notifications()
         for network_id, network in node.networks.items():
-            if (notes := notifications.get(network.router)) is not None:
+            notes = notifications.get(network.router)
+            if notes is not None:
                 subjects = notes.changed(network.mtu)
                 if Topic.ANYTHING in subjects or any(map(network.needs, subjects)):
                     suspects.networks.add(network_id)
@@ -257,7 +266,8 @@ class Repairs:
         steps = []
         scopes = {scope for scope, _ in ports}
         for network_id in await self._worker.call(Reconciler.network_ids):
-            if (router := names.router_name(network_id)) in scopes:
+            router = names.router_name(network_id)
+            if router in scopes:
                 ids = await self._worker.call(Reconciler.endpoint_ids, network_id)
                 suspected = [id_ for id_ in ids if (router, names.port_name(id_)) in ports]
                 for batch in _batches(suspected):
@@ -301,7 +311,8 @@ def _batches(items: Sequence[str]) -> list[Sequence[str]]:
 
 
 def _restore_sysctls(sysctls: SysctlMonitor, step: Sequence[Polled]) -> CheckResult:
-    wrong, failures = sysctls.read(step), []
+    wrong = sysctls.read(step)
+    failures = []
     for polled in wrong:
         log.info("sysctl.changed", path=polled.wanted.path, value=polled.text.decode().strip())
         try:

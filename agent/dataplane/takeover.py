@@ -33,8 +33,12 @@ def reconcile(node: Reconciler, wanted: WantedState) -> ReconcileReport:
         node.senders.take_over(wanted.networks, {peer.vtep for peer in wanted.peers})
     node.outbound.recall()
     node.outbound.mtu = node.kernel.uplink_mtu()
-    adopted, attached, gone = list[str](), list[str](), list[str]()
-    for requested in (network for network in wanted.networks if network.id not in rejected):
+    adopted: list[str] = []
+    attached: list[str] = []
+    gone: list[str] = []
+    for requested in wanted.networks:
+        if requested.id in rejected:
+            continue
         missing = []
         with _recording(failures, "network", requested.id):
             missing = _adopt(node, requested, wanted, failures)

@@ -51,7 +51,8 @@ class Worker:
         self, method: Callable[Concatenate[Reconciler, P], T], *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Call a method of the reconciler; raise PreconditionError if the thread is not running."""
-        if (reconciler := self.reconciler) is None:
+        reconciler = self.reconciler
+        if reconciler is None:
             raise PreconditionError("the data plane is not running")
         containers = self.kernel.monitor.containers
 

@@ -65,7 +65,8 @@ kernel's default interval would delay the reply by a second. The requests only r
 ARP_ATTEMPTS: Final = 50
 """Number of ARP requests after which an address is considered unreachable."""
 
-_RTPROT_KERNEL, _RTA_PREFSRC = 2, 7
+_RTPROT_KERNEL = 2
+_RTA_PREFSRC = 7
 
 
 def observe(wanted: ContainerInterface, port_index: int) -> ContainerInterface | None:
@@ -137,7 +138,7 @@ def configure(wanted: ContainerInterface) -> None:
         entries = _route_entries(netlink, wanted, index) if link.up else []
         if link.up:  # the kernel adds the route to a subnet only along with a new address
             requests += [
-                _put_subnet_route(each, index) for each in _missing_subnets(wanted, entries)
+                _put_subnet_route(address, index) for address in _missing_subnets(wanted, entries)
             ]
         if wanted.ipv6:
             requests.append(put_neighbour(index, ROUTER_LINK_LOCAL.ip, wanted.gateway_mac))
@@ -169,9 +170,12 @@ def _route_requests(
     put = partial(put_route, protocol=protocol, index=index, metric=metric)
     for target, via, table in sorted(wanted, key=str):
         yield put(target, via=via, table=table, onlink=via is not None and via.version == 4)
-    yield from map(create_rule, _rules(routes) if protocol == OPTIONS_PROTOCOL else ())
-    found = {(each.target, each.via, each.table) for each in entries if each.protocol == protocol}
-    for target, via, table in found - wanted:
+    if protocol == OPTIONS_PROTOCOL:
+        yield from map(create_rule, _rules(routes))
+    existing = {
+        (entry.target, entry.via, entry.table) for entry in entries if entry.protocol == protocol
+    }
+    for target, via, table in existing - wanted:
         yield delete_route(target, protocol=protocol, index=index, via=via, table=table)
 
 
@@ -185,23 +189,27 @@ def _rules(option_routes: ContainerRoutes) -> list[Rule]:
     """Return the routing rules that select the tables of ``option_routes``, sorted by priority."""
     rules = set()
     for target, via in option_routes:
-        if (table := _table(OPTIONS_PROTOCOL, target, via)) != RT_TABLE_MAIN:
+        table = _table(OPTIONS_PROTOCOL, target, via)
+        if table != RT_TABLE_MAIN:
             rule = partial(Rule, version=target.version)
             rules.add(rule(table=RT_TABLE_MAIN, priority=table - 1, min_length=target.prefixlen))
             rules.add(rule(table=table, priority=table))
-    return sorted(rules, key=lambda each: each.priority)
+    return sorted(rules, key=lambda rule: rule.priority)
 
 
 def _has_rules(
     netlink: RouteSocket, routes: ContainerRoutes, entries: Iterable[RouteEntry]
 ) -> bool:
     """Return whether a network's option routes are in the right tables and have their rules."""
-    rules = set(_rules(routes))
-    versions = {rule.version for rule in rules}
-    return rules <= {rule for version in versions for rule in netlink.rules(version)} and all(
-        each.table == _table(each.protocol, each.target, each.via)
-        for each in entries
-        if each.protocol == OPTIONS_PROTOCOL
+    missing = set(_rules(routes))
+    for version in {rule.version for rule in missing}:
+        missing.difference_update(netlink.rules(version))
+    if missing:
+        return False
+    return all(
+        entry.table == _table(entry.protocol, entry.target, entry.via)
+        for entry in entries
+        if entry.protocol == OPTIONS_PROTOCOL
     )
 
 
@@ -213,15 +221,14 @@ def _reply_routes(
     netlink: RouteSocket, wanted: ContainerInterface, index: int
 ) -> frozenset[tuple[IPAddress, IPAddress]]:
     """Return the wanted reply routes for which both the route and its rule exist."""
-    return frozenset(
-        (source, via)
-        for source, via in wanted.reply_routes
-        if _reply_rule(source) in netlink.rules(source.version)
-        and any(
-            (route.table, route.ifindex, route.via) == (REPLY_TABLE, index, via)
-            for route in netlink.routes(source.version)
-        )
-    )
+    existing = set()
+    for source, via in wanted.reply_routes:
+        if _reply_rule(source) not in netlink.rules(source.version):
+            continue
+        for route in netlink.routes(source.version):
+            if route.table == REPLY_TABLE and route.ifindex == index and route.via == via:
+                existing.add((source, via))
+    return frozenset(existing)
 
 
 def _replies_table(wanted: ContainerInterface) -> PlannedTable:
@@ -238,10 +245,10 @@ def _route_entries(
     netlink: RouteSocket, wanted: ContainerInterface, index: int
 ) -> list[RouteEntry]:
     """Return all routes through a container's interface."""
-    versions = (4, 6) if wanted.ipv6 else (4,)
-    return [
-        each for version in versions for each in netlink.routes(version) if each.ifindex == index
-    ]
+    routes = list(netlink.routes(4))
+    if wanted.ipv6:
+        routes += netlink.routes(6)
+    return [route for route in routes if route.ifindex == index]
 
 
 def _own_routes(entries: Iterable[RouteEntry], protocol: int) -> ContainerRoutes:
@@ -252,11 +259,13 @@ def _missing_subnets(
     wanted: ContainerInterface, entries: Collection[RouteEntry]
 ) -> list[IPInterface]:
     """Return the IPv4 addresses whose subnet has no on-link route."""
-    on_link = {each.target for each in entries if each.direct}
+    on_link = {entry.target for entry in entries if entry.direct}
     return [
-        each
-        for each in wanted.addresses
-        if each.version == 4 and each.network.num_addresses > 1 and each.network not in on_link
+        address
+        for address in wanted.addresses
+        if address.version == 4
+        and address.network.num_addresses > 1
+        and address.network not in on_link
     ]
 
 
@@ -269,10 +278,10 @@ def _put_subnet_route(address: IPInterface, index: int) -> Message:
 def _has_basics(netlink: RouteSocket, wanted: ContainerInterface, index: int) -> bool:
     """Return whether ``lo`` is up, and the IPv6 next hop has its neighbour entry."""
     loopback = netlink.link("lo")
+    if loopback is not None and not loopback.up:
+        return False
     next_hop = (index, NUD_PERMANENT, wanted.gateway_mac, ROUTER_LINK_LOCAL.ip)
-    return (loopback is None or loopback.up) and (
-        not wanted.ipv6 or next_hop in netlink.neighbours()
-    )
+    return not wanted.ipv6 or next_hop in netlink.neighbours()
 
 
 def _enable_ipv6(interface: str) -> None:

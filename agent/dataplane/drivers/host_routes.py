@@ -41,8 +41,8 @@ def routes_label() -> str:
 def uplink() -> Link | None:
     """Return the interface of the widest route (usually the default route), or None."""
     routes, links = _foreign_routes()
-    routes = [each for each in routes if each.ifindex in links and each.ifindex != LOOPBACK]
-    widest = min(routes, key=lambda each: (each.target.prefixlen, each.direct), default=None)
+    routes = [route for route in routes if route.ifindex in links and route.ifindex != LOOPBACK]
+    widest = min(routes, key=lambda route: (route.target.prefixlen, route.direct), default=None)
     return None if widest is None else links[widest.ifindex]
 
 
@@ -56,7 +56,7 @@ def _foreign_routes() -> tuple[list[RouteEntry], dict[int, Link]]:
                 route.target.is_link_local or route.target.is_multicast or route.target.is_loopback
             )
         ]
-        links = {link.index: link for link in netlink.links({each.ifindex for each in routes})}
+        links = {link.index: link for link in netlink.links({route.ifindex for route in routes})}
     # A link that is missing has just been removed, with its routes.
     foreign = {0, *(index for index, link in links.items() if not is_ours(link))}
     return [route for route in routes if route.ifindex in foreign], links

@@ -58,13 +58,13 @@ class ForwardingControl:
         wanted = self.objects()
         own, others = _split(wanted)
         try:
-            observed = kernel.observe(FORWARDING, wanted)
-            self._runner.apply(FORWARDING, own, _split(observed)[0])
+            observed_own, observed_others = _split(kernel.observe(FORWARDING, wanted))
+            self._runner.apply(FORWARDING, own, observed_own)
         except SwarmError:
             self._versions, self._closed, self._bridges = before
             raise
         # An error in another firewall must not block containers. The next check reports it.
-        self._runner.repair(FORWARDING, others, _split(observed)[1])
+        self._runner.repair(FORWARDING, others, observed_others)
 
     def disable(self) -> None:
         """Restore the original forwarding setting, unless our links or newer bridges need it."""
@@ -78,7 +78,8 @@ class ForwardingControl:
         self._versions = frozenset()
         observed = kernel.observe(FORWARDING, wanted)
         if kernel.bridges() - self._bridges:
-            removed: list[KernelObject] = list(_split(observed)[1].values())
+            _, in_other_firewalls = _split(observed)
+            removed: list[KernelObject] = list(in_other_firewalls.values())
         else:
             removed = [item for item in observed.values() if not isinstance(item, HostForwarding)]
             removed += [HostForwarding(version=version) for version in self._closed]
@@ -100,29 +101,25 @@ class ForwardingControl:
     def _recall(self) -> None:
         """Recover the host's original forwarding state from our nftables table."""
         observed = self._runner.kernel.observe(FORWARDING, {}).values()
-        self._closed = frozenset(
-            version
-            for item in observed
-            if isinstance(item, PlannedTable)
-            for version in firewall.closed_versions(item.definition.chains)
-        )
+        self._closed = frozenset()
+        for item in observed:
+            if isinstance(item, PlannedTable):
+                self._closed |= frozenset(firewall.closed_versions(item.definition.chains))
         self._bridges = frozenset(item.value for item in observed if isinstance(item, SetElement))
 
     def objects(self) -> dict[Key, KernelObject]:
-        found: list[KernelObject] = [HostForwarding(version=each) for each in self._versions]
+        wanted: list[KernelObject] = [HostForwarding(version=version) for version in self._versions]
         if self._closed:
-            found.append(firewall.closed_table(self._closed))
-            found += map(firewall.earlier_bridge, self._bridges)
+            wanted.append(firewall.closed_table(self._closed))
+            wanted += map(firewall.earlier_bridge, self._bridges)
         is_ambiguous = self._runner.kernel.shares_outbound_prefix()
-        found += [
-            AcceptRule(program=program, match=match)
-            for version in self._versions
-            for program in self._runner.kernel.iptables_programs(version)
-            for match in (iptables.EXACT_MATCHES if is_ambiguous else iptables.MATCHES)
-        ]
+        matches = iptables.EXACT_MATCHES if is_ambiguous else iptables.MATCHES
+        for version in self._versions:
+            for program in self._runner.kernel.iptables_programs(version):
+                wanted += [AcceptRule(program=program, match=match) for match in matches]
         if self._runner.kernel.has_firewalld():
-            found += [TrustedInterface(interface=each) for each in firewalld.INTERFACES]
-        return keyed(found)
+            wanted += [TrustedInterface(interface=name) for name in firewalld.INTERFACES]
+        return keyed(wanted)
 
 
 def _split(state: ScopeState) -> tuple[dict[Key, KernelObject], dict[Key, KernelObject]]:

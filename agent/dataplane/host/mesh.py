@@ -25,7 +25,9 @@ class MeshConnection:
     def __init__(
         self, runner: PlanRunner, networks: WantedNetworks, forwarding: ForwardingControl
     ) -> None:
-        self._runner, self._networks, self._forwarding = runner, networks, forwarding
+        self._runner = runner
+        self._networks = networks
+        self._forwarding = forwarding
         self._ends: dict[str, ScopeState] = {}
         self.network_id: str | None = None
         self.problem = ""
@@ -42,7 +44,8 @@ class MeshConnection:
             raise HostError(self.problem)
 
     def disconnect(self) -> None:
-        self.network_id, self.problem = None, ""
+        self.network_id = None
+        self.problem = ""
         self._runner.apply(MESH, {}, self._runner.kernel.observe(MESH, {}))
 
     def task_addresses(self, network_id: str) -> dict[IPAddress, list[IPInterface]]:
@@ -59,7 +62,8 @@ class MeshConnection:
 
     def check(self) -> CheckResult:
         """Check and repair both ends of the link."""
-        result, observe = CheckResult(), self._runner.kernel.observe
+        result = CheckResult()
+        observe = self._runner.kernel.observe
         if self.network_id is None or self.network_id not in self._networks:
             return result
         router = self._networks[self.network_id].router

@@ -110,7 +110,8 @@ class OutboundAccess:
         endpoint = self.endpoints.get(endpoint_id)
         if endpoint is None:
             return
-        before, leases = self.objects(), self._leases[endpoint_id]
+        before = self.objects()
+        leases = self._leases[endpoint_id]
         self.forget(endpoint_id)
         try:
             if self.endpoints:
@@ -118,7 +119,8 @@ class OutboundAccess:
             else:
                 self._remove()
         except SwarmError:
-            self.endpoints[endpoint_id], self._leases[endpoint_id] = endpoint, leases
+            self.endpoints[endpoint_id] = endpoint
+            self._leases[endpoint_id] = leases
             raise
 
     def _remove(self) -> None:
@@ -136,11 +138,12 @@ class OutboundAccess:
 
     def needs(self, subjects: Container[object]) -> bool:
         """Return whether ``subjects`` contains an outbound interface's name or address."""
-        return any(
-            subject in subjects
-            for each in self.endpoints
-            for subject in (names.outbound_name(each), *self.addresses(each))
-        )
+        for endpoint_id in self.endpoints:
+            if names.outbound_name(endpoint_id) in subjects:
+                return True
+            if any(ip in subjects for ip in self.addresses(endpoint_id)):
+                return True
+        return False
 
     def recall(self) -> None:
         """Forget all endpoints, and read from the kernel which addresses their interfaces have."""
@@ -148,17 +151,15 @@ class OutboundAccess:
         self._leases.clear()
         self.host_routes = self._runner.kernel.routes()
         observed = self._runner.kernel.observe(OUTBOUND, {}).values()
-        owners = {
-            item.ifname: item.endpoint_id
-            for item in observed
-            if isinstance(item, VethPort) and item.endpoint_id
-        }
-        gateways = {
-            (item.ifname, item.address.version): item.address.ip
-            for item in observed
-            if isinstance(item, Address)
-            and not (item.address.version == 6 and item.address.is_link_local)
-        }
+        owners = {}
+        gateways = {}
+        for item in observed:
+            if isinstance(item, VethPort) and item.endpoint_id:
+                owners[item.ifname] = item.endpoint_id
+            elif isinstance(item, Address):
+                address = item.address
+                if address.version == 4 or not address.is_link_local:
+                    gateways[item.ifname, address.version] = address.ip
         for item in observed:
             if isinstance(item, Route) and item.kind == "unicast" and item.ifname in owners:
                 ip = item.target.network_address
@@ -183,18 +184,22 @@ class OutboundAccess:
         for version in self._versions(endpoint):
             if version not in leases:
                 leases[version] = self._new_lease(version)
-        self._leases[endpoint.id], self.endpoints[endpoint.id] = leases, endpoint
+        self._leases[endpoint.id] = leases
+        self.endpoints[endpoint.id] = endpoint
 
     def _new_lease(self, version: int) -> _Lease:
         pool = self._pool(version)
-        used = {int(ip) for each in self._leases.values() for ip in each.get(version, ())}
-        numbers = range(int(pool[_GATEWAY]) + 1, int(pool.broadcast_address))
-        number = next((each for each in numbers if each not in used), None)
-        if number is None:
-            raise ExhaustedError(
-                f"all outbound addresses in {pool} are in use: start the daemon with a larger --outbound-pool"
-            )
-        return _Lease(pool[number - int(pool.network_address)], pool[_GATEWAY])
+        used: set[int] = set()
+        for leases in self._leases.values():
+            if lease := leases.get(version):
+                used.update((int(lease.address), int(lease.gateway)))
+        for number in range(int(pool[_GATEWAY]) + 1, int(pool.broadcast_address)):
+            if number not in used:
+                return _Lease(pool[number - int(pool.network_address)], pool[_GATEWAY])
+        raise ExhaustedError(
+            f"all outbound addresses in {pool} are in use: "
+            "start the daemon with a larger --outbound-pool"
+        )
 
     def forget(self, endpoint_id: str) -> None:
         """Forget an endpoint, without changing the kernel."""
@@ -206,17 +211,19 @@ class OutboundAccess:
         for endpoint_id in self._leases.keys() - self.endpoints.keys():
             del self._leases[endpoint_id]
         self._move_gateways()
-        kernel, wanted = self._runner.kernel, self.objects()
+        kernel = self._runner.kernel
+        wanted = self.objects()
         observed = kernel.observe(OUTBOUND, wanted)
         if wanted:
-            self._forwarding.enable(
-                {each for one in self.endpoints.values() for each in self._versions(one)}
-            )
+            versions: set[int] = set()
+            for endpoint in self.endpoints.values():
+                versions.update(self._versions(endpoint))
+            self._forwarding.enable(versions)
             result = self._runner.repair(OUTBOUND, wanted, observed)
             table = firewall.outbound_table(self._settings.port)
             if observed.get(table.key) != table:
                 kernel.forget_untranslated(
-                    {ip for each in self.endpoints for ip in self.addresses(each)}
+                    {ip for endpoint_id in self.endpoints for ip in self.addresses(endpoint_id)}
                 )
             return result
         if observed:
@@ -227,20 +234,19 @@ class OutboundAccess:
 
     def repair_interfaces(self, ports: Container[str]) -> CheckResult:
         """Repair the container ends of the outbound links whose host ends are in ``ports``."""
-        wanted = keyed(
-            item
-            for endpoint in self.endpoints.values()
-            if names.outbound_name(endpoint.id) in ports
-            for item in self._interface_objects(endpoint)
-            if isinstance(item, ContainerInterface)
-        )
+        interfaces = []
+        for endpoint in self.endpoints.values():
+            if names.outbound_name(endpoint.id) in ports:
+                objects = self._interface_objects(endpoint)
+                interfaces += [item for item in objects if isinstance(item, ContainerInterface)]
+        wanted = keyed(interfaces)
         observed = self._runner.kernel.observe_containers(OUTBOUND, wanted)
         return self._runner.repair(OUTBOUND, wanted, observed)
 
     def _move_gateways(self) -> None:
         """Replace gateway addresses that now shadow part of one of the host's routes."""
         gateway = self._pool(4)[_GATEWAY]
-        former = {each[4].gateway for each in self._leases.values() if 4 in each} - {gateway}
+        former = {leases[4].gateway for leases in self._leases.values() if 4 in leases} - {gateway}
         hiding = {ip for ip in former if any(ip in route.target for route in self.host_routes)}
         for leases in self._leases.values():
             if 4 in leases and leases[4].gateway in hiding:
@@ -249,12 +255,16 @@ class OutboundAccess:
     def _pool(self, version: int) -> IPNetwork:
         if version == 6:
             return self._settings.outbound_pool6 or POOL6
-        free = (pool for pool in POOLS if not any(each.overlaps(pool) for each in self.host_routes))
-        return self._settings.outbound_pool or next(free, POOLS[-1])
+        if self._settings.outbound_pool is not None:
+            return self._settings.outbound_pool
+        for pool in POOLS:
+            if not any(route.overlaps(pool) for route in self.host_routes):
+                return pool
+        return POOLS[-1]
 
     def _versions(self, endpoint: LocalEndpoint) -> tuple[int, ...]:
         """Return the IP versions of an endpoint's outbound interface."""
-        ipv6 = any(each.version == 6 for each in (self._settings.vtep, *endpoint.addresses))
+        ipv6 = any(ip.version == 6 for ip in (self._settings.vtep, *endpoint.addresses))
         return (4, 6) if ipv6 else (4,)
 
     # --- kernel objects ----------------------------------------------------------------------
@@ -263,10 +273,10 @@ class OutboundAccess:
         """Return the kernel objects for outbound access, or none if no container needs it."""
         if not self.endpoints:
             return {}
-        found: list[KernelObject] = [firewall.outbound_table(self._settings.port)]
+        wanted: list[KernelObject] = [firewall.outbound_table(self._settings.port)]
         for endpoint in self.endpoints.values():
-            found += self._interface_objects(endpoint)
-        return keyed(found)
+            wanted += self._interface_objects(endpoint)
+        return keyed(wanted)
 
     def _interface_objects(self, endpoint: LocalEndpoint) -> Iterator[KernelObject]:
         name = names.outbound_name(endpoint.id)

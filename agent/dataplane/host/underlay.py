@@ -19,7 +19,10 @@ MAX_EXAMINED: Final = 1024
 
 def missing_address(settings: DataplaneSettings) -> str:
     """Return the error message for a host that lacks the data path address."""
-    return f"no interface has the data path address {settings.source}: restore it, or choose another one"
+    return (
+        f"no interface has the data path address {settings.source}: "
+        "restore it, or choose another one"
+    )
 
 
 class Underlay:
@@ -32,7 +35,8 @@ class Underlay:
     def __init__(
         self, settings: DataplaneSettings, kernel: Kernel, networks: WantedNetworks
     ) -> None:
-        self._settings, self._networks = settings, networks
+        self._settings = settings
+        self._networks = networks
         self._version = settings.vtep.version
         self._kernel = kernel
         self._mtu: int | None = None
@@ -56,8 +60,10 @@ class Underlay:
 
     def has_changed(self) -> bool:
         """Return whether the underlay interface or uplink MTU changed since the last call."""
-        before, link = self._devices, self._kernel.underlay()
-        self._devices = link and (link.index, link.name, link.mtu), self._kernel.uplink_mtu()
+        before = self._devices
+        link = self._kernel.underlay()
+        identity = None if link is None else (link.index, link.name, link.mtu)
+        self._devices = (identity, self._kernel.uplink_mtu())
         return before not in {(), self._devices}
 
     def device_mtu(self) -> int:

@@ -62,7 +62,7 @@ def execute(
     """
     with RouteSocket() as netlink, IpSysctls() as sysctls:
         for kind, group in itertools.groupby(
-            operations, lambda each: _BATCHES.get(type(each.object))
+            operations, lambda operation: _BATCHES.get(type(operation.object))
         ):
             batch = list(group)
             if kind == "nftables":
@@ -167,7 +167,8 @@ def create_vxlan(device: objects.VxlanDevice, host: int, *, dont_fragment: bool 
             ) from error
         if error.number == errno.EOPNOTSUPP:
             raise HostError(
-                "this kernel has no VXLAN: run 'modprobe vxlan', or use a kernel built with CONFIG_VXLAN"
+                "this kernel has no VXLAN: run 'modprobe vxlan', "
+                "or use a kernel built with CONFIG_VXLAN"
             ) from error
         raise
     finally:
@@ -248,7 +249,8 @@ def _request(netlink: RouteSocket, operations: Sequence[Operation]) -> None:
     sent: list[Operation] = []
     messages: list[Message] = []
     for operation in operations:
-        ifname, put = operation.object.ifname, isinstance(operation, Put)
+        ifname = operation.object.ifname
+        put = isinstance(operation, Put)
         if ifname not in indexes:
             index = netlink.find_index(ifname or "")
             if not index:

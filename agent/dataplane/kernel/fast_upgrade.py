@@ -18,7 +18,8 @@ from agent.linux.rtnetlink import RouteSocket
 from agent.linux.sysctl import IpSysctls
 from swarm.reports.problems import Problem
 
-_MARKER, _COMPLETE = "fast-path", b"mesh"
+_MARKER = "fast-path"
+_COMPLETE = b"mesh"
 _REMEDY: Final = (
     "it starts with the next boot,"
     " or when you restart the daemon once with --no-fast-path and once without"

@@ -66,7 +66,8 @@ def try_features() -> list[Feature]:
         _create, firewall.outbound_table(VXLAN_PORT), firewall.closed_table([4])
     )
     replies = functools.partial(_create, firewall.replies_table("lo", [_ADDRESS]))
-    every, ports = "all networks", "published ports"
+    every = "all networks"
+    ports = "published ports"
     probes: tuple[tuple[str, str, str, Callable[[], object]], ...] = (
         ("veth", every, "VETH", _veth),
         ("VXLAN", every, "VXLAN", try_vxlan),
@@ -95,13 +96,13 @@ def try_features() -> list[Feature]:
         ("packet copies", "multicast", multicast.KERNEL_OPTIONS, lambda: _run(multicast.PROBE)),
         ("IPsec", "encrypted networks", "", lambda: ipsec.check_support(_SETTINGS)),
     )
-    found = [
+    required = [
         Feature(name=name, needed_for=purpose, error=_try(probe, options))
         for name, purpose, options, probe in probes
     ]
     error = _try(lambda: _run(_EGRESS), "NETFILTER_EGRESS (Linux 5.16)")
     purpose = "published ports without a routing rule for each node"
-    return [*found, Feature(name="egress hook", needed_for=purpose, error=error, optional=True)]
+    return [*required, Feature(name="egress hook", needed_for=purpose, error=error, optional=True)]
 
 
 @functools.cache
@@ -121,7 +122,7 @@ def _try(probe: Callable[[], object], options: str) -> str:
         with in_new_netns():
             probe()
     except (HostError, OSError) as error:
-        needed = ", ".join(f"CONFIG_{each}" for each in options.split(", "))
+        needed = ", ".join(f"CONFIG_{option}" for option in options.split(", "))
         return f"{error}: use a kernel built with {needed}" if options else str(error)
     return ""
 

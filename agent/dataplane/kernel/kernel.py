@@ -164,17 +164,15 @@ class Kernel:
             nft = self._nft(scope)
             executor.execute(operations, settings=self._settings, host=self._host, nft=nft)
         self.monitor.follow(scope, operations)
-        if any(
-            isinstance(each.object, VxlanDevice | ChecksumOffload)
-            or each.object.ifname == MESH_PEER
-            for each in operations
-        ):
-            self._equip(scope.partition("/")[0])
-        elif ports := [
-            each.object.ifname
-            for each in operations
-            if isinstance(each, Put) and isinstance(each.object, VethPort)
-        ]:
+        ports = []
+        for operation in operations:
+            item = operation.object
+            if isinstance(item, VxlanDevice | ChecksumOffload) or item.ifname == MESH_PEER:
+                self._equip(scope.partition("/")[0])
+                return
+            if isinstance(operation, Put) and isinstance(item, VethPort):
+                ports.append(item.ifname)
+        if ports:
             with self._inside(scope):
                 self._fast.add_ports(scope, ports)
 
@@ -188,12 +186,13 @@ class Kernel:
         """Return the kernel's change notifications since the last call, by scope."""
         self.expire_resets()
         with self._inside(HOST_SCOPE):
-            found = self.monitor.read()
-            before, self.legacy_iptables = self.legacy_iptables, iptables.legacy_states()
+            by_scope = self.monitor.read()
+            before = self.legacy_iptables
+            self.legacy_iptables = iptables.legacy_states()
         if before != self.legacy_iptables:
-            found.setdefault(HOST_SCOPE, Notifications()).subjects.add(Topic.FORWARDING)
-        self._repair_fast_path(found)
-        return found
+            by_scope.setdefault(HOST_SCOPE, Notifications()).subjects.add(Topic.FORWARDING)
+        self._repair_fast_path(by_scope)
+        return by_scope
 
     # --- routers -----------------------------------------------------------------------------
 
@@ -251,11 +250,12 @@ class Kernel:
             links = [netlink.link(device) for device in devices]
             dropped = _multicast_dropped(self._nft(router))
         counters = [self._fast.traffic(router), *(link.counters for link in links if link)]
+        rx_packets, tx_packets, rx_bytes, tx_bytes = zip(*counters, strict=True)
         return VxlanCounters(
-            rx_packets=sum(row[0] for row in counters),
-            tx_packets=sum(row[1] for row in counters),
-            rx_bytes=sum(row[2] for row in counters),
-            tx_bytes=sum(row[3] for row in counters),
+            rx_packets=sum(rx_packets),
+            tx_packets=sum(tx_packets),
+            rx_bytes=sum(rx_bytes),
+            tx_bytes=sum(tx_bytes),
             multicast_dropped=dropped,
         )
 
@@ -349,7 +349,7 @@ class Kernel:
         packed = {ip.packed for ip in sources}
         with self._inside(HOST_SCOPE):
             conntrack.delete_if(
-                lambda each: each.source in packed and not (each.translated or each.answered),
+                lambda entry: entry.source in packed and not (entry.translated or entry.answered),
                 packed,
             )
 
@@ -399,11 +399,11 @@ class Kernel:
             with contextlib.suppress(SwarmError), self._inside(router):  # it may be gone
                 tracking.expire(resets)
 
-    def _repair_fast_path(self, found: Mapping[str, Notifications]) -> None:
-        host = found.get(HOST_SCOPE, Notifications())
+    def _repair_fast_path(self, by_scope: Mapping[str, Notifications]) -> None:
+        host = by_scope.get(HOST_SCOPE, Notifications())
         damaged = {
             scope
-            for scope, notes in found.items()
+            for scope, notes in by_scope.items()
             if scope != HOST_SCOPE and (notes.filters or UPLINK in notes.subjects)
         }
         if host.filters:  # perhaps on the host's end of an uplink
@@ -462,7 +462,8 @@ class Kernel:
 
     def open_probe_device(self, vni: int) -> ProbeDevice | None:
         """Return a device for path probes, or None if there is no underlay interface."""
-        underlay, devices = self.underlay(), self._probe_devices
+        underlay = self.underlay()
+        devices = self._probe_devices
         if underlay is not None and vni in devices:
             devices[vni].follow_underlay(underlay.mtu)
         elif underlay is not None:

@@ -77,29 +77,29 @@ def observe(
     if scope.endswith(MESH):
         with RouteSocket() as netlink:
             return keyed((*_mesh_objects(netlink, wanted, scope == MESH), *_settings(wanted)))
-    found: list[KernelObject] = []
+    observed: list[KernelObject] = []
     for family, table in _TABLES.get(scope, _ROUTER_TABLES):
-        if (listing := nft.list_table(family, table)) is not None:
-            found += _table_objects(family, table, listing, wanted)
+        listing = nft.list_table(family, table)
+        if listing is not None:
+            observed += _table_objects(family, table, listing, wanted)
     if scope == ENCRYPTION:
-        found += ipsec.observe(vtep)
+        observed += ipsec.observe(vtep)
     elif scope == FORWARDING:
-        found += _settings(wanted)
-        for program in {
-            item.program for item in wanted.values() if isinstance(item, objects.AcceptRule)
-        }:
-            found += iptables.observe(program)
-        found += firewalld.observe(nft)
+        observed += _settings(wanted)
+        rules = [item for item in wanted.values() if isinstance(item, objects.AcceptRule)]
+        for program in {rule.program for rule in rules}:
+            observed += iptables.observe(program)
+        observed += firewalld.observe(nft)
     elif scope != TUNNEL:
         prefixes = (OUTBOUND_PREFIX,) if scope == OUTBOUND else (VXLAN_PREFIX, PORT_PREFIX, "lo")
         with RouteSocket() as netlink:
             links = [link for link in netlink.links() if link.name.startswith(prefixes)]
             if scope == OUTBOUND:  # the host's own interfaces may have similar names
                 links = [link for link in links if link.group == DEVICE_GROUP]
-            found += _netlink_objects(netlink, links)
-        found += _settings(wanted)
-        found += observe_containers(wanted)
-    return keyed(found)
+            observed += _netlink_objects(netlink, links)
+        observed += _settings(wanted)
+        observed += observe_containers(wanted)
+    return keyed(observed)
 
 
 def observe_containers(wanted: ScopeState) -> Iterator[KernelObject]:
@@ -131,19 +131,29 @@ def _mesh_objects(
     netlink: RouteSocket, wanted: ScopeState, on_host: bool
 ) -> Iterator[KernelObject]:
     """Yield the kernel objects at one end of the routing mesh's link."""
-    protocols = {MESH_PROTOCOL, ROUTE_PROTOCOL} if on_host else {MESH_PROTOCOL}
-    end, names = MESH_DEVICE if on_host else MESH_PEER, {}
-    for link in filter(None, [netlink.link(end)]) if on_host else netlink.links():
+    if on_host:
+        protocols = {MESH_PROTOCOL, ROUTE_PROTOCOL}
+        end = MESH_DEVICE
+        host_end = netlink.link(end)
+        links = [host_end] if host_end else []
+    else:
+        protocols = {MESH_PROTOCOL}
+        end = MESH_PEER
+        links = netlink.links()
+    names = {}
+    for link in links:
         if link.name == end:
             yield objects.MeshLink(ifname=end, mtu=link.mtu if link.up else 0)
         if link.name.startswith((end, VXLAN_PREFIX)):
             names[link.index] = link.name
     for index, address in netlink.addresses():
-        if (item := objects.Address(ifname=names.get(index, ""), address=address)).key in wanted:
+        item = objects.Address(ifname=names.get(index, ""), address=address)
+        if item.key in wanted:
             yield item
-    for index, state, mac, ip in () if on_host else netlink.neighbours():
-        if state == NUD_NOARP and index in names and ip is not None and ip.is_link_local:
-            yield objects.Neighbour(ifname=names[index], ip=ip, mac=mac, permanent=False)
+    if not on_host:
+        for index, state, mac, ip in netlink.neighbours():
+            if state == NUD_NOARP and index in names and ip is not None and ip.is_link_local:
+                yield objects.Neighbour(ifname=names[index], ip=ip, mac=mac, permanent=False)
     for version in (4, 6):
         for route in netlink.routes(version):
             if route.protocol in protocols and route.ifindex in names:
@@ -156,7 +166,11 @@ def _mesh_objects(
                     protocol=route.protocol,
                 )
         for rule in netlink.rules(version):
-            if rule.table == MESH_ROUTING_TABLE if on_host else 0 < rule.priority < _MAIN_PRIORITY:
+            if on_host:
+                is_ours = rule.table == MESH_ROUTING_TABLE
+            else:
+                is_ours = 0 < rule.priority < _MAIN_PRIORITY
+            if is_ours:
                 yield objects.RoutingRule(rule=rule)
 
 

@@ -89,7 +89,8 @@ def check_limits(*, raise_them: bool) -> Iterator[Problem]:
     Host-wide limits are only visible in the initial network namespace, and are skipped elsewhere.
     """
     for path, minimum in LIMITS:
-        name, file = path.replace("/", "."), ROOT / path
+        name = path.replace("/", ".")
+        file = ROOT / path
         try:
             value = int(file.read_text(encoding="ascii"))
         except (OSError, ValueError):

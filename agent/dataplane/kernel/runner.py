@@ -26,7 +26,8 @@ class CheckResult:
     failures: tuple[str, ...] = ()
 
     def __add__(self, other: CheckResult) -> CheckResult:
-        gone, failures = self.gone + other.gone, self.failures + other.failures
+        gone = self.gone + other.gone
+        failures = self.failures + other.failures
         return CheckResult(drift=self.drift + other.drift, gone=gone, failures=failures)
 
     def problem(self, template: str) -> str:

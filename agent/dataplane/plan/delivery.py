@@ -19,7 +19,8 @@ def delivery_facts(network: WantedNetwork, endpoint_id: str, ip: IPAddress) -> D
 
     Return None unless ``ip`` is a multicast, broadcast or floating address, or is behind a gateway.
     """
-    endpoint, options = network.endpoints[endpoint_id], network.requested.options
+    endpoint = network.endpoints[endpoint_id]
+    options = network.requested.options
     if all(address.version != ip.version for address in endpoint.addresses):
         return None
     subnet = network.requested.subnet_of(ip)
@@ -36,12 +37,13 @@ def delivery_facts(network: WantedNetwork, endpoint_id: str, ip: IPAddress) -> D
             nodes=len(network.vteps),
             rate=options.rate,
         )
-    if (floating := options.floating_at(ip)) is not None:
+    floating = options.floating_at(ip)
+    if floating is not None:
         return _route_facts(network, "floating", host_network(ip), floating.name, routed=True)
     routes = [route for route in options.routes if ip in route.prefix]
     if subnet is not None or not routes:
         return None
-    route = max(routes, key=lambda each: each.prefix.prefixlen)
+    route = max(routes, key=lambda candidate: candidate.prefix.prefixlen)
     return _route_facts(network, "gateway", route.prefix, str(route.via), routed=routed)
 
 

@@ -21,7 +21,7 @@ _GROUPS: Final = (IPv4Network("224.0.0.0/4"), IPv4Network("255.255.255.255/32"))
 
 def targets(options: NetworkOptions) -> list[IPNetwork]:
     """Return the floating addresses and prefixes that a network routes through containers."""
-    floating = (host_network(each.address) for each in options.floating)
+    floating = (host_network(entry.address) for entry in options.floating)
     return [*floating, *(route.prefix for route in options.routes)]
 
 
@@ -32,7 +32,8 @@ def container_routes(
     options = network.options
     hops: dict[int, IPAddress] = {}
     for address in endpoint.addresses:
-        if (subnet := network.subnet_of(address.ip)) is not None:
+        subnet = network.subnet_of(address.ip)
+        if subnet is not None:
             hops[address.version] = (
                 subnet.gateway if address.version == 4 else names.ROUTER_LINK_LOCAL.ip
             )
@@ -43,7 +44,8 @@ def container_routes(
     for route in options.routes:
         if route.prefix.version in hops and not _is_gateway(options, route, endpoint):
             # Split a default route in two, which overrides the existing one without removing it.
-            for target in (route.prefix,) if route.prefix.prefixlen else route.prefix.subnets():
+            prefixes = (route.prefix,) if route.prefix.prefixlen else route.prefix.subnets()
+            for target in prefixes:
                 yield target, hops[target.version]
     # An address that is added with its prefix length puts the subnet on the link, where nobody
     # answers neighbour solicitations. Two halves take precedence over that route, too.
@@ -57,6 +59,7 @@ def _is_gateway(options: NetworkOptions, route: GatewayRoute, endpoint: LocalEnd
     """Return whether an endpoint can be a route's gateway, and so reaches the prefix itself."""
     if isinstance(route.via, str):
         return route.via in endpoint.names
-    if (floating := options.floating_at(route.via)) is not None:
+    floating = options.floating_at(route.via)
+    if floating is not None:
         return floating.admits(endpoint.names)
     return any(address.ip == route.via for address in endpoint.addresses)

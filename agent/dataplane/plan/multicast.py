@@ -55,8 +55,11 @@ ALL_NODES: Final[dict[int, IPAddress]] = {4: IPv4Address("192.0.0.8"), 6: IPv6Ad
 The addresses are reserved, so no host has them (RFC 7600, RFC 6666).
 """
 
-PROBE: Final = """table ip t { chain c { dup to 192.0.2.1; fib saddr oif missing drop; limit rate 1/second; }; }
-table ip6 t { chain c { dup to 2001:db8::1; }; }"""
+PROBE: Final = (
+    "table ip t { chain c { "
+    "dup to 192.0.2.1; fib saddr oif missing drop; limit rate 1/second; }; }\n"
+    "table ip6 t { chain c { dup to 2001:db8::1; }; }"
+)
 """nftables commands that test whether the kernel can copy packets."""
 
 KERNEL_OPTIONS: Final = "NFT_DUP_IPV4, NFT_DUP_IPV6, NFT_FIB_IPV4, NFT_LIMIT"
@@ -64,7 +67,8 @@ KERNEL_OPTIONS: Final = "NFT_DUP_IPV4, NFT_DUP_IPV6, NFT_FIB_IPV4, NFT_LIMIT"
 COUNTING_CHAINS: Final = ("local", "copy")
 """The chains that count packets that exceeded the rate limit or missed some receivers."""
 
-_PORT, _VXLAN = f'iifname "{names.PORT_PREFIX}*"', f'iifname "{names.VXLAN_PREFIX}*"'
+_PORT = f'iifname "{names.PORT_PREFIX}*"'
+_VXLAN = f'iifname "{names.VXLAN_PREFIX}*"'
 _PLUS_ONE: Final = ", ".join(f"{ttl} : {(ttl + 1) % 256}" for ttl in range(256))
 _TTL: Final = {4: "@nh,64,8", 6: "@nh,56,8"}
 
@@ -120,9 +124,10 @@ class Multicast:
 
     def endpoint_objects(self, endpoint: LocalEndpoint) -> Iterator[SetElement]:
         """Yield the nftables set elements that make a local endpoint a receiver."""
-        number, port = _number(endpoint), names.port_name(endpoint.id)
+        number = _number(endpoint)
+        port = names.port_name(endpoint.id)
         for version in self._lists_of(endpoint):
-            ip = next(each.ip for each in endpoint.addresses if each.version == version)
+            ip = next(address.ip for address in endpoint.addresses if address.version == version)
             yield _element(version, "receivers", number, str(ip))
             yield _element(version, "ports", f"{port} . {number}")
             if version == 6:
@@ -135,7 +140,8 @@ class Multicast:
         """
         number = _number(endpoint)
         for version, numbers in self._lists_of(endpoint).items():
-            first, last = bisect.bisect_left(numbers, number), bisect.bisect(numbers, number)
+            first = bisect.bisect_left(numbers, number)
+            last = bisect.bisect(numbers, number)
             yield from self._links(version, range(max(first, 1), min(last + 1, len(numbers))))
 
     def _links(self, version: int, positions: Iterable[int]) -> Iterator[SetElement]:
@@ -149,7 +155,7 @@ def require_unused(network: OverlayNetwork) -> None:
     This is called when the kernel cannot copy packets.
     """
     if network.options.explicit and network.options.scope is not Scope.OFF:
-        needed = ", ".join(f"CONFIG_{each}" for each in KERNEL_OPTIONS.split(", "))
+        needed = ", ".join(f"CONFIG_{option}" for option in KERNEL_OPTIONS.split(", "))
         raise HostError(f"network {network.name} needs multicast: use a kernel built with {needed}")
 
 
@@ -164,7 +170,8 @@ def _number(endpoint: LocalEndpoint) -> int:
 def link_local(mac: str) -> IPv6Address:
     """Return the IPv6 link-local address derived from a MAC address (RFC 4291, appendix A)."""
     raw = bytes.fromhex(mac.replace(":", ""))
-    return IPv6Address(b"\xfe\x80" + bytes((*bytes(6), raw[0] ^ 2, *raw[1:3], 255, 254, *raw[3:])))
+    interface_id = bytes([raw[0] ^ 2]) + raw[1:3] + b"\xff\xfe" + raw[3:]
+    return IPv6Address(b"\xfe\x80" + bytes(6) + interface_id)
 
 
 def _element(version: int, name: str, value: object, data: str = "") -> SetElement:
@@ -175,8 +182,10 @@ def _element(version: int, name: str, value: object, data: str = "") -> SetEleme
 
 
 def _table(network: OverlayNetwork, version: int) -> PlannedTable:
-    ip, rate, hop = FAMILIES[version], network.options.rate, ALL_NODES[version]
-    across = network.options.scope is Scope.SWARM
+    ip = FAMILIES[version]
+    rate = network.options.rate
+    hop = ALL_NODES[version]
+    across_nodes = network.options.scope is Scope.SWARM
     sets = {
         "next": "mark : mark",
         "receivers": f"mark : ipv{version}_addr",
@@ -218,7 +227,7 @@ def _table(network: OverlayNetwork, version: int) -> PlannedTable:
                 # "dup" lowers the TTL. Discovery protocols send with 1, and VRRP accepts only 255.
                 f"{_TTL[version]} set {_TTL[version]} map {{ {_PLUS_ONE} }}",
                 # Never back into the tunnel, so there are no loops.
-                *([f"{_PORT} dup to {hop}"] if across else []),
+                *([f"{_PORT} dup to {hop}"] if across_nodes else []),
                 *("jump rounds",) * _UNROLLED,
                 "meta mark set meta mark map @next counter",  # more than MAX_RECEIVERS
                 "drop",
@@ -239,11 +248,11 @@ def _table(network: OverlayNetwork, version: int) -> PlannedTable:
             "prerouting priority -450",
             (
                 "meta pkttype != host goto groups",
-                *([f"{ip} daddr {hop} drop"] if across else []),
+                *([f"{ip} daddr {hop} drop"] if across_nodes else []),
             ),
         ),
     }
-    if across:
+    if across_nodes:
         # A packet out of the tunnel may carry a sum of its bytes (CHECKSUM_COMPLETE), which "dup"
         # leaves stale, so receivers would discard it. Connection tracking verifies the checksum and
         # drops that sum.
@@ -256,6 +265,9 @@ def _table(network: OverlayNetwork, version: int) -> PlannedTable:
 def dropped_packets(listing: Listing) -> int:
     """Return how many packets the rules of a listing have counted as dropped."""
     rules = (item["rule"] for item in listing if "rule" in item)
-    return sum(
-        part["counter"]["packets"] for rule in rules for part in rule["expr"] if "counter" in part
-    )
+    dropped = 0
+    for rule in rules:
+        for expression in rule["expr"]:
+            if "counter" in expression:
+                dropped += expression["counter"]["packets"]
+    return dropped

@@ -208,23 +208,24 @@ class ContainerInterface(KernelObject):
     def matches(self, observed: KernelObject) -> bool:
         return (
             isinstance(observed, ContainerInterface)
-            and (self.name, self.mac, self.mtu, self.ipv6)
-            == (observed.name, observed.mac, observed.mtu, observed.ipv6)
+            and self.name == observed.name
+            and self.mac == observed.mac
+            and self.mtu == observed.mtu
+            and self.ipv6 == observed.ipv6
             and self.addresses <= observed.addresses
             and not self.outdated(observed.addresses)
-            and (self.routes, self.option_routes, self.reply_routes, self.udp_replies)
-            == (
-                observed.routes,
-                observed.option_routes,
-                observed.reply_routes,
-                observed.udp_replies,
-            )
+            and self.routes == observed.routes
+            and self.option_routes == observed.option_routes
+            and self.reply_routes == observed.reply_routes
+            and self.udp_replies == observed.udp_replies
         )
 
     def outdated(self, addresses: Iterable[IPInterface]) -> list[IPInterface]:
         """Return the ``addresses`` that have a wanted IP but the wrong prefix length."""
         own = {address.ip for address in self.addresses}
-        return [each for each in addresses if each.ip in own and each not in self.addresses]
+        return [
+            address for address in addresses if address.ip in own and address not in self.addresses
+        ]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -497,7 +498,8 @@ def container_link(
         endpoint_id: the endpoint that the interface belongs to.
         sysctls: settings for the other end. ``{}`` in a path is replaced by its name.
     """
-    ifname, addresses = interface.ifname, [address.ip for address in interface.addresses]
+    ifname = interface.ifname
+    addresses = [address.ip for address in interface.addresses]
     yield VethPort(
         ifname=ifname,
         endpoint_id=endpoint_id,

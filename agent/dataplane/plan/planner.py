@@ -69,8 +69,9 @@ def plan(
     if create_first:
         return (*puts, *deletes)
     # With its last IPv4 address, an interface would also lose its routes and neighbours.
-    last = [each for each in deletes if isinstance(each.object, Address)]
-    return (*(each for each in deletes if not isinstance(each.object, Address)), *puts, *last)
+    first = [delete for delete in deletes if not isinstance(delete.object, Address)]
+    last = [delete for delete in deletes if isinstance(delete.object, Address)]
+    return (*first, *puts, *last)
 
 
 def _is_same_device(old: VxlanDevice | VethPort, new: KernelObject | None) -> bool:

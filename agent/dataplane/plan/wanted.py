@@ -129,7 +129,8 @@ class WantedNetwork:
         self, endpoints: Iterable[RemoteEndpoint]
     ) -> tuple[list[RemoteEndpoint], list[ReconcileFailure]]:
         """Return the valid remote endpoints, and a failure for each invalid one."""
-        valid, failures = [], []
+        valid = []
+        failures = []
         for endpoint in endpoints:
             try:
                 endpoint.check(self.requested, self.settings.vtep)
@@ -156,7 +157,8 @@ class WantedNetwork:
         for address in endpoint.addresses:
             self.requested.check_address(address.ip, address.network.prefixlen)
         for value in _unique_values(endpoint):
-            if (owner := self.owners.get(value)) is not None:
+            owner = self.owners.get(value)
+            if owner is not None:
                 raise ConflictError(
                     f"{value} belongs to container {self.endpoints[owner].container}"
                 )
@@ -209,11 +211,11 @@ class WantedNetwork:
         self, ips: Iterable[IPAddress], added: Iterable[RemoteEndpoint] = ()
     ) -> list[IPAddress]:
         """Return ``ips`` and all addresses sharing a forwarding entry with them or ``added``."""
-        found = dict.fromkeys(ips)
-        keys = {self._fdb_keys[ip] for ip in found if ip in self._fdb_keys}
+        addresses = dict.fromkeys(ips)
+        keys = {self._fdb_keys[ip] for ip in addresses if ip in self._fdb_keys}
         for key in keys.union(map(self._fdb_key, added)):
-            found |= dict.fromkeys(self._sharing.get(key, ()))
-        return list(found)
+            addresses |= dict.fromkeys(self._sharing.get(key, ()))
+        return list(addresses)
 
     def _fdb_key(self, endpoint: RemoteEndpoint) -> tuple[str, str]:
         return self._device(endpoint.ip), endpoint.mac
@@ -233,23 +235,28 @@ class WantedNetwork:
         """Return whether the router uses the IP address, MAC or interface name ``subject``."""
         if subject in self.owners or subject in self.remote or subject in self.vips:
             return True
-        if self.multicast.needs(subject) or any(
-            subject == target.network_address for target in gateways.targets(self.requested.options)
-        ):
+        if self.multicast.needs(subject):
+            return True
+        targets = gateways.targets(self.requested.options)
+        if any(subject == target.network_address for target in targets):
             return True
         devices = [names.vxlan_name(vni) for vni in self.requested.vnis]
         own = (subnet.gateway for subnet in self.requested.subnets)
-        return subject in {"lo", *devices, *own} or any(
-            (device, subject) in self._sharing for device in devices
-        )
+        if subject in {"lo", *devices, *own}:
+            return True
+        return any((device, subject) in self._sharing for device in devices)
 
     def objects(self) -> dict[Key, KernelObject]:
         """Return all kernel objects that the network's router needs."""
-        found = [*self._router_objects(), *self.remote_objects(self.remote), *vip_routes(self.vips)]
-        found += (*self.route_objects(), *self._flood_entries())
+        wanted = [
+            *self._router_objects(),
+            *self.remote_objects(self.remote),
+            *vip_routes(self.vips),
+        ]
+        wanted += (*self.route_objects(), *self._flood_entries())
         for endpoint in self.endpoints.values():
-            found += self.endpoint_objects(endpoint)
-        return keyed(found)
+            wanted += self.endpoint_objects(endpoint)
+        return keyed(wanted)
 
     def _router_objects(self) -> Iterator[KernelObject]:
         ipv6 = _SYSCTLS_IPV6 if self.requested.has_ipv6 else _SYSCTLS_WITHOUT_IPV6
@@ -304,8 +311,11 @@ class WantedNetwork:
         yield from self.multicast.endpoint_objects(endpoint)
 
     def _reply_routes(self, endpoint: LocalEndpoint) -> Iterator[tuple[IPAddress, IPAddress]]:
-        for ip in (address.ip for address in endpoint.addresses):
-            yield ip, self._subnet(ip).gateway if ip.version == 4 else names.ROUTER_LINK_LOCAL.ip
+        for address in endpoint.addresses:
+            if address.version == 4:
+                yield address.ip, self._subnet(address.ip).gateway
+            else:
+                yield address.ip, names.ROUTER_LINK_LOCAL.ip
 
     def _container_routes(self, endpoint: LocalEndpoint) -> Iterator[tuple[IPNetwork, IPAddress]]:
         """Yield the routes of a container to the network's subnets.
@@ -328,7 +338,8 @@ class WantedNetwork:
             endpoint = self.remote.get(ip)
             if endpoint is None or ip in self.owners:
                 continue
-            key = device, mac = self._fdb_keys[ip]
+            key = self._fdb_keys[ip]
+            device, mac = key
             # If records place a MAC behind different nodes, the result must not depend on their
             # order.
             last = max(self._sharing[key], key=lambda other: (other.version, other))

@@ -42,11 +42,16 @@ from swarm.linux.netns import in_new_netns, open_netns
 Port = tuple[str, str]
 """Identifies a container's interface: the scope and the name of its other end."""
 
-_NEWNSID, _GETNSID, _NETNSA_NSID, _NETNSA_FD = 88, 90, 1, 3
+_NEWNSID = 88
+_GETNSID = 90
+_NETNSA_NSID = 1
+_NETNSA_FD = 3
 _RTGENMSG: Final = bytes(4)
-_NEWTABLE, _NEWGEN = 10 << 8, 10 << 8 | 15  # netfilter/nf_tables.h
-_DELETIONS: Final = {10 << 8 | each for each in (2, 5, 8, 11)}  # table, chain, rule, set
-_ADDITIONS: Final = {10 << 8 | each for each in (3, 6)}  # chain, rule
+_NFTABLES = 10 << 8  # NFNL_SUBSYS_NFTABLES; the message types are in netfilter/nf_tables.h
+_NEWTABLE = _NFTABLES
+_NEWGEN = _NFTABLES | 15
+_DELETIONS: Final = {_NFTABLES | kind for kind in (2, 5, 8, 11)}  # table, chain, rule, set
+_ADDITIONS: Final = {_NFTABLES | kind for kind in (3, 6)}  # chain, rule
 _ROUTE_FILTER: Final = (
     subscription.IGNORE_OWN,
     *subscription.accept(NEWLINK, DELADDR, DELROUTE, DELNEIGH, DELRULE, DELNSID),
@@ -109,7 +114,8 @@ class ContainerMonitor:
 
     def remove(self, port: Port) -> None:
         self._new.pop(port, None)
-        if (nsid := self._nsids.pop(port, None)) is not None:
+        nsid = self._nsids.pop(port, None)
+        if nsid is not None:
             del self._containers[nsid][port]
             if not self._containers[nsid]:
                 del self._containers[nsid]
@@ -133,7 +139,8 @@ class ContainerMonitor:
 
         The id lasts as long as the namespace.
         """
-        netns, number = open_netns(path), next(self._numbers) % (1 << 31)
+        netns = open_netns(path)
+        number = next(self._numbers) % (1 << 31)
         try:
             body = _RTGENMSG + attribute(_NETNSA_FD, netns)
             try:
@@ -148,7 +155,8 @@ class ContainerMonitor:
 
     def read(self) -> ContainerChanges:
         """Return the changes in containers since the last call."""
-        changed, with_tables = set[int](), set[int]()
+        changed: set[int] = set()
+        with_tables: set[int] = set()
         for data, nsid in self._receive(NETLINK_ROUTE):
             if data is None:
                 changed.update(self._containers)
@@ -198,10 +206,13 @@ class ContainerMonitor:
         if kind != NEWLINK:
             return True
         link = rtnetlink.parse_link(body)
-        return (link.index == rtnetlink.LOOPBACK and not link.up) or any(
-            each.name == link.name and (each.mac, each.mtu, True) != (link.mac, link.mtu, link.up)
-            for each in interfaces
-        )
+        if link.index == rtnetlink.LOOPBACK and not link.up:
+            return True
+        for interface in interfaces:
+            is_intact = link.up and link.mac == interface.mac and link.mtu == interface.mtu
+            if link.name == interface.name and not is_intact:
+                return True
+        return False
 
 
 def _parse_nsid(body: bytes) -> int:

@@ -81,11 +81,15 @@ from swarm.util.ip import IPAddress
 
 THREAD_NAME: Final = "swarm-dataplane"
 
-_NEWGEN, _GEN_PROC_NAME = 10 << 8 | 15, 3
-_NETCONF_IFINDEX, _NETCONF_FORWARDING = 1, 2
-_IFLA_EVENT, _IFLA_EVENT_FEATURES = 44, 2
+_NEWGEN = 10 << 8 | 15
+_GEN_PROC_NAME = 3
+_NETCONF_IFINDEX = 1
+_NETCONF_FORWARDING = 2
+_IFLA_EVENT = 44
+_IFLA_EVENT_FEATURES = 2
 _INGRESS_PARENT: Final = 0xFFFF_FFF1  # TC_H_INGRESS
-_XFRM_NEWPOLICY, _XFRM_UPDSA = 0x13, 0x1A
+_XFRM_NEWPOLICY = 0x13
+_XFRM_UPDSA = 0x1A
 
 _GROUPS: Final = {
     NETLINK_ROUTE: (*ROUTE_GROUPS, *NETCONF_GROUPS, TC_GROUP),
@@ -203,9 +207,8 @@ class Monitor:
         if scope in self._scopes:
             return
         numbers = self._scopes[scope] = []
-        for protocol, clauses in (
-            _HOST_FILTERS if scope == HOST_SCOPE else _ROUTER_FILTERS
-        ).items():
+        filters = _HOST_FILTERS if scope == HOST_SCOPE else _ROUTER_FILTERS
+        for protocol, clauses in filters.items():
             try:
                 sock = subscribe(protocol, _GROUPS[protocol], clauses)
             except OSError as error:
@@ -266,18 +269,19 @@ class Monitor:
 
         Must be called in the host's namespace.
         """
-        found: dict[str, Notifications] = {}
+        by_scope: dict[str, Notifications] = {}
         for number, _ in self._poll.poll(0):
-            if (subscription := self._subscriptions.get(number)) is None:
+            subscription = self._subscriptions.get(number)
+            if subscription is None:
                 continue
-            notes = found.setdefault(subscription.scope, Notifications())
+            notes = by_scope.setdefault(subscription.scope, Notifications())
             for data, _ in receive(subscription.socket):
                 if data is None:
                     notes.subjects |= {Topic.ANYTHING, Topic.CONFIGURATION}
                 else:
                     _decode(subscription, data, notes)
             self.sysctls.announced |= notes.sysctls
-        return found
+        return by_scope
 
 
 def claim_thread() -> None:
@@ -301,8 +305,16 @@ def _decode(subscription: _Subscription, data: bytes, notes: Notifications) -> N
                 notes.filters |= to_int(body[12:16]) == _INGRESS_PARENT
             else:
                 notes.subjects.update(_subjects(kind, flags, body, on_host=on_host))
-    elif (message := next(split(data)))[0] == _NEWGEN:  # the end of a transaction
-        if to_text(attributes(message[3], 4).get(_GEN_PROC_NAME)) != THREAD_NAME:
+    else:
+        _decode_nftables(subscription, data, notes, on_host=on_host)
+
+
+def _decode_nftables(
+    subscription: _Subscription, data: bytes, notes: Notifications, *, on_host: bool
+) -> None:
+    kind, _, _, body = next(split(data))
+    if kind == _NEWGEN:  # the end of a transaction
+        if to_text(attributes(body, 4).get(_GEN_PROC_NAME)) != THREAD_NAME:
             notes.subjects |= subscription.pending if on_host else {Topic.ANYTHING}
         subscription.pending.clear()
     elif names.TABLE.encode() in data:  # the names of all our tables begin with it
@@ -364,9 +376,9 @@ def _subjects(kind: int, flags: int, body: bytes, *, on_host: bool) -> Iterator[
         if not on_host or rtnetlink.parse_rule(body).table == names.MESH_ROUTING_TABLE:
             yield Topic.ANYTHING
     else:
-        found = attributes(body, 4)
-        index = struct.unpack("=i", found.pop(_NETCONF_IFINDEX))[0]
-        if on_host and index < 0 and found == {_NETCONF_FORWARDING: bytes(4)}:  # switched off
+        values = attributes(body, 4)
+        index = struct.unpack("=i", values.pop(_NETCONF_IFINDEX))[0]
+        if on_host and index < 0 and values == {_NETCONF_FORWARDING: bytes(4)}:  # switched off
             yield Topic.ANYTHING
 
 
@@ -388,7 +400,9 @@ def _in_router(ip: IPAddress) -> Subject:
 
     The routing mesh's addresses are not tracked individually, so they map to ``Topic.ANYTHING``.
     """
-    of_mesh = ip != names.ROUTER_LINK_LOCAL.ip and any(ip in each for each in _MESH_LINK_SUBNETS)
+    of_mesh = ip != names.ROUTER_LINK_LOCAL.ip and any(
+        ip in subnet for subnet in _MESH_LINK_SUBNETS
+    )
     return Topic.ANYTHING if of_mesh else ip
 
 

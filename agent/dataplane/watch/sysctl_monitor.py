@@ -82,20 +82,22 @@ class SysctlMonitor:
 
     def _remove(self, key: tuple[str, str]) -> None:
         self._closed.pop(key, None)
-        if polled := self._silent.pop(key, None) or self._announcing.pop(key, None):
+        polled = self._silent.pop(key, None) or self._announcing.pop(key, None)
+        if polled is not None:
             os.close(polled.descriptor)
             polled.descriptor = _CLOSED
 
     def steps(self) -> list[list[Polled]]:
         """Return the sysctls that are due for polling, in batches for :meth:`read`."""
-        due = [*self._silent.values(), *(self._announcing.values() if self.announced else ())]
+        due = list(self._silent.values())
+        if self.announced:
+            due += self._announcing.values()
         self.announced = False
-        closed = sorted(self._closed.values(), key=lambda each: each.scope)
-        return [
-            items[start : start + size]
-            for items, size in ((due, READS_PER_STEP), (closed, OPENS_PER_STEP))
-            for start in range(0, len(items), size)
-        ]
+        closed = sorted(self._closed.values(), key=lambda sysctl: sysctl.scope)
+        batches = []
+        for items, size in ((due, READS_PER_STEP), (closed, OPENS_PER_STEP)):
+            batches += [items[start : start + size] for start in range(0, len(items), size)]
+        return batches
 
     def read(self, step: Sequence[Polled]) -> list[Polled]:
         """Read a batch of sysctls, and return the ones that have changed to a wrong value.
@@ -106,7 +108,8 @@ class SysctlMonitor:
         closed: list[Polled] = []
         for polled in step:
             try:
-                if (text := os.pread(polled.descriptor, _MAX_VALUE, 0)) != polled.text:
+                text = os.pread(polled.descriptor, _MAX_VALUE, 0)
+                if text != polled.text:
                     polled.text = text
                     changed.append(polled)
             except OSError:
@@ -114,10 +117,10 @@ class SysctlMonitor:
                     closed.append(polled)
                 else:  # its interface is gone
                     self._remove((polled.scope, polled.wanted.path))
-        for scope, group in itertools.groupby(closed, lambda each: each.scope):
+        for scope, group in itertools.groupby(closed, lambda sysctl: sysctl.scope):
             with contextlib.suppress(SwarmError), self._inside(scope), IpSysctls() as sysctls:
                 changed += self._open(sysctls, tuple(group))
-        return [each for each in changed if _is_wrong(each)]
+        return [sysctl for sysctl in changed if _is_wrong(sysctl)]
 
     def restore(self, polled: Polled) -> None:
         """Reset a sysctl to its wanted value.
