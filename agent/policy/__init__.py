@@ -1,20 +1,26 @@
-"""Enforces network policies on this node. ``docs/networking/policy.md`` describes them for users, :mod:`swarm.settings.policy` is their language.
+"""Enforces network policies on this node.
 
-Two sources tell a node who may connect to whom. The managers send each network's mode, and the names, labels and rules of
-its services (``directory``). Gossip tells which service or standalone container has an address, in the same record that
-the route comes from. Both are saved, and the rules stay in the kernel, so they hold without managers and without the agent.
+``docs/networking/policy.md`` describes them for users, and :mod:`swarm.settings.policy` defines
+their syntax.
 
-Both nodes judge a connection. The client's node always knows its own container, so it decides, and answers a refusal with a
-reset. The server's node may not have heard of a new client yet: it accepts sources that it does not know if they come
-from one of our routers, and silently drops what it refuses, so that the client repeats it.
+A node combines two sources of information. The managers send each network's mode, and the names,
+labels and rules of its services. Gossip provides the owner of each address, in the same record that
+the route comes from. Both are saved, and the rules stay in the kernel, so policies remain in force
+without the managers and without the agent.
 
-- ``policies``: :class:`Policies`, which follows the managers and writes into the kernel. Start reading here.
-- ``directory``: what the managers have sent.
-- ``network``: turns one network's description and members into a table. Pure.
-- ``rules``, ``ingress``, ``outbound``: the nftables rules of a router, of the ingress network's router and of the host;
-  ``matches``: what they share. Pure.
-- ``gate``: allows the addresses in DNS answers, for outbound rules with host names; ``resolved``: what it remembers.
-- ``explain``: finds the rule for a connection. Pure.
+Both nodes check a connection. The client's node can always identify its own container, so its
+verdict is authoritative, and it rejects a connection with a reset. The server's node may not have
+learned of a new client yet. It therefore accepts unknown sources that arrive from an Overswarm
+router, and silently drops refused packets, so that the client retransmits them.
+
+- ``policies`` receives policies from the managers and writes the tables. Start reading here.
+- ``directory`` stores the policies received.
+- ``network`` computes a router's table from a network's policy and members.
+- ``rules``, ``ingress`` and ``outbound`` build the nftables rules for a router, the ingress router
+  and the host. ``matches`` contains their shared helpers.
+- ``gate`` allows the addresses in DNS answers, for outbound rules with host names. ``resolved``
+  stores these lookups.
+- ``explain`` finds the rule that applies to a connection.
 """
 
 from agent.places import HOST

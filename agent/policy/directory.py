@@ -1,4 +1,4 @@
-"""What the managers have said about the policies of this node's networks."""
+"""Stores the policies that the managers have sent for this node's networks."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ log = structlog.get_logger(component="policy")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServicePolicy:
-    """A service's identity and rules; ``outbound`` is None if it may connect to anything outside."""
+    """A service's identity and rules.
+
+    ``outbound`` is None if its outbound traffic is unrestricted.
+    """
 
     identity: Identity
     allow: tuple[Rule, ...] = ()
@@ -37,9 +40,9 @@ class Description:
     """The policy of a network.
 
     Attributes:
-        version: of the network object that has the mode and the targets.
+        version: the version of the network object from which the mode and targets come.
         targets: rules by container name or prefix.
-        services: by id.
+        services: the policies of the network's services, by service id.
     """
 
     mode: Mode
@@ -49,10 +52,10 @@ class Description:
 
 
 class Directory:
-    """The descriptions of networks, and the file from which a restarted agent gets them without a manager.
+    """The policies of all networks, cached in a file for restarts without a manager.
 
     Attributes:
-        networks: by id. A description is replaced, never changed.
+        networks: the policy of each network, by id. Entries are replaced, never modified.
     """
 
     def __init__(self, path: Path) -> None:
@@ -63,7 +66,7 @@ class Directory:
         self._followed: frozenset[str] = frozenset()
 
     def load(self) -> None:
-        """Read the file, if there is a usable one."""
+        """Load the cached policies. A missing or corrupt file is ignored."""
         with contextlib.suppress(OSError, DecodeError):
             for message in pb.WatchPoliciesResponse.FromString(self._path.read_bytes()).networks:
                 self._merge(message, ())
@@ -71,12 +74,13 @@ class Directory:
     def update(
         self, message: pb.WatchPoliciesResponse, in_use: Mapping[str, Container[str]]
     ) -> None:
-        """Apply a message of the managers.
+        """Apply a policy update from a manager, and save the result.
 
         Args:
-            message: from the stream.
-            in_use: the networks on this node, each with the services that have tasks on it. Both are kept even if the
-                managers no longer know them, because tasks finish their work after their service was removed.
+            message: a message from the WatchPolicies stream.
+            in_use: the networks on this node, each with the services that have tasks on it. Both
+                are kept even if the managers no longer know them, because tasks finish their work
+                after their service was removed.
         """
         for network in message.networks:
             self._merge(network, in_use.get(network.network_id, ()))
@@ -92,7 +96,7 @@ class Directory:
                 self._path.unlink()
 
     def release(self, network_id: str) -> None:
-        """Forget a network that is not on this node, unless the managers keep its description up to date."""
+        """Forget an unused network's policy, unless the managers still send updates for it."""
         if network_id in self.networks and network_id not in self._followed:
             del self.networks[network_id], self._messages[network_id], self._removed[network_id]
 
@@ -130,7 +134,10 @@ class Directory:
 
 
 def lenient(parse: Callable[[str], tuple[_R, ...]], text: str) -> tuple[_R, ...]:
-    """Parse rules that a manager of an earlier release has not checked; invalid ones allow nothing."""
+    """Parse rules, treating invalid text as an empty list, which allows nothing.
+
+    A manager of an earlier release may have stored the rules without validating them.
+    """
     try:
         return parse(text) if text else ()
     except InvalidArgumentError as error:

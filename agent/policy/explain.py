@@ -1,4 +1,4 @@
-"""Names the rule that allows a connection, for ``swarm trace``. Pure."""
+"""Finds the policy rule that allows a connection, for ``swarm trace``. Does no I/O."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from swarm.util.ip import IPAddress
 def explain_network(
     table: NetworkTable, source: IPAddress, address: IPAddress, port: int
 ) -> PolicyFacts:
-    """Return what a network's rules say about a TCP connection; port 0 stands for any connection."""
+    """Evaluate a network's rules for a TCP connection. Port 0 matches any connection."""
     client = table.identity(source) or Identity()
     name, rules, stack = table.server(address)
 
@@ -46,9 +46,9 @@ def explain_outbound(
     port: int,
     names: Sequence[str] = (),
 ) -> PolicyFacts:
-    """Return what a container's outbound rules say about a TCP connection, or about a ping if the port is 0.
+    """Evaluate a container's outbound rules for a TCP connection, or a ping if ``port`` is 0.
 
-    ``names`` are those for which it has been given the address.
+    ``names`` are the host names that the container has resolved to ``address``.
     """
     allowing = (
         rule for rule in rules if rule.allows(address, "tcp" if port else "icmp", port, names)
@@ -65,7 +65,7 @@ def explain_outbound(
 
 
 def explain_ingress(isolation: Isolation, source: IPAddress) -> PolicyFacts:
-    """Return whether a task's outbound rules keep it from opening connections on the ingress network."""
+    """Report whether outbound rules bar a task from connecting over the ingress network."""
     client = isolation.tasks.get(source) or Identity()
     limited = source in isolation.limited
     return PolicyFacts(mode=INGRESS_MODE, outbound=limited, client=client.service, ping=not limited)

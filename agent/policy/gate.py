@@ -1,7 +1,10 @@
-"""Outbound rules by name: allows the addresses in a DNS answer before the container gets it.
+"""Enforces outbound rules that contain host names.
 
-The addresses are elements of the sets that :mod:`agent.policy.outbound` describes. The kernel expires them and no agent
-replaces them, so they hold across restarts, and :mod:`agent.dns_standby` can add more meanwhile.
+The addresses in a DNS answer are allowed before the container receives the answer.
+
+The addresses are elements of the sets that :mod:`agent.policy.outbound` describes. The kernel
+expires them and no agent replaces them, so they hold across restarts, and :mod:`agent.dns_standby`
+can add more meanwhile.
 """
 
 from __future__ import annotations
@@ -32,15 +35,21 @@ if TYPE_CHECKING:
     from agent.dns.messages import Answer
 
 LOOKUPS: Final = "lookups"
-"""The name of the journal in the run directory."""
+"""File name of the journal of DNS lookups, in the run directory."""
 
 MIN_TTL: Final = 30
-"""Seconds for which an answer counts at least. Java keeps every answer this long."""
+"""Minimum time for which a resolved address is allowed, in seconds.
+
+Java caches every answer for this long.
+"""
 MAX_TTL: Final = 7 * 86400
 GRACE: Final = 5
-"""Seconds that are added, so that a name which is looked up all the time is written only this often."""
+"""Seconds added to each DNS answer's TTL.
+
+A frequently resolved name then needs at most one kernel update in this interval.
+"""
 RULES_TIMEOUT: Final = 2.0
-"""Seconds that an answer waits for a restarted agent to know the rules."""
+"""Maximum time that a DNS answer is held while a restarted agent loads its rules, in seconds."""
 
 _SPARE_LINES: Final = 1024
 
@@ -53,8 +62,8 @@ class _Container:
 
     Attributes:
         written: the addresses whose elements have been written after ``since``, and are up to date.
-        evicted: those whose elements may have to be deleted.
-        lock: keeps it from queueing more than one change, so that it cannot delay other containers.
+        evicted: the addresses whose elements may have to be deleted.
+        lock: limits the container to one queued change, so that it cannot delay others.
     """
 
     resolved: Resolved = field(default_factory=Resolved)
@@ -65,12 +74,13 @@ class _Container:
 
 
 class NameGate:
-    """The lookups of this node's containers with outbound rules, by the name of their outbound interface.
+    """Adds the addresses that containers resolve to the nftables sets of their outbound rules.
 
-    It has a thread of its own, so that no answer waits for the data plane's worker.
+    Containers are identified by the name of their outbound interface. The gate has its own thread,
+    so that DNS answers do not wait for the data plane's worker.
 
     Args:
-        path: of the journal.
+        path: the journal file.
         clock: returns monotonic seconds.
     """
 
@@ -89,7 +99,7 @@ class NameGate:
             self._nft = None
 
     def set_rules(self, limited: Mapping[str, Sequence[OutboundRule]]) -> list[str]:
-        """Note the rules that the kernel has now; return the interfaces whose names have changed."""
+        """Record the current rules, and return the interfaces whose host names have changed."""
         self._containers = {key: self._containers.get(key) or _Container() for key in limited}
         changed = []
         for interface, rules in limited.items():
@@ -105,7 +115,7 @@ class NameGate:
     async def configure(
         self, limited: Mapping[str, Sequence[OutboundRule]], *, repaired: bool = False
     ) -> None:
-        """Like :meth:`set_rules`, and allow what containers have looked up before they had these rules.
+        """Set the rules, and allow the matching addresses that containers resolved earlier.
 
         With ``repaired``, the kernel may have lost all addresses. Raises HostError.
         """
@@ -132,7 +142,10 @@ class NameGate:
             await self._in_thread(lambda nft: _forget(nft, gone))
 
     async def admit(self, interface: str, answer: Answer) -> bool:
-        """Allow the addresses of an answer as far as rules have its name; return False if the kernel has refused."""
+        """Allow the addresses in a DNS answer if a rule matches its name.
+
+        Return False if the kernel rejects the update.
+        """
         if not self._configured.is_set():
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._configured.wait(), RULES_TIMEOUT)
@@ -154,13 +167,13 @@ class NameGate:
         return True
 
     def names(self, interface: str, address: IPAddress, *, age: float = 0.0) -> list[str]:
-        """Return the names for which a container had this address, ``age`` seconds ago."""
+        """Return the host names that resolved to ``address`` for a container ``age`` s ago."""
         self._catch_up()
         container = self._containers.get(interface)
         return container.resolved.names(address, self._clock() - age) if container else []
 
     def _remember(self, interface: str, container: _Container, answer: Answer) -> set[IPAddress]:
-        """Return the addresses whose elements depend on an answer."""
+        """Record a DNS answer, and return the addresses whose set elements it affects."""
         resolved, now = container.resolved, self._clock()
         own = [answer.name] if is_host_name(answer.name) else []
         affected, outdated, new = set(), set(), []
@@ -201,7 +214,10 @@ class NameGate:
     async def _write(
         self, interface: str, container: _Container, addresses: Iterable[IPAddress]
     ) -> None:
-        """Give elements their timeouts. On older kernels, adding one that exists does not change it."""
+        """Write the set elements for ``addresses`` with their current timeouts.
+
+        Each is deleted and added again, because older kernels do not update an existing element.
+        """
         commands: list[str] = []
         now, written = self._clock(), {}
         for address in addresses:
@@ -234,12 +250,12 @@ def _expiry(now: float, ttl: int) -> int:
 def _element(
     name: Callable[[str, int], str], pattern: str, interface: str, address: IPAddress
 ) -> str:
-    """Return a command about an element without its verb and its closing brace."""
+    """Return an nftables element command, without the leading verb and the closing brace."""
     return f'element {OUTBOUND_TABLE} {name(pattern, address.version)} {{ "{interface}" . {address}'
 
 
 def _forget(nft: Nftables, gone: Mapping[str, frozenset[str]]) -> None:
-    """Delete the addresses that containers have used, which would otherwise take up room for days."""
+    """Delete the used-set elements of removed containers, which would otherwise last for days."""
     for pattern in frozenset().union(*gone.values()):
         for name in (used_set(pattern, version) for version in IP):
             with contextlib.suppress(NftablesError):  # no rule has the name any more

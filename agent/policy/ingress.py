@@ -1,8 +1,9 @@
-"""The table ``inet overswarm-policy`` in the router of the ingress network. Pure.
+"""Builds the table ``inet overswarm-policy`` for the ingress router. Does no I/O.
 
-All tasks with a published port share that network, so it would lead around their rules. It has no rules of its own. Instead,
-a task with outbound rules opens no connection on it, and a task on an enforcing network accepts none from another task.
-Clients of published ports never have a task's address, so they are not affected. Each task's own node judges every packet.
+All tasks with a published port share the ingress network, so they could use it to bypass their
+policies. It has no rules of its own. Instead, a task with outbound rules cannot open connections on
+it, and a task on an enforcing network accepts none from another task. Clients of published ports
+never have a task's address, so they are not affected. Each task's own node checks every packet.
 """
 
 from __future__ import annotations
@@ -51,12 +52,12 @@ LAYOUT: Final = Table(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Isolation:
-    """Addresses on the ingress network.
+    """The task addresses that determine which connections the ingress network refuses.
 
     Attributes:
-        tasks: of all tasks. Empty while no task on this node has rules.
-        limited: of this node's tasks with outbound rules.
-        protected: of this node's tasks that are on an enforcing network.
+        tasks: all tasks, by address. Empty while no task on this node has rules.
+        limited: the addresses of local tasks with outbound rules.
+        protected: the addresses of local tasks that are on an enforcing network.
     """
 
     tasks: Mapping[IPAddress, Identity] = field(default_factory=dict)

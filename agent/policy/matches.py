@@ -1,4 +1,4 @@
-"""Parts of nftables rules that routers and the host share. Pure.
+"""Builds the fragments of nftables rules that all policy tables use. Does no I/O.
 
 No text from users gets into a rule: only numbers, addresses, and digests as names.
 """
@@ -15,10 +15,10 @@ from swarm.settings.policy import Ports
 from swarm.util.ip import IPNetwork
 
 MAX_FLOWS: Final = 16384
-"""Elements of each set that records connections."""
+"""Capacity of each nftables set that records connections."""
 FLOW_TIMEOUT: Final = "1h"
 UNRECORDED: Final = "unrecorded"
-"""Counts the connections that did not fit into their set."""
+"""Name of the counter for connections that were not recorded because their set was full."""
 
 IP: Final = {4: "ip", 6: "ip6"}
 
@@ -27,7 +27,7 @@ _HAS_PORTS: Final = "{ 6, 17, 132 }"
 
 
 Element = tuple[str, str, str]
-"""The name of a set or map, a key, and its value; empty in a set."""
+"""An nftables element as (set or map name, key, value). The value is empty in a set."""
 
 
 def by_set(elements: Iterable[Element]) -> Elements:
@@ -38,18 +38,21 @@ def by_set(elements: Iterable[Element]) -> Elements:
 
 
 def hooked(chains: Mapping[str, tuple[str, ...]], **priorities: int) -> dict[str, Chain]:
-    """Return chains with these rules. Those with a priority are attached to the hook that they are named after."""
+    """Turn lists of rules into chains.
+
+    A chain listed in ``priorities`` is attached to the netfilter hook of the same name.
+    """
     hooks = {name: f"{name} priority {priority}" for name, priority in priorities.items()}
     return {name: Chain(hooks.get(name, ""), rules) for name, rules in chains.items()}
 
 
 def digest(parts: Iterable[object]) -> str:
-    """Return a name for a set or chain that depends only on its meaning."""
+    """Return a hash of ``parts``, for naming a set or chain after its content."""
     return hashlib.sha256("\n".join(map(str, parts)).encode()).hexdigest()[:20]
 
 
 def port_matches(ports: Collection[Ports], field: str) -> Iterator[str]:
-    """Yield one match for each protocol; ``field`` is ``dport`` or ``sport``."""
+    """Yield one nftables port match per protocol. ``field`` is ``dport`` or ``sport``."""
     if Ports("all") in ports:
         yield ""
         return
@@ -68,7 +71,7 @@ def port_matches(ports: Collection[Ports], field: str) -> Iterator[str]:
 
 
 def prefix_matches(prefixes: Collection[IPNetwork], field: str) -> Iterator[str]:
-    """Yield one match for each IP version; ``field`` is ``saddr`` or ``daddr``."""
+    """Yield one nftables address match per IP version. ``field`` is ``saddr`` or ``daddr``."""
     for version, ip in IP.items():
         same: list[Any] = [prefix for prefix in prefixes if prefix.version == version]
         merged = list(ipaddress.collapse_addresses(same))
@@ -79,7 +82,10 @@ def prefix_matches(prefixes: Collection[IPNetwork], field: str) -> Iterator[str]
 
 
 def flow_set(first: str, version: int) -> str:
-    """Return the definition of a set that records connections; ``first`` is the type that stands for the client."""
+    """Return the definition of an nftables set that records connections.
+
+    ``first`` is the nftables type of the field that identifies the client.
+    """
     return (
         f"{first} . ipv{version}_addr . inet_proto . inet_service; flags dynamic,timeout;"
         f" timeout {FLOW_TIMEOUT}; size {MAX_FLOWS}; counter"

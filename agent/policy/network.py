@@ -1,4 +1,4 @@
-"""Turns the description and the members of one network into its router's table. Pure."""
+"""Computes a router's policy table from its network's policy and members. Does no I/O."""
 
 from __future__ import annotations
 
@@ -18,28 +18,29 @@ from swarm.util.ip import IPAddress
 
 
 class Resolved(NamedTuple):
-    """An owner's identity, and its rules as a server."""
+    """The identity of a service or container, and the rules for connections to it."""
 
     identity: Identity
     profile: Profile
 
 
 class Change(NamedTuple):
-    """The elements of the addresses that have changed."""
+    """The set elements that an update removes (``before``) and adds (``after``)."""
 
     before: list[Element]
     after: list[Element]
 
 
 class NetworkTable:
-    """The table that a network's router should have.
+    """The wanted contents of a router's nftables policy table.
 
     Args:
-        generation: the first one. Connections may still have the marks of an earlier agent, so choose it at random.
+        generation: the initial generation number. Choose it at random, because connections may
+            still carry the marks of a previous agent.
 
     Attributes:
-        layout: None until the first update.
-        members: by address.
+        layout: the chains and sets, or None until the first update.
+        members: the network's containers, by address.
     """
 
     def __init__(self, generation: int) -> None:
@@ -50,7 +51,7 @@ class NetworkTable:
         self._elements: dict[IPAddress, frozenset[Element]] = {}
         self._resolved: dict[Owner | None, Resolved | None] = {}
         self._classes: dict[Profile, str] = {}
-        self._sets: dict[str, set[str]] = {}  # by the tag that leads into them
+        self._sets: dict[str, set[str]] = {}  # names of the client sets, by tag
 
     @property
     def mode(self) -> Mode:
@@ -60,13 +61,13 @@ class NetworkTable:
         return by_set(element for elements in self._elements.values() for element in elements)
 
     def identity(self, address: IPAddress) -> Identity | None:
-        """Return who has an address; None if nobody has, or if its service is not known."""
+        """Return the identity of an address's owner, or None if it is unknown."""
         member = self.members.get(address)
         resolved = None if member is None else self._resolve(member.owner)
         return None if resolved is None else resolved.identity
 
     def server(self, address: IPAddress) -> tuple[str, tuple[Rule, ...], str]:
-        """Return the name, the rules and the stack of the server with an address."""
+        """Return the name, rules and stack of the server at ``address``."""
         member = self.members.get(address)
         if member is not None and (resolved := self._resolve(member.owner)) is not None:
             identity, profile = resolved
@@ -80,7 +81,7 @@ class NetworkTable:
     def update(
         self, description: Description, changes: Mapping[IPAddress, NetworkMember | None]
     ) -> Change:
-        """Follow a description and changed members, and return how the elements change."""
+        """Apply a policy and member changes, and return the resulting element changes."""
         for address, member in changes.items():
             if member is None:
                 self.members.pop(address, None)
@@ -116,14 +117,18 @@ class NetworkTable:
         return rules.layout(description.mode, self._generation, self._classes, prefixes)
 
     def _index(self) -> None:
-        """Find the profiles in use. Those of services count even without tasks, so that a task only adds elements."""
+        """Assign a class to each profile in use, and index the client sets by tag.
+
+        Services without tasks are included, so that starting a task only adds elements.
+        """
         description = self._description
         owners = {member.owner for member in self.members.values()}
         owners.update(Owner(service_id=service_id) for service_id in description.services)
         profiles, taken = set(self._profiles_of(owners)), set(self._classes.values())
         self._classes = {key: each for key, each in self._classes.items() if key in profiles}
         for profile in profiles - self._classes.keys():
-            # The next agent must choose the same: for a moment, the old rules see its elements.
+            # The choice must be deterministic, because the previous agent's rules briefly apply to
+            # the new elements after a restart.
             ids = map(rules.class_id, itertools.count(int(profile.name, 16)))
             self._classes[profile] = next(each for each in ids if each not in taken)
             taken.add(self._classes[profile])
@@ -164,7 +169,7 @@ class NetworkTable:
 
 
 def resolve(description: Description, owner: Owner | None) -> Resolved | None:
-    """Return an owner's identity and rules; None for a task whose service the managers have not described yet."""
+    """Return an owner's identity and rules, or None if its service's policy has not arrived."""
     if owner is None:
         return Resolved(Identity(), Profile(()))
     if owner.service_id:

@@ -1,12 +1,14 @@
-"""The table ``inet overswarm-outbound`` on the host, for containers with outbound rules. Pure.
+"""Builds the host's table ``inet overswarm-outbound`` for outbound rules. Does no I/O.
 
-It recognises a container by the host's end of its outbound interface, which the container cannot forge. Requests are judged
-before the translation of published ports and replies after it, so the rules also cover those ports and the host itself.
-Every packet is judged, which ends a connection together with its rule; the host's connection marks belong to others.
+The table identifies a container by the host's end of its outbound interface, which the container
+cannot forge. Requests are checked before the NAT of published ports and replies after it, so the
+rules also cover those ports and the host itself. Verdicts are not cached, because other programs
+use the host's connection marks. Removing a rule therefore also ends its connections.
 
-A host name in a rule has two sets of interfaces and addresses. :mod:`agent.policy.gate` fills the *resolved* set from DNS
-answers, and new connections need an element in it. Their packets fill the *used* set, which is enough for a connection that
-exists. So a connection outlives its TTL, but not its rule.
+A host name in a rule has two sets of interfaces and addresses. :mod:`agent.policy.gate` fills the
+*resolved* set from DNS answers, and new connections need an element in it. Their packets fill the
+*used* set, which is enough for a connection that exists. So a connection outlives its TTL, but not
+its rule.
 """
 
 from __future__ import annotations
@@ -32,15 +34,18 @@ from agent.policy.rules import ALLOWED, DIRECTIONS, OUTBOUND_TABLE, REFUSED, REQ
 from swarm.settings.policy import OutboundRule, names_in
 
 MAX_USED: Final = 65535
-"""Elements of a used set. A connection that finds it full ends with its TTL."""
+"""Capacity of the set of addresses in use for one host name.
+
+If it is full, a new connection only lasts until its DNS answer expires.
+"""
 USED_TIMEOUT: Final = "5d"
-"""As long as the kernel tracks an idle TCP connection."""
+"""Idle timeout of an address in use. It equals conntrack's timeout for TCP connections."""
 
 _NEIGHBOURS: Final = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } ip6 hoplimit 255"
 
 
 def table(limited: Mapping[str, tuple[OutboundRule, ...]]) -> tuple[Table, Elements]:
-    """Return the table for containers with these rules, by the name of their interface."""
+    """Return the outbound table and its elements, given the rules of each interface."""
     chains = {
         "prerouting": ("iifname @limited goto judge",),
         "judge": (

@@ -1,4 +1,4 @@
-"""Follows the managers' policies and the members of each network, and writes them into the kernel."""
+"""Keeps the kernel's policy tables in sync with the managers and each network's members."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ from swarm.settings.policy import Identity, Mode, OutboundRule
 from swarm.util.ip import IPAddress
 
 RETRY: Final = 0.5
-"""Seconds until a change that has failed is repeated."""
+"""Delay before a failed policy update is retried, in seconds."""
 DESCRIPTION_TIMEOUT: Final = 10.0
-"""Seconds that a new container waits for the rules that protect or limit it."""
+"""Maximum time that a new container waits for its policy rules, in seconds."""
 
 Limited = dict[str, tuple[Identity, tuple[OutboundRule, ...]]]
 """Containers and their outbound rules, by the name of their outbound interface."""
@@ -50,12 +50,12 @@ log = structlog.get_logger(component="policy")
 
 @dataclass(slots=True, kw_only=True)
 class _Scope:
-    """A router or the host.
+    """The state of the policy table in one router or on the host.
 
     Attributes:
         name: family and name of its table.
         written: the table in the kernel; None if there is none.
-        unknown: the kernel may have something else.
+        unknown: whether the kernel's table may differ from ``written``.
     """
 
     name: str
@@ -87,7 +87,8 @@ class Policies:
 
     def __init__(self, session: Session, dataplane: Dataplane, path: Path) -> None:
         self.gate = NameGate(path.with_name(LOOKUPS))
-        self._repairs: int | None = None  # of our tables, when the gate was last brought up to date
+        # The repair count of our tables when the gate was last configured.
+        self._repairs: int | None = None
         self._session = session
         self._dataplane = dataplane
         self._directory = Directory(path)
@@ -109,24 +110,24 @@ class Policies:
         return bool(self._limited)
 
     def mode(self, network_id: str) -> Mode:
-        """Return the mode that a network's router is in."""
+        """Return the policy mode that is in effect in a network's router."""
         return self._networks[network_id].mode if network_id in self._networks else Mode.OPEN
 
     def identity(self, network_id: str, address: IPAddress) -> Identity | None:
-        """Return who has an address on a network that is not open; None if that is not known."""
+        """Return the identity of an address's owner, or None if unknown or the network is open."""
         network = self._networks.get(network_id)
         if network is not None and network.isolation is not None:
             return network.isolation.tasks.get(address)
         return network.table.identity(address) if network and network.table else None
 
     def outbound_identity(self, interface: str) -> Identity | None:
-        """Return whose outbound interface this is, if the container has outbound rules."""
+        """Return the container behind an outbound interface, if it has outbound rules."""
         return self._limited[interface][0] if interface in self._limited else None
 
     def explain(
         self, network_id: str, source: IPAddress, address: IPAddress, port: int
     ) -> PolicyFacts | None:
-        """Return what a network's rules say about a connection; None if it is open."""
+        """Evaluate a network's rules for a connection. Return None if the network is open."""
         network = self._networks.get(network_id)
         if network is not None and network.isolation is not None:
             return explain_ingress(network.isolation, source)
@@ -134,15 +135,16 @@ class Policies:
         return None if table is None else explain_network(table, source, address, port)
 
     def explain_outbound(self, interface: str, address: IPAddress, port: int) -> PolicyFacts | None:
-        """Return what outbound rules say about a connection; None if the container has none."""
+        """Evaluate a container's outbound rules for a connection, or return None without any."""
         if (limited := self._limited.get(interface)) is None:
             return None
         return explain_outbound(*limited, address, port, self.gate.names(interface, address))
 
     def before_change(self, callback: Callable[[RouterOrHost], Awaitable[None]]) -> None:
-        """Await a function before an address or interface loses its owner, or a table is removed.
+        """Register a callback to await before an address or interface loses its owner.
 
-        It gets the network's id, or :data:`HOST`, and must not raise.
+        It is also awaited before a table is removed. It receives the network's id or :data:`HOST`,
+        and must not raise.
         """
         self._callbacks.append(callback)
 
@@ -156,7 +158,10 @@ class Policies:
         adopted: bool = False,
         is_ingress: bool = False,
     ) -> None:
-        """Keep a network's table in step with its endpoints; ``adopted`` if its router is older than this agent."""
+        """Start keeping a network's policy table in sync with its endpoints.
+
+        ``adopted`` means that a previous agent created the router.
+        """
         network = _Network(name=rules.TABLE, endpoints=endpoints, unknown=adopted)
         network.isolation = ingress.Isolation() if is_ingress else None
         self._networks[network_id] = network
@@ -177,7 +182,7 @@ class Policies:
         self._directory.release(network_id)
 
     def restored(self) -> None:
-        """Start to write: all networks of an earlier agent have been added."""
+        """Enable kernel updates, once all of the previous agent's networks have been added."""
         self._restored.set()
         self.updates.set()
 
@@ -185,12 +190,13 @@ class Policies:
         """Wait for the rules of a container that is about to be connected.
 
         Args:
-            network: as the managers have last sent it.
+            network: the latest network object from the managers.
             service_id: empty for a standalone container.
             limited: its service had outbound rules when the task was created.
 
         Raises:
-            UnavailableError: it would be unprotected or unlimited, because the managers have not sent the rules.
+            UnavailableError: it would be unprotected or unlimited, because the managers have not
+                sent the rules.
         """
         wanted = policy.mode_of(network.spec.annotations.labels)
 
@@ -212,7 +218,7 @@ class Policies:
             )
 
     async def apply(self, place: RouterOrHost) -> None:
-        """Bring a network's table, or that of :data:`HOST`, up to date now, for a step that must come after that.
+        """Update the policy table of a network or of :data:`HOST` immediately.
 
         Raises:
             HostError: the kernel refused. The change is repeated later.
@@ -235,7 +241,7 @@ class Policies:
                 raise
 
     async def try_apply(self, *places: RouterOrHost) -> None:
-        """Like :meth:`apply`, but leave failures to the retry."""
+        """Like :meth:`apply`, but suppress errors. The retry loop handles them."""
         for place in places:
             with contextlib.suppress(SwarmError):
                 await self.apply(place)
@@ -243,7 +249,7 @@ class Policies:
     # -- background ----------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Follow the managers until cancelled; the tables stay."""
+        """Apply policy updates until cancelled. The tables stay in the kernel on exit."""
         self._dataplane.watch(
             lambda place: self.updates.set() if place is HOST and self._limited else None
         )
@@ -265,7 +271,7 @@ class Policies:
         await self._session.follow(read)
 
     async def received(self, message: pb.WatchPoliciesResponse) -> None:
-        """Apply a message of the managers."""
+        """Apply a policy update from a manager."""
         in_use = {key: _services(network) for key, network in self._networks.items()}
         self._directory.update(message, in_use)
         self.updates.set()
@@ -276,7 +282,7 @@ class Policies:
     async def _apply_network(self, network_id: str, network: _Network) -> None:
         description = self._directory.networks.get(network_id)
         if description is None or description.mode is Mode.OPEN:
-            if description is not None:  # otherwise, what an earlier agent wrote stays
+            if description is not None:  # otherwise keep the previous agent's table
                 await self._remove(network_id, network)
                 network.table, network.mode = None, Mode.OPEN
             return
@@ -301,7 +307,7 @@ class Policies:
         undescribed = self._networks.keys() - self._directory.networks.keys()
         adopted = any(self._networks[id_].unknown for id_ in undescribed)
         if adopted and network.unknown and not self._following:
-            return  # what an earlier agent wrote stays
+            return  # keep the previous agent's table
         wanted = self._isolation(network_id, network.endpoints)
         if wanted == before and not network.unknown:
             return
@@ -367,7 +373,7 @@ class Policies:
     async def _write(
         self, network_id: str, network: _Network, table: NetworkTable, layout: Table, change: Change
     ) -> None:
-        """Write what has changed; everything if that is not enough."""
+        """Update a table incrementally, falling back to a full rewrite."""
         known = network.written is not None and not network.unknown
         if known and layout is network.written and not any(change):
             return
@@ -416,7 +422,7 @@ def _identity(description: Description, member: NetworkMember) -> Identity:
 
 
 def _services(network: _Network) -> set[str]:
-    """Return the ids of the services whose descriptions a network's tables use."""
+    """Return the ids of the services whose policies are in use on a network."""
     limited = (member for member in network.endpoints.local.values() if member.outbound)
     members = (*limited, *(network.table.members.values() if network.table else ()))
     return {member.owner.service_id for member in members if member.owner}

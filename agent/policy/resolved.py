@@ -1,6 +1,7 @@
-"""The addresses that containers with outbound rules have been given for host names, and the file that keeps them.
+"""Stores the DNS lookups of containers with outbound rules, in memory and in a journal.
 
-Times are those of the monotonic clock, which the agent, its successors and :mod:`agent.dns_standby` share.
+Times are those of the monotonic clock, which the agent, its successors and :mod:`agent.dns_standby`
+share.
 """
 
 from __future__ import annotations
@@ -19,11 +20,17 @@ from swarm.util.files import replace_file
 from swarm.util.ip import IPAddress
 
 MAX_ALLOWED: Final = 4096
-"""Pairs of a name and an address that one container's rules allow. The pair that was looked up longest ago makes room."""
+"""Maximum number of allowed (name, address) pairs per container.
+
+The least recently resolved pair is evicted first.
+"""
 MAX_OTHERS: Final = 1024
-"""The same for names that no rule has, which are remembered for flows and for rules that are added later."""
+"""Maximum number of (name, address) pairs per container that match no rule.
+
+They are kept to label flows, and for rules that are added later.
+"""
 MAX_ALIASES: Final = 256
-"""Targets of CNAME records that one container may look up in place of the names in its rules."""
+"""Maximum number of CNAME targets per container that count as aliases of allowed names."""
 
 
 class Lookup(NamedTuple):
@@ -34,7 +41,9 @@ class Lookup(NamedTuple):
 
 
 class Resolved:
-    """The lookups of one container. Expired ones stay, because their connections may still be open.
+    """The DNS lookups of one container.
+
+    Expired ones are kept, because their connections may still be open.
 
     Attributes:
         patterns: the names in its rules.
@@ -68,7 +77,7 @@ class Resolved:
         return self.by_address.get(address, {}).get(name, 0.0)
 
     def put(self, name: str, address: IPAddress, until: float) -> IPAddress | None:
-        """Remember a lookup; return the address of an allowed one that had to make room."""
+        """Record a lookup. If that evicts an allowed lookup, return the evicted address."""
         names = self.by_address.setdefault(address, {})
         names[name] = max(until, names.get(name, until))
         is_allowed = self.allows(name)
@@ -84,12 +93,12 @@ class Resolved:
         return address if is_allowed else None
 
     def names(self, address: IPAddress, when: float) -> list[str]:
-        """Return the names whose answers with this address had not expired at a time."""
+        """Return the names that resolved to ``address`` and had not expired at ``when``."""
         found = self.by_address.get(address, {})
         return sorted(name for name, until in found.items() if until > when)
 
     def deadlines(self, address: IPAddress) -> dict[str, float]:
-        """Return until when each pattern allows an address; 0 if it never has."""
+        """Return the time until which each pattern allows ``address``, or 0 if it never has."""
         found = self.by_address.get(address, {}).items()
         return {
             pattern: max((until for name, until in found if matches_name(pattern, name)), default=0)
@@ -103,18 +112,21 @@ class Resolved:
             self._aliases.popitem(last=False)
 
     def aliases(self, target: str, now: float) -> list[str]:
-        """Return the allowed names whose CNAME records have led to this one."""
+        """Return the allowed names that have an unexpired CNAME chain to ``target``."""
         found = self._aliases.items()
         return [name for (each, name), until in found if each == target and until > now]
 
 
 class Journal:
-    """Lookups, one in a line. The standby process and the next agent may both append.
+    """A file of DNS lookups, one per line.
 
-    It is not what lets packets pass, so errors are ignored: flows then show addresses until the next lookup.
+    The standby process and the next agent may both append to it.
+
+    I/O errors are ignored, because packet filtering does not depend on the file. Flows then show
+    addresses instead of names until the next lookup.
 
     Attributes:
-        lines: how many it has, as far as this process knows.
+        lines: the number of lines that this process has read or written.
     """
 
     def __init__(self, path: Path) -> None:

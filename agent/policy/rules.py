@@ -1,16 +1,18 @@
-"""The table ``inet overswarm-policy`` in the router of a network that audits or enforces. Pure.
+"""Builds a router's table ``inet overswarm-policy`` in audit or enforce mode. Does no I/O.
 
-Its forward hook comes after the balancer's translation, so it sees the real client and server. The map ``servers4`` leads
-from a server's address to the class of its rules, and the chain ``request`` from there to the chain with these rules,
-which look the client up in one set per rule. ``reply`` does the same for packets in the other direction. So a new
-container only adds elements, and none with a verdict: older kernels would follow the jump of every such element again at
-each change.
+The forward hook runs after the load balancer's NAT, so it sees the real client and server. The map
+``servers4`` maps a server's address to a class. The chain ``request`` dispatches on the class to
+the chain with the server's rules, which look up the client in one set per rule. ``reply`` does the
+same for the other direction. A new container therefore only adds elements, and none of them has a
+verdict. Older kernels would revalidate the jump of every verdict element on each change.
 
-A connection that has been judged gets the table's *generation* in its mark, and its further packets pass in the first rule.
-Whenever a right may have ended, the generation changes, and every connection is judged again at its next packet.
+An accepted connection gets the table's *generation* in its mark, and its later packets match the
+first rule. Whenever a permission may have been revoked, the generation changes, and every
+connection is checked again on its next packet.
 
-The sets ``allowed4``, ``refused4`` and ``audited4`` (and those for IPv6) count connections by client, server, protocol
-and port. Only the client's node records one, unless that node cannot, or only the server's node refuses it.
+The sets ``allowed4``, ``refused4`` and ``audited4`` (and those for IPv6) count connections by
+client, server, protocol and port. Only the client's node records one, unless that node cannot, or
+only the server's node refuses it.
 """
 
 from __future__ import annotations
@@ -45,23 +47,29 @@ OUTCOMES: Final = (ALLOWED, REFUSED, AUDITED)
 
 _ALLOWED, _REVERSED, _TOLERATED = 1, 2, 4
 _FLAG_BITS: Final = 3
-"""The lowest bits of a connection's mark: a rule allows it; it is tracked in the wrong direction; it passes only in audit."""
+"""Number of low bits in a connection mark that hold flags. The rest hold the generation."""
 GENERATIONS: Final = 1 << (32 - _FLAG_BITS)
 
 _LOCAL: Final = f'"{PORT_PREFIX}*"'
 _FROM_OUR_ROUTER: Final = f'iifname "{VXLAN_PREFIX}*" @ll,48,8 0x6e'
-"""Our routers send with the MAC of their VXLAN device, engines with that of the container."""
+"""Matches packets from another Overswarm router by their source MAC.
+
+Routers send with the MAC of their VXLAN device, and Docker engines with the container's.
+"""
 _REPLY_TO_OTHER_NODE: Final = f'oifname "{VXLAN_PREFIX}*" ct direction reply'
 _OWN_REPORT: Final = f"ip6 saddr {{ ::, {ROUTER_LINK_LOCAL.ip} }} icmpv6 type mld2-listener-report"
-"""The kernel leaves a value in the mark of the router's own reports, so they look like copies."""
+"""Matches the router's own MLD reports.
+
+The kernel leaves a nonzero mark on them, so they would be mistaken for multicast copies.
+"""
 _COPY: Final = f"ct state untracked meta mark != 0 oifname {_LOCAL}"
 _NO_SYN: Final = "tcp flags & syn == 0"
 _EPHEMERAL: Final = 32768
-"""The first port that Linux gives to clients."""
+"""The start of Linux's default ephemeral port range."""
 
 
 class Direction(NamedTuple):
-    """Where a packet has the client and the server of its connection."""
+    """The nftables fields that identify client and server in one direction of a connection."""
 
     name: str
     tracked: str
@@ -78,7 +86,7 @@ DIRECTIONS: Final = (REQUEST, REPLY)
 
 @dataclass(frozen=True)
 class Profile:
-    """The rules of a server in a stack. Servers with the same profile share their chains."""
+    """A server's access rules and stack name. Servers with the same profile share chains."""
 
     rules: tuple[Rule, ...]
     stack: str = ""
@@ -89,7 +97,7 @@ class Profile:
 
     @cached_property
     def selectors(self) -> dict[str, frozenset[str]]:
-        """The tags of the clients in each set that its rules use, by the set's name without IP version."""
+        """The client tags of each set that the rules use, by set name without the IP version."""
         return {_set_name(tags): tags for tags in map(self._tags, self.rules) if tags}
 
     @cached_property
@@ -114,9 +122,12 @@ def _set_name(tags: Collection[str]) -> str:
 
 
 def class_id(number: int) -> str:
-    """Return the name of a class of servers, which a packet carries in its priority while it is judged.
+    """Return the id of a class of servers, in the form of a tc class id.
 
-    Queueing disciplines ignore it: its lowest four bits are 0, and it is not the class of a usual handle.
+    A packet carries it in its priority field while the policy is evaluated.
+
+    Queueing disciplines ignore it: its lowest four bits are 0, and it is not the class of a usual
+    handle.
     """
     major, minor = divmod(number % (1 << 24), 1 << 12)
     return f"{0x6000 + major:x}:{minor << 4:x}"
@@ -128,11 +139,11 @@ def layout(
     classes: Mapping[Profile, str],
     prefixes: Mapping[IPNetwork, Profile],
 ) -> Table:
-    """Return a router's table.
+    """Return the chains and sets of a router's policy table.
 
-    The sets, each for both IP versions: ``known`` has the addresses that this node can judge as clients, ``pending`` those
-    whose rights it is still waiting for, ``anonymous`` those on nodes without policies, and ``self`` each local address
-    paired with itself.
+    The following sets exist for each IP version. ``known`` has the addresses whose owner is known,
+    and ``pending`` the addresses whose rules have not arrived yet. ``anonymous`` has the addresses
+    on nodes without policy support, and ``self`` pairs each local address with itself.
 
     Args:
         mode: ``audit`` or ``enforce``.
@@ -200,7 +211,8 @@ def _fixed_chains(
             "jump replies",
             f"tcp sport < {_EPHEMERAL} tcp dport >= {_EPHEMERAL} goto judge-reply",
         ),
-        # The router copies multicast and broadcast packets for each receiver, which is the copy's next hop.
+        # The router copies multicast and broadcast packets for each receiver, which is the copy's
+        # next hop.
         "output": (f"{_COPY} goto judge-copy",),
         "judge-copy": (f"{_OWN_REPORT} accept", "jump copies", f"jump {outcome}-copy", otherwise),
         "copies": _for_both(
@@ -242,7 +254,7 @@ def _fixed_chains(
 
 
 def _passing(way: Direction, outcome: str, mark: int, flag: int) -> tuple[str, ...]:
-    """Return the rules that mark and accept a connection, and record it unless it had this outcome before."""
+    """Return the rules that mark and accept a connection, and record each outcome once."""
     return (
         f"ct mark & {flag} == 0 jump own-{outcome}-{way.name}",
         f"ct direction {way.tracked} ct mark set {mark | flag} accept",
@@ -251,7 +263,10 @@ def _passing(way: Direction, outcome: str, mark: int, flag: int) -> tuple[str, .
 
 
 def _refusing(way: Direction) -> tuple[str, ...]:
-    """Return the rules that refuse a packet. What this node knows about a remote sender may be outdated."""
+    """Return the rules that refuse a packet.
+
+    Packets from other nodes are dropped silently, because the sender's identity may be outdated.
+    """
     return (
         f"jump {REFUSED}-{way.name}",
         f"iifname {_LOCAL} meta l4proto tcp reject with tcp reset",
@@ -261,5 +276,5 @@ def _refusing(way: Direction) -> tuple[str, ...]:
 
 
 def _for_both(rule: str) -> tuple[str, ...]:
-    """Return a rule for each IP version."""
+    """Expand a rule template for IPv4 and IPv6."""
     return tuple(rule.format(ip=ip, v=version) for version, ip in IP.items())
