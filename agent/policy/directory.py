@@ -98,7 +98,9 @@ class Directory:
     def release(self, network_id: str) -> None:
         """Forget an unused network's policy, unless the managers still send updates for it."""
         if network_id in self.networks and network_id not in self._followed:
-            del self.networks[network_id], self._messages[network_id], self._removed[network_id]
+            del self.networks[network_id]
+            del self._messages[network_id]
+            del self._removed[network_id]
 
     def _merge(self, message: pb.NetworkPolicy, running: Container[str]) -> None:
         network_id = message.network_id
@@ -108,7 +110,8 @@ class Directory:
         removed.update(old.services if message.complete else message.removed_service_ids)
         removed.difference_update(message.services)
         services = {**old.services, **message.services}
-        for service_id in [each for each in removed if each not in running]:
+        finished = [service_id for service_id in removed if service_id not in running]
+        for service_id in finished:
             removed.remove(service_id)
             services.pop(service_id, None)
         self._messages[network_id] = pb.NetworkPolicy(

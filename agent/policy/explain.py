@@ -18,7 +18,7 @@ def explain_network(
     client = table.identity(source) or Identity()
     name, rules, stack = table.server(address)
 
-    def first(protocol: str, number: int) -> str:
+    def matching_rule(protocol: str, number: int) -> str:
         if source == address:
             return "a container may always reach itself"
         for rule in rules:
@@ -34,8 +34,8 @@ def explain_network(
         server=name,
         is_service=bool(server.service),
         rules=tuple(map(str, rules)),
-        rule=first("tcp" if port else "", port),
-        ping=bool(first("icmp", 0)),
+        rule=matching_rule("tcp" if port else "", port),
+        ping=bool(matching_rule("icmp", 0)),
     )
 
 
@@ -50,9 +50,8 @@ def explain_outbound(
 
     ``names`` are the host names that the container has resolved to ``address``.
     """
-    allowing = (
-        rule for rule in rules if rule.allows(address, "tcp" if port else "icmp", port, names)
-    )
+    protocol = "tcp" if port else "icmp"
+    allowing = (rule for rule in rules if rule.allows(address, protocol, port, names))
     return PolicyFacts(
         mode=Mode.ENFORCE,
         outbound=True,

@@ -104,7 +104,8 @@ class NameGate:
         changed = []
         for interface, rules in limited.items():
             container = self._containers[interface]
-            if (patterns := names_in(rules)) != container.resolved.patterns:
+            patterns = names_in(rules)
+            if patterns != container.resolved.patterns:
                 container.resolved.set_patterns(patterns)
                 container.written.clear()
                 changed.append(interface)
@@ -125,17 +126,17 @@ class NameGate:
             if interface not in limited and container.resolved.patterns
         }
         changed = self.set_rules(limited)
-        for interface in limited if repaired else changed:
+        outdated = list(limited) if repaired else changed
+        for interface in outdated:
             container = self._containers[interface]
             async with container.lock:
                 addresses = list(container.resolved.by_address)
                 await self._write(interface, container, addresses)
-                used = [
-                    f"add {_element(used_set, pattern, interface, address)} }}"
-                    for address in addresses
-                    for pattern, until in container.resolved.deadlines(address).items()
-                    if until
-                ]
+                used = []
+                for address in addresses:
+                    for pattern, until in container.resolved.deadlines(address).items():
+                        if until:
+                            used.append(f"add {_element(used_set, pattern, interface, address)} }}")
                 with contextlib.suppress(NftablesError):  # a set is full
                     await self._run(used)
         if gone and limited:
@@ -149,13 +150,16 @@ class NameGate:
         if not self._configured.is_set():
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._configured.wait(), RULES_TIMEOUT)
-        if (container := self._containers.get(interface)) is None:
+        container = self._containers.get(interface)
+        if container is None:
             return True
-        if not (addresses := self._remember(interface, container, answer)):
+        addresses = self._remember(interface, container, answer)
+        if not addresses:
             return True
         async with container.lock:
             if self._clock() > container.since + GRACE:  # another program may have deleted them
-                container.written, container.since = set(), self._clock()
+                container.written = set()
+                container.since = self._clock()
             try:
                 await self._write(interface, container, addresses - container.written)
             except HostError as error:
@@ -174,21 +178,27 @@ class NameGate:
 
     def _remember(self, interface: str, container: _Container, answer: Answer) -> set[IPAddress]:
         """Record a DNS answer, and return the addresses whose set elements it affects."""
-        resolved, now = container.resolved, self._clock()
+        resolved = container.resolved
+        now = self._clock()
         own = [answer.name] if is_host_name(answer.name) else []
-        affected, outdated, new = set(), set(), []
+        affected = set()
+        outdated = set()
+        new = []
         for name in (*own, *resolved.aliases(answer.name, now)):
             is_allowed = resolved.allows(name)
-            for target, ttl in answer.aliases if is_allowed else ():
-                resolved.put_alias(target, name, _expiry(now, ttl) + GRACE)
+            if is_allowed:
+                for target, ttl in answer.aliases:
+                    resolved.put_alias(target, name, _expiry(now, ttl) + GRACE)
             for address, ttl in answer.addresses:
                 if not can_be_named(address):
                     continue
-                if (until := resolved.until(name, address)) < _expiry(now, ttl):
+                until = resolved.until(name, address)
+                if until < _expiry(now, ttl):
                     until = _expiry(now, ttl) + GRACE
                     new.append(Lookup(interface, name, address, until))
                     outdated.add(address)
-                if (evicted := resolved.put(name, address, until)) is not None:
+                evicted = resolved.put(name, address, until)
+                if evicted is not None:
                     affected.add(evicted)
                     outdated.add(evicted)
                     container.evicted.add(evicted)
@@ -201,13 +211,20 @@ class NameGate:
 
     def _save(self, lookups: list[Lookup]) -> None:
         self._journal.append(lookups)
-        known = {key: each.resolved for key, each in self._containers.items()}
-        if self._journal.lines > 2 * sum(map(len, known.values())) + _SPARE_LINES:
+        count = sum(len(container.resolved) for container in self._containers.values())
+        if self._journal.lines > 2 * count + _SPARE_LINES:
             self._catch_up()
-            self._journal.replace([Lookup(key, *each) for key in known for each in known[key]])
+            current = []
+            for interface, container in self._containers.items():
+                for name, address, until in container.resolved:
+                    current.append(Lookup(interface, name, address, until))
+            self._journal.replace(current)
 
     def _catch_up(self) -> None:
-        for interface, name, address, until in self._journal.read() if self._containers else ():
+        """Load the lookups that other processes have appended to the journal."""
+        if not self._containers:
+            return
+        for interface, name, address, until in self._journal.read():
             if interface in self._containers:
                 self._containers[interface].resolved.put(name, address, until)
 
@@ -219,7 +236,8 @@ class NameGate:
         Each is deleted and added again, because older kernels do not update an existing element.
         """
         commands: list[str] = []
-        now, written = self._clock(), {}
+        now = self._clock()
+        written = {}
         for address in addresses:
             written[address] = container.resolved.deadlines(address)
             for pattern, until in written[address].items():
@@ -231,8 +249,9 @@ class NameGate:
                     commands += (f"add {element} timeout {GRACE}s }}", f"delete {element} }}")
             container.evicted.discard(address)
         await self._run(commands)
-        deadlines = container.resolved.deadlines  # they may have changed meanwhile
-        container.written.update(each for each in written if written[each] == deadlines(each))
+        for address, deadlines in written.items():
+            if deadlines == container.resolved.deadlines(address):  # unchanged while we waited
+                container.written.add(address)
 
     async def _run(self, commands: Sequence[str]) -> None:
         if commands:
@@ -257,10 +276,11 @@ def _element(
 def _forget(nft: Nftables, gone: Mapping[str, frozenset[str]]) -> None:
     """Delete the used-set elements of removed containers, which would otherwise last for days."""
     for pattern in frozenset().union(*gone.values()):
-        for name in (used_set(pattern, version) for version in IP):
+        for version in IP:
+            name = used_set(pattern, version)
             with contextlib.suppress(NftablesError):  # no rule has the name any more
                 listed = nft.query(f"list set {OUTBOUND_TABLE} {name}")[0]["set"]
-                keys = (each["elem"]["val"]["concat"] for each in listed.get("elem", ()))
+                keys = (element["elem"]["val"]["concat"] for element in listed.get("elem", ()))
                 commands = [
                     f'delete element {OUTBOUND_TABLE} {name} {{ "{interface}" . {address} }}'
                     for interface, address in keys

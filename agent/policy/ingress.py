@@ -66,4 +66,7 @@ class Isolation:
 
     def elements(self) -> Elements:
         sets = zip(_SETS, (self.tasks, self.limited, self.protected), strict=True)
-        return by_set((f"{name}{ip.version}", str(ip), "") for name, ips in sets for ip in ips)
+        elements = []
+        for name, addresses in sets:
+            elements += [(f"{name}{ip.version}", str(ip), "") for ip in addresses]
+        return by_set(elements)

@@ -31,10 +31,10 @@ Element = tuple[str, str, str]
 
 
 def by_set(elements: Iterable[Element]) -> Elements:
-    found: dict[str, dict[str, str]] = {}
+    grouped: dict[str, dict[str, str]] = {}
     for name, key, value in elements:
-        found.setdefault(name, {})[key] = value
-    return found
+        grouped.setdefault(name, {})[key] = value
+    return grouped
 
 
 def hooked(chains: Mapping[str, tuple[str, ...]], **priorities: int) -> dict[str, Chain]:
@@ -59,15 +59,27 @@ def port_matches(ports: Collection[Ports], field: str) -> Iterator[str]:
     if Ports("icmp") in ports:
         yield "meta l4proto { 1, 58 }"
     for protocol, number in _NUMBERS.items():
-        ranges: list[tuple[int, int]] = []  # nftables refuses ranges that overlap
-        for each in sorted(each for each in ports if each.protocol == protocol):
-            if ranges and each.first <= ranges[-1][1] + 1:
-                ranges[-1] = (ranges[-1][0], max(ranges[-1][1], each.last))
-            else:
-                ranges.append((each.first, each.last))
+        ranges = _merge_ranges(entry for entry in ports if entry.protocol == protocol)
         if ranges:
-            listed = ", ".join(f"{a}" if a == b else f"{a}-{b}" for a, b in ranges)
+            listed = ", ".join(_format_range(first, last) for first, last in ranges)
             yield f"meta l4proto {number} th {field} {{ {listed} }}"
+
+
+def _merge_ranges(ports: Iterable[Ports]) -> list[tuple[int, int]]:
+    """Merge adjacent and overlapping port ranges, because nftables rejects overlaps."""
+    ranges: list[tuple[int, int]] = []
+    for entry in sorted(ports):
+        if ranges:
+            first, last = ranges[-1]
+            if entry.first <= last + 1:
+                ranges[-1] = (first, max(last, entry.last))
+                continue
+        ranges.append((entry.first, entry.last))
+    return ranges
+
+
+def _format_range(first: int, last: int) -> str:
+    return str(first) if first == last else f"{first}-{last}"
 
 
 def prefix_matches(prefixes: Collection[IPNetwork], field: str) -> Iterator[str]:

@@ -69,12 +69,15 @@ class NetworkTable:
     def server(self, address: IPAddress) -> tuple[str, tuple[Rule, ...], str]:
         """Return the name, rules and stack of the server at ``address``."""
         member = self.members.get(address)
-        if member is not None and (resolved := self._resolve(member.owner)) is not None:
+        resolved = None if member is None else self._resolve(member.owner)
+        if resolved is not None:
             identity, profile = resolved
             name = identity.service or identity.container or str(address)
             return name, profile.rules, profile.stack
         targets = self._description.targets
-        prefixes = [each for each in targets if not isinstance(each, str) and address in each]
+        prefixes = [
+            target for target in targets if not isinstance(target, str) and address in target
+        ]
         allowed = tuple(rule for prefix in prefixes for rule in targets[prefix])
         return str(next(iter(prefixes), address)), allowed, ""
 
@@ -89,13 +92,15 @@ class NetworkTable:
                 self.members[address] = member
         is_new = description is not self._description
         if is_new or len(self._resolved) > 2 * len(self.members):
-            self._description, self._resolved = description, {}
+            self._description = description
+            self._resolved = {}
         arrived = (member.owner for member in changes.values() if member is not None)
         restructured = is_new or not self._classes.keys() >= set(self._profiles_of(arrived))
         if restructured:
             self._index()
         change = Change([], [])
-        for address in {*changes, *self.members} if restructured else changes:
+        affected = {*changes, *self.members} if restructured else changes
+        for address in affected:
             old = self._elements.pop(address, frozenset())
             new = frozenset(self._elements_of(address))
             if new:
@@ -124,24 +129,32 @@ class NetworkTable:
         description = self._description
         owners = {member.owner for member in self.members.values()}
         owners.update(Owner(service_id=service_id) for service_id in description.services)
-        profiles, taken = set(self._profiles_of(owners)), set(self._classes.values())
-        self._classes = {key: each for key, each in self._classes.items() if key in profiles}
+        profiles = set(self._profiles_of(owners))
+        taken = set(self._classes.values())
+        self._classes = {
+            key: class_id for key, class_id in self._classes.items() if key in profiles
+        }
         for profile in profiles - self._classes.keys():
             # The choice must be deterministic, because the previous agent's rules briefly apply to
             # the new elements after a restart.
             ids = map(rules.class_id, itertools.count(int(profile.name, 16)))
-            self._classes[profile] = next(each for each in ids if each not in taken)
+            self._classes[profile] = next(class_id for class_id in ids if class_id not in taken)
             taken.add(self._classes[profile])
         self._sets = {}
-        targets = (v for key, v in description.targets.items() if not isinstance(key, str))
-        for profile in (*self._classes, *map(Profile, targets)):
+        all_profiles = list(self._classes)
+        for target, allowed in description.targets.items():
+            if not isinstance(target, str):
+                all_profiles.append(Profile(allowed))
+        for profile in all_profiles:
             for name, tags in profile.selectors.items():
                 for tag in tags:
                     self._sets.setdefault(tag, set()).add(name)
 
     def _profiles_of(self, owners: Iterable[Owner | None]) -> Iterator[Profile]:
-        resolved = filter(None, map(self._resolve, owners))
-        return (each.profile for each in resolved if each.profile.rules)
+        for owner in owners:
+            resolved = self._resolve(owner)
+            if resolved is not None and resolved.profile.rules:
+                yield resolved.profile
 
     def _resolve(self, owner: Owner | None) -> Resolved | None:
         if owner not in self._resolved:
@@ -152,7 +165,9 @@ class NetworkTable:
         member = self.members.get(address)
         if member is None:
             return
-        version, key, resolved = address.version, str(address), self._resolve(member.owner)
+        version = address.version
+        key = str(address)
+        resolved = self._resolve(member.owner)
         if member.local:
             yield f"self{version}", f"{key} . {key}", ""
         if member.owner is None:
@@ -163,7 +178,8 @@ class NetworkTable:
             return
         yield f"known{version}", key, ""
         for tag in resolved.identity.tags:
-            yield from ((f"{name}-{version}", key, "") for name in self._sets.get(tag, ()))
+            for name in self._sets.get(tag, ()):
+                yield f"{name}-{version}", key, ""
         if resolved.profile.rules:
             yield f"servers{version}", key, self._classes[resolved.profile]
 

@@ -30,7 +30,7 @@ from agent.policy.matches import (
     prefix_matches,
     record_rules,
 )
-from agent.policy.rules import ALLOWED, DIRECTIONS, OUTBOUND_TABLE, REFUSED, REQUEST
+from agent.policy.rules import ALLOWED, DIRECTIONS, OUTBOUND_TABLE, REFUSED, REQUEST, Direction
 from swarm.settings.policy import OutboundRule, names_in
 
 MAX_USED: Final = 65535
@@ -62,32 +62,16 @@ def table(limited: Mapping[str, tuple[OutboundRule, ...]]) -> tuple[Table, Eleme
             "meta l4proto tcp reject with tcp reset",
             "reject with icmpx admin-prohibited",
         ),
-        **{
-            name: record_rules(name, "iifname . {ip} daddr", "dport") for name in (ALLOWED, REFUSED)
-        },
+        ALLOWED: record_rules(ALLOWED, "iifname . {ip} daddr", "dport"),
+        REFUSED: record_rules(REFUSED, "iifname . {ip} daddr", "dport"),
     }
     elements: list[Element] = []
     for interface, rules in limited.items():
         elements.append(("limited", interface, ""))
-        for way in DIRECTIONS:
-            name = f"{way.name}-{digest(rules)}"
-            allow, refuse = ("goto allow", "goto refuse") if way is REQUEST else ("accept", "drop")
-            elements.append((way.name, interface, f"goto {name}"))
-            chains[name] = (
-                *([] if way is REQUEST else ["ct state related accept"]),
-                *(
-                    f"{ports} {prefixes} {allow}"
-                    for rule in rules
-                    for ports in port_matches(rule.ports, way.port)
-                    for prefixes in prefix_matches(rule.prefixes, way.server)
-                ),
-                *(
-                    line
-                    for rule in rules
-                    for line in _name_rules(rule, way.port, way.server, allow)
-                ),
-                refuse,
-            )
+        for direction in DIRECTIONS:
+            name = f"{direction.name}-{digest(rules)}"
+            elements.append((direction.name, interface, f"goto {name}"))
+            chains[name] = _container_rules(rules, direction)
     logs = {f"{name}{v}": flow_set("ifname", v) for name in (ALLOWED, REFUSED) for v in IP}
     for pattern in sorted(names_in(rule for rules in limited.values() for rule in rules)):
         for version in IP:
@@ -100,7 +84,10 @@ def table(limited: Mapping[str, tuple[OutboundRule, ...]]) -> tuple[Table, Eleme
         name=OUTBOUND_TABLE,
         owner="policy",
         chains=hooked(chains, prerouting=-110, postrouting=110),
-        sets={"limited": "ifname", **{way.name: "ifname : verdict" for way in DIRECTIONS}},
+        sets={
+            "limited": "ifname",
+            **{direction.name: "ifname : verdict" for direction in DIRECTIONS},
+        },
         logs=logs,
         counters=(ALLOWED, REFUSED, UNRECORDED),
     )
@@ -115,13 +102,33 @@ def used_set(pattern: str, version: int) -> str:
     return f"used{version}-{digest([pattern])}"
 
 
-def _name_rules(rule: OutboundRule, port: str, server: str, allow: str) -> Iterator[str]:
-    """Yield what allows the names of a rule in one direction; ``port`` and ``server`` are the fields of the server."""
-    for pattern, ports, version in itertools.product(
-        rule.names, port_matches(rule.ports, port), IP
-    ):
-        key = f"{'iifname' if server == 'daddr' else 'oifname'} . {IP[version]} {server}"
-        resolved, used = (f"@{name(pattern, version)}" for name in (resolved_set, used_set))
+def _container_rules(rules: tuple[OutboundRule, ...], direction: Direction) -> tuple[str, ...]:
+    """Return the nftables rules that check a container's packets in one direction."""
+    if direction is REQUEST:
+        lines = []
+        allow = "goto allow"
+        refuse = "goto refuse"
+    else:
+        lines = ["ct state related accept"]
+        allow = "accept"
+        refuse = "drop"
+    for rule in rules:
+        for ports in port_matches(rule.ports, direction.port):
+            for prefixes in prefix_matches(rule.prefixes, direction.server):
+                lines.append(f"{ports} {prefixes} {allow}")
+    for rule in rules:
+        lines += _name_rules(rule, direction, allow)
+    lines.append(refuse)
+    return tuple(lines)
+
+
+def _name_rules(rule: OutboundRule, direction: Direction, allow: str) -> Iterator[str]:
+    """Yield the nftables rules that allow an outbound rule's host names in one direction."""
+    matches = port_matches(rule.ports, direction.port)
+    for pattern, ports, version in itertools.product(rule.names, matches, IP):
+        key = f"{direction.interface} . {IP[version]} {direction.server}"
+        resolved = f"@{resolved_set(pattern, version)}"
+        used = f"@{used_set(pattern, version)}"
         update = f"update {used} {{ {key} }}"
         yield f"{ports} ct status & confirmed != 0 {key} {used} {update} {allow}"
         yield f"{ports} {key} {resolved} {update} {allow}"

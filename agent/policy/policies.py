@@ -122,7 +122,10 @@ class Policies:
 
     def outbound_identity(self, interface: str) -> Identity | None:
         """Return the container behind an outbound interface, if it has outbound rules."""
-        return self._limited[interface][0] if interface in self._limited else None
+        if interface not in self._limited:
+            return None
+        identity, _ = self._limited[interface]
+        return identity
 
     def explain(
         self, network_id: str, source: IPAddress, address: IPAddress, port: int
@@ -131,14 +134,17 @@ class Policies:
         network = self._networks.get(network_id)
         if network is not None and network.isolation is not None:
             return explain_ingress(network.isolation, source)
-        table = None if network is None else network.table
-        return None if table is None else explain_network(table, source, address, port)
+        if network is None or network.table is None:
+            return None
+        return explain_network(network.table, source, address, port)
 
     def explain_outbound(self, interface: str, address: IPAddress, port: int) -> PolicyFacts | None:
         """Evaluate a container's outbound rules for a connection, or return None without any."""
-        if (limited := self._limited.get(interface)) is None:
+        if interface not in self._limited:
             return None
-        return explain_outbound(*limited, address, port, self.gate.names(interface, address))
+        identity, allowed = self._limited[interface]
+        names = self.gate.names(interface, address)
+        return explain_outbound(identity, allowed, address, port, names)
 
     def before_change(self, callback: Callable[[RouterOrHost], Awaitable[None]]) -> None:
         """Register a callback to await before an address or interface loses its owner.
@@ -200,18 +206,26 @@ class Policies:
         """
         wanted = policy.mode_of(network.spec.annotations.labels)
 
-        def missing() -> tuple[bool, bool, bool]:
+        def lacks_mode() -> bool:
             known = self._description(network.id)
-            service = known.services.get(service_id)
-            return (
-                known.mode is not wanted and known.version < network.meta.version.index,
-                known.mode is not Mode.OPEN and bool(service_id) and service is None,
-                limited and (service is None or service.outbound is None),
-            )
+            return known.mode is not wanted and known.version < network.meta.version.index
 
-        await self._described.until(lambda: not any(missing()), DESCRIPTION_TIMEOUT)
-        mode, _, limits = missing()
-        if (mode and wanted is Mode.ENFORCE) or (limits and not self._following):
+        def lacks_service() -> bool:
+            known = self._description(network.id)
+            is_needed = known.mode is not Mode.OPEN and bool(service_id)
+            return is_needed and service_id not in known.services
+
+        def lacks_outbound_rules() -> bool:
+            service = self._description(network.id).services.get(service_id)
+            return limited and (service is None or service.outbound is None)
+
+        def is_complete() -> bool:
+            return not (lacks_mode() or lacks_service() or lacks_outbound_rules())
+
+        await self._described.until(is_complete, DESCRIPTION_TIMEOUT)
+        is_unprotected = lacks_mode() and wanted is Mode.ENFORCE
+        is_unrestricted = lacks_outbound_rules() and not self._following
+        if is_unprotected or is_unrestricted:
             raise UnavailableError(
                 f"no manager has sent the policy of network {network.spec.annotations.name}:"
                 " check this node's connection to the managers, and that they run this release"
@@ -250,9 +264,12 @@ class Policies:
 
     async def run(self) -> None:
         """Apply policy updates until cancelled. The tables stay in the kernel on exit."""
-        self._dataplane.watch(
-            lambda place: self.updates.set() if place is HOST and self._limited else None
-        )
+
+        def on_repair(place: object) -> None:
+            if place is HOST and self._limited:
+                self.updates.set()
+
+        self._dataplane.watch(on_repair)
         with contextlib.closing(self.gate):
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._follow())
@@ -284,11 +301,13 @@ class Policies:
         if description is None or description.mode is Mode.OPEN:
             if description is not None:  # otherwise keep the previous agent's table
                 await self._remove(network_id, network)
-                network.table, network.mode = None, Mode.OPEN
+                network.table = None
+                network.mode = Mode.OPEN
             return
         table = network.table
         addresses = network.endpoints.addresses() if table is None else network.changed
-        changes, network.changed = {ip: network.endpoints.member(ip) for ip in addresses}, set()
+        changes = {ip: network.endpoints.member(ip) for ip in addresses}
+        network.changed = set()
         if table is None:
             table = network.table = NetworkTable(secrets.randbelow(rules.GENERATIONS))
             self.updates.set()  # for the ingress network
@@ -320,25 +339,26 @@ class Policies:
             await self._dataplane.tables(
                 TableKeeper.put, network_id, ingress.LAYOUT, wanted.elements()
             )
-            network.written, network.unknown = ingress.LAYOUT, False
-        network.isolation, network.mode = wanted, Mode.ENFORCE if wanted.tasks else Mode.OPEN
+            network.written = ingress.LAYOUT
+            network.unknown = False
+        network.isolation = wanted
+        network.mode = Mode.ENFORCE if wanted.tasks else Mode.OPEN
 
     def _isolation(self, network_id: str, endpoints: EndpointTable) -> ingress.Isolation:
         description = self._description(network_id)
-        enforced = {
-            member.owner
-            for key, network in self._networks.items()
-            if endpoints.local and self._description(key).mode is Mode.ENFORCE
-            for member in network.endpoints.local.values()
-        }
+        enforced = set()
+        for other_id, network in self._networks.items():
+            if endpoints.local and self._description(other_id).mode is Mode.ENFORCE:
+                enforced |= {member.owner for member in network.endpoints.local.values()}
         local = endpoints.local.items()
         limited = frozenset(ip for ip, own in local if _outbound(description, own) is not None)
         protected = frozenset(ip for ip, member in local if member.owner in enforced)
-        tasks = {
-            ip: _identity(description, member)
-            for ip in (endpoints.addresses() if limited or protected else ())
-            if (member := endpoints.member(ip)) and member.owner
-        }
+        tasks = {}
+        if limited or protected:
+            for ip in endpoints.addresses():
+                member = endpoints.member(ip)
+                if member and member.owner:
+                    tasks[ip] = _identity(description, member)
         return ingress.Isolation(tasks=tasks, limited=limited, protected=protected)
 
     def _description(self, network_id: str) -> Description:
@@ -353,9 +373,9 @@ class Policies:
             await self._write_host(limited)
         repairs = self._dataplane.table_repairs["policy"] if limited else None
         if is_changed or repairs != self._repairs:
-            repaired, self._repairs = repairs != self._repairs, None
-            allowed = {name: limit[1] for name, limit in limited.items()}
-            await self.gate.configure(allowed, repaired=repaired)
+            repaired = repairs != self._repairs
+            self._repairs = None
+            await self.gate.configure(_rules_by_interface(limited), repaired=repaired)
             self._repairs = repairs
 
     async def _write_host(self, limited: Limited) -> None:
@@ -365,10 +385,12 @@ class Policies:
             return
         if self._limited.keys() - limited.keys():
             await self._announce(HOST)
-        layout, elements = outbound.table({name: limit[1] for name, limit in limited.items()})
-        self._limited, self._host.unknown = limited, True
+        layout, elements = outbound.table(_rules_by_interface(limited))
+        self._limited = limited
+        self._host.unknown = True
         await self._dataplane.tables(TableKeeper.put, HOST, layout, elements)
-        self._host.written, self._host.unknown = layout, False
+        self._host.written = layout
+        self._host.unknown = False
 
     async def _write(
         self, network_id: str, network: _Network, table: NetworkTable, layout: Table, change: Change
@@ -379,20 +401,23 @@ class Policies:
             return
         network.unknown = True  # until the kernel has answered
         if known:
-            before, after = map(by_set, change)
+            before = by_set(change.before)
+            after = by_set(change.after)
             with contextlib.suppress(NftablesError):
                 await self._dataplane.tables(TableKeeper.put, network_id, layout, after, before)
                 network.unknown = False
         if network.unknown:
             await self._dataplane.tables(TableKeeper.put, network_id, layout, table.elements())
-        network.written, network.unknown = layout, False
+        network.written = layout
+        network.unknown = False
 
     async def _remove(self, place: RouterOrHost, scope: _Scope) -> None:
         if scope.written is not None:
             await self._announce(place)
         if scope.written is not None or scope.unknown:
             await self._dataplane.tables(TableKeeper.remove, place, scope.name)
-            scope.written, scope.unknown = None, False
+            scope.written = None
+            scope.unknown = False
 
     async def _announce(self, place: RouterOrHost) -> None:
         for callback in self._callbacks:
@@ -401,11 +426,17 @@ class Policies:
 
 def limited_containers(description: Description, endpoints: EndpointTable) -> Limited:
     """Return this node's containers on a network that have outbound rules."""
-    return {
-        member.outbound[0]: (_identity(description, member), allowed)
-        for member in endpoints.local.values()
-        if member.outbound and (allowed := _outbound(description, member)) is not None
-    }
+    limited: Limited = {}
+    for member in endpoints.local.values():
+        allowed = _outbound(description, member)
+        if member.outbound and allowed is not None:
+            interface, _ = member.outbound
+            limited[interface] = (_identity(description, member), allowed)
+    return limited
+
+
+def _rules_by_interface(limited: Limited) -> dict[str, tuple[OutboundRule, ...]]:
+    return {interface: allowed for interface, (_, allowed) in limited.items()}
 
 
 def _outbound(description: Description, member: NetworkMember) -> tuple[OutboundRule, ...] | None:
@@ -413,7 +444,10 @@ def _outbound(description: Description, member: NetworkMember) -> tuple[Outbound
     if member.owner is None or member.outbound is None:
         return None
     service = description.services.get(member.owner.service_id)
-    return service.outbound if service else lenient(policy.parse_outbound, member.outbound[1])
+    if service:
+        return service.outbound
+    _, text = member.outbound
+    return lenient(policy.parse_outbound, text)
 
 
 def _identity(description: Description, member: NetworkMember) -> Identity:
@@ -423,6 +457,7 @@ def _identity(description: Description, member: NetworkMember) -> Identity:
 
 def _services(network: _Network) -> set[str]:
     """Return the ids of the services whose policies are in use on a network."""
-    limited = (member for member in network.endpoints.local.values() if member.outbound)
-    members = (*limited, *(network.table.members.values() if network.table else ()))
+    members = [member for member in network.endpoints.local.values() if member.outbound]
+    if network.table:
+        members += network.table.members.values()
     return {member.owner.service_id for member in members if member.owner}

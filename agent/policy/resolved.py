@@ -64,7 +64,8 @@ class Resolved:
             yield name, address, self.by_address[address][name]
 
     def set_patterns(self, patterns: frozenset[str]) -> None:
-        self.patterns, lookups = patterns, list(self)
+        self.patterns = patterns
+        lookups = list(self)
         self._allowed.clear()
         self._others.clear()
         for lookup in lookups:
@@ -81,7 +82,8 @@ class Resolved:
         names = self.by_address.setdefault(address, {})
         names[name] = max(until, names.get(name, until))
         is_allowed = self.allows(name)
-        order, limit = (self._allowed, MAX_ALLOWED) if is_allowed else (self._others, MAX_OTHERS)
+        order = self._allowed if is_allowed else self._others
+        limit = MAX_ALLOWED if is_allowed else MAX_OTHERS
         order[name, address] = None
         order.move_to_end((name, address))
         if len(order) <= limit:
@@ -94,16 +96,17 @@ class Resolved:
 
     def names(self, address: IPAddress, when: float) -> list[str]:
         """Return the names that resolved to ``address`` and had not expired at ``when``."""
-        found = self.by_address.get(address, {})
-        return sorted(name for name, until in found.items() if until > when)
+        expiries = self.by_address.get(address, {})
+        return sorted(name for name, until in expiries.items() if until > when)
 
     def deadlines(self, address: IPAddress) -> dict[str, float]:
         """Return the time until which each pattern allows ``address``, or 0 if it never has."""
-        found = self.by_address.get(address, {}).items()
-        return {
-            pattern: max((until for name, until in found if matches_name(pattern, name)), default=0)
-            for pattern in self.patterns
-        }
+        expiries = self.by_address.get(address, {})
+        deadlines = {}
+        for pattern in self.patterns:
+            matching = [until for name, until in expiries.items() if matches_name(pattern, name)]
+            deadlines[pattern] = max(matching, default=0)
+        return deadlines
 
     def put_alias(self, target: str, name: str, until: float) -> None:
         self._aliases[target, name] = until
@@ -113,8 +116,8 @@ class Resolved:
 
     def aliases(self, target: str, now: float) -> list[str]:
         """Return the allowed names that have an unexpired CNAME chain to ``target``."""
-        found = self._aliases.items()
-        return [name for (each, name), until in found if each == target and until > now]
+        entries = self._aliases.items()
+        return [name for (alias, name), until in entries if alias == target and until > now]
 
 
 class Journal:
@@ -136,20 +139,22 @@ class Journal:
     def read(self) -> list[Lookup]:
         """Return the lookups that this process has not seen."""
         try:
-            if (size := self._path.stat().st_size) == self._offset:
+            size = self._path.stat().st_size
+            if size == self._offset:
                 return []
             with self._path.open("rb") as file:
                 start = file.seek(self._offset if self._offset < size else 0)
                 data = file.read()
         except OSError:
             return []
-        self._offset, found = start + data.rfind(b"\n") + 1, []
+        self._offset = start + data.rfind(b"\n") + 1
+        lookups = []
         for line in data.split(b"\n")[:-1]:
             with contextlib.suppress(ValueError):
                 interface, name, address, until = line.decode("ascii").split()
-                found.append(Lookup(interface, name, ip_address(address), int(until)))
-        self.lines += len(found)
-        return found
+                lookups.append(Lookup(interface, name, ip_address(address), int(until)))
+        self.lines += len(lookups)
+        return lookups
 
     def append(self, lookups: Collection[Lookup]) -> None:
         data = _encode(lookups)
@@ -160,14 +165,18 @@ class Journal:
                 self._offset += len(data)
 
     def replace(self, lookups: Collection[Lookup]) -> None:
-        data, self.lines = _encode(lookups), len(lookups)
+        data = _encode(lookups)
+        self.lines = len(lookups)
         with contextlib.suppress(HostError):
             replace_file(self._path, data)
             self._offset = len(data)
 
 
 def _encode(lookups: Iterable[Lookup]) -> bytes:
-    return "".join(f"{a} {b} {c} {int(until)}\n" for a, b, c, until in lookups).encode()
+    return "".join(
+        f"{interface} {name} {address} {int(until)}\n"
+        for interface, name, address, until in lookups
+    ).encode()
 
 
 def _private(path: str, flags: int) -> int:

@@ -45,7 +45,9 @@ REFUSED: Final = "refused"
 AUDITED: Final = "audited"
 OUTCOMES: Final = (ALLOWED, REFUSED, AUDITED)
 
-_ALLOWED, _REVERSED, _TOLERATED = 1, 2, 4
+_ALLOWED = 1  # a rule allows the connection
+_REVERSED = 2  # conntrack has its client and server the wrong way round
+_TOLERATED = 4  # it passes only because the network is in audit mode
 _FLAG_BITS: Final = 3
 """Number of low bits in a connection mark that hold flags. The rest hold the generation."""
 GENERATIONS: Final = 1 << (32 - _FLAG_BITS)
@@ -102,19 +104,24 @@ class Profile:
 
     @cached_property
     def chains(self) -> dict[str, tuple[str, ...]]:
-        return {f"{way.name}-{self.name}": tuple(self._rules(way)) for way in DIRECTIONS}
+        return {
+            f"{direction.name}-{self.name}": tuple(self._rules(direction))
+            for direction in DIRECTIONS
+        }
 
     def _tags(self, rule: Rule) -> frozenset[str]:
         return frozenset(tag for client in rule.clients for tag in client.tags(self.stack))
 
-    def _rules(self, way: Direction) -> Iterator[str]:
+    def _rules(self, direction: Direction) -> Iterator[str]:
         for rule in self.rules:
             prefixes = [prefix for client in rule.clients for prefix in client.prefixes]
-            clients = list(prefix_matches(prefixes, way.client))
+            clients = list(prefix_matches(prefixes, direction.client))
             if tags := self._tags(rule):
-                clients += (f"{ip} {way.client} @{_set_name(tags)}-{v}" for v, ip in IP.items())
-            for ports in port_matches(rule.ports, way.port):
-                yield from (f"{ports} {client} goto allow-{way.name}" for client in clients)
+                clients += (
+                    f"{ip} {direction.client} @{_set_name(tags)}-{v}" for v, ip in IP.items()
+                )
+            for ports in port_matches(rule.ports, direction.port):
+                yield from (f"{ports} {client} goto allow-{direction.name}" for client in clients)
 
 
 def _set_name(tags: Collection[str]) -> str:
@@ -158,9 +165,11 @@ def layout(
         sets |= {f"{name}{version}": address for name in ("known", "pending", "anonymous")}
         sets[f"servers{version}"] = f"{address} : classid"
         sets[f"self{version}"] = f"{address} . {address}"
-    for way in DIRECTIONS:
-        jumps = sorted(f"{key} : goto {way.name}-{each.name}" for each, key in classes.items())
-        chains[way.name] = (f"meta priority vmap {{ {', '.join(jumps)} }}",) if jumps else ()
+    for direction in DIRECTIONS:
+        jumps = sorted(
+            f"{key} : goto {direction.name}-{profile.name}" for profile, key in classes.items()
+        )
+        chains[direction.name] = (f"meta priority vmap {{ {', '.join(jumps)} }}",) if jumps else ()
     for profile in (*classes, *prefixes.values()):
         chains |= profile.chains
         sets |= {f"{name}-{v}": f"ipv{v}_addr" for name in profile.selectors for v in IP}
@@ -178,19 +187,15 @@ def _fixed_chains(
     mode: Mode, mark: int, prefixes: Mapping[IPNetwork, Profile]
 ) -> dict[str, tuple[str, ...]]:
     enforcing = mode is Mode.ENFORCE
-    otherwise, outcome = ("drop", REFUSED) if enforcing else ("accept", AUDITED)
+    otherwise = "drop" if enforcing else "accept"
+    outcome = REFUSED if enforcing else AUDITED
+    passing_flags = [_ALLOWED] if enforcing else [_ALLOWED, _TOLERATED]
+    cached_verdicts = []
+    for flag in passing_flags:
+        cached_verdicts.append(f"ct mark {mark | flag} accept")
+        cached_verdicts.append(f"ct mark {mark | flag | _REVERSED} {_NO_SYN} accept")
     chains = {
-        "forward": (
-            *(
-                rule
-                for passed in (_ALLOWED, *([] if enforcing else [_TOLERATED]))
-                for rule in (
-                    f"ct mark {mark | passed} accept",
-                    f"ct mark {mark | passed | _REVERSED} {_NO_SYN} accept",
-                )
-            ),
-            "goto judge",
-        ),
+        "forward": (*cached_verdicts, "goto judge"),
         "judge": (
             "ct state related accept",
             *_for_both("{ip} saddr . {ip} daddr @self{v} accept"),
@@ -218,57 +223,63 @@ def _fixed_chains(
         "copies": _for_both(
             "meta nfproto ipv{v} meta priority set rt {ip} nexthop map @servers{v} goto request"
         ),
-        **{
-            f"{each}-copy": record_rules(each, "{ip} saddr . rt {ip} nexthop", "dport")
-            for each in (ALLOWED, outcome)
-        },
     }
-    for way, name in zip(DIRECTIONS, ("requests", "replies"), strict=True):
-        chains[name] = (
-            *(
-                f"{match} {IP[prefix.version]} {way.server} != @known{prefix.version}"
-                f" jump {way.name}-{profile.name}"
-                for prefix, profile in prefixes.items()
-                for match in prefix_matches([prefix], way.server)
-            ),
-            *_for_both(f"meta priority set {{ip}} {way.server} map @servers{{v}} goto {way.name}"),
-        )
-        chains[f"allow-{way.name}"] = _passing(way, ALLOWED, mark, _ALLOWED)
-        chains[f"judge-{way.name}"] = (
+    for verdict in (ALLOWED, outcome):
+        chains[f"{verdict}-copy"] = record_rules(verdict, "{ip} saddr . rt {ip} nexthop", "dport")
+    for direction, name in ((REQUEST, "requests"), (REPLY, "replies")):
+        chains[name] = _dispatch_rules(direction, prefixes)
+        chains[f"allow-{direction.name}"] = _passing(direction, ALLOWED, mark, _ALLOWED)
+        chains[f"judge-{direction.name}"] = (
             f"jump {name}",
             *_for_both("{ip} saddr @pending{v} " + otherwise),
             *_for_both("{ip} daddr @pending{v} " + otherwise),
-            *(_refusing(way) if enforcing else _passing(way, AUDITED, mark, _TOLERATED)),
+            *(
+                _refusing(direction)
+                if enforcing
+                else _passing(direction, AUDITED, mark, _TOLERATED)
+            ),
         )
-        ends = f"{{ip}} {way.client} . {{ip}} {way.server}"
-        for each in (ALLOWED, outcome):
-            record = f"{each}-{way.name}"
-            chains[record] = record_rules(each, ends, way.port)
-            if each != REFUSED:
+        ends = f"{{ip}} {direction.client} . {{ip}} {direction.server}"
+        for verdict in (ALLOWED, outcome):
+            record = f"{verdict}-{direction.name}"
+            chains[record] = record_rules(verdict, ends, direction.port)
+            if verdict != REFUSED:
                 chains[f"own-{record}"] = (
-                    f"{way.interface} {_LOCAL} goto {record}",
-                    *_for_both(f"{{ip}} {way.client} @anonymous{{v}} goto {record}"),
+                    f"{direction.interface} {_LOCAL} goto {record}",
+                    *_for_both(f"{{ip}} {direction.client} @anonymous{{v}} goto {record}"),
                 )
     chains["allow-request"] = (f"{_COPY} jump {ALLOWED}-copy", *chains["allow-request"])
     return chains
 
 
-def _passing(way: Direction, outcome: str, mark: int, flag: int) -> tuple[str, ...]:
+def _dispatch_rules(direction: Direction, prefixes: Mapping[IPNetwork, Profile]) -> tuple[str, ...]:
+    """Return the rules that send a packet to the chain with its server's rules."""
+    server = direction.server
+    rules = []
+    for prefix, profile in prefixes.items():
+        not_a_container = f"{IP[prefix.version]} {server} != @known{prefix.version}"
+        for match in prefix_matches([prefix], server):
+            rules.append(f"{match} {not_a_container} jump {direction.name}-{profile.name}")
+    rules += _for_both(f"meta priority set {{ip}} {server} map @servers{{v}} goto {direction.name}")
+    return tuple(rules)
+
+
+def _passing(direction: Direction, outcome: str, mark: int, flag: int) -> tuple[str, ...]:
     """Return the rules that mark and accept a connection, and record each outcome once."""
     return (
-        f"ct mark & {flag} == 0 jump own-{outcome}-{way.name}",
-        f"ct direction {way.tracked} ct mark set {mark | flag} accept",
+        f"ct mark & {flag} == 0 jump own-{outcome}-{direction.name}",
+        f"ct direction {direction.tracked} ct mark set {mark | flag} accept",
         f"ct mark set {mark | flag | _REVERSED} accept",
     )
 
 
-def _refusing(way: Direction) -> tuple[str, ...]:
+def _refusing(direction: Direction) -> tuple[str, ...]:
     """Return the rules that refuse a packet.
 
     Packets from other nodes are dropped silently, because the sender's identity may be outdated.
     """
     return (
-        f"jump {REFUSED}-{way.name}",
+        f"jump {REFUSED}-{direction.name}",
         f"iifname {_LOCAL} meta l4proto tcp reject with tcp reset",
         f"iifname {_LOCAL} reject with icmpx admin-prohibited",
         "drop",
