@@ -1,7 +1,7 @@
 """Addresses that managers allocate to containers of this node.
 
-``AttachNetwork`` creates a task without a service: an attachment. The manager allocates its addresses and
-sends it with this node's assignments. They stay allocated until ``DetachNetwork``.
+``AttachNetwork`` creates a task without a service: an attachment. The manager allocates its
+addresses and sends it with this node's assignments. They stay allocated until ``DetachNetwork``.
 """
 
 from __future__ import annotations
@@ -29,22 +29,22 @@ from swarm.model import ContainerStatus, NetworkAttachment, Task, TaskState, Tas
 from swarm.util.ip import parse_interface
 
 ATTACH_TIMEOUT: Final = 20.0
-"""Seconds to allocate an address, as in Docker engines."""
+"""Timeout for allocating an address, in seconds. Docker engines use the same value."""
 
 SESSION_TIMEOUT: Final = 5.0
-"""Seconds to wait for a session if there is none."""
+"""Maximum time to wait for a session with a manager, in seconds."""
 
 RETRY: Final = 1.0
 """Seconds between two attempts to request or release an attachment."""
 
 RELEASE_POLL: Final = 0.5
-"""Seconds between two looks at the session while a node that leaves waits for its releases."""
+"""Polling interval in seconds for the session's state while waiting for releases."""
 
 log = structlog.get_logger(component="networks")
 
 
 class Allocations:
-    """Allocates and releases attachments.
+    """Requests container addresses from the managers, and releases them.
 
     Releases are not saved: after a restart, a task without an endpoint is released again.
     """
@@ -57,7 +57,7 @@ class Allocations:
         self._assignments = Changes()
 
     async def allocate(self, target: str, container_id: str, addresses: tuple[str, ...]) -> Task:
-        """Have a manager allocate addresses on a network, or any if none are given; return their task.
+        """Allocate ``addresses`` on a network, or any free ones, and return their task.
 
         Raises:
             UnavailableError: no manager can be reached.
@@ -95,7 +95,10 @@ class Allocations:
             raise
 
     async def _repeat(self, target: str, container_id: str, addresses: tuple[str, ...]) -> Task:
-        """Allocate after a call has lost its answer. If that call took effect, its task arrives, and is used."""
+        """Retry an allocation whose response was lost.
+
+        If the first request took effect, its task arrives with the assignments and is used.
+        """
 
         def arrived() -> list[Task]:
             tasks = (each for each in self._session.tasks() if each.id not in self._releasing)
@@ -136,7 +139,7 @@ class Allocations:
         return task
 
     def task_assigned(self, task: Task) -> bool:
-        """Pass an assigned task to the attach that waits for it; return False if there is none."""
+        """Deliver an assigned task to the attach waiting for it. Return False if there is none."""
         self._assignments.notify()
         waiting = self._waiting.get(task.id)
         if waiting is not None and not waiting.done() and _is_allocated(task):
@@ -166,13 +169,19 @@ class Allocations:
         self._releases.put_nowait(task_id)
 
     async def release_now(self, task_id: str) -> None:
-        """Release an attachment, and return once its addresses are free. Raises the manager's error."""
+        """Release an attachment, and wait until its addresses are free.
+
+        Errors from the manager are propagated.
+        """
         with contextlib.suppress(NotFoundError):
             await self._session.detach_network(task_id)
         self._session.forget(task_id)
 
     async def wait_released(self, within: float) -> None:
-        """Wait until managers have confirmed all releases, at most ``within`` seconds, and only briefly without a session."""
+        """Wait up to ``within`` seconds for the managers to confirm all releases.
+
+        The wait ends early if the session has failed.
+        """
         for _ in range(math.ceil(within / RELEASE_POLL)):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(RELEASE_POLL):
@@ -183,7 +192,7 @@ class Allocations:
         return None
 
     async def run(self) -> None:
-        """Release attachments until cancelled."""
+        """Process queued releases until cancelled."""
         while True:
             task_id = await self._releases.get()
             try:
@@ -214,7 +223,7 @@ def _is_allocated(task: Task) -> bool:
 
 
 def _fulfils(task: Task, target: str, container_id: str, addresses: tuple[str, ...]) -> bool:
-    """Tell whether a task is a usable result of a request."""
+    """Return whether a task is a live, allocated attachment that matches a request."""
     if task.spec.attachment is None or task.spec.attachment.container_id != container_id:
         return False
     if not _is_allocated(task) or max(task.status.state, task.desired_state) > TaskState.RUNNING:
@@ -226,7 +235,9 @@ def _fulfils(task: Task, target: str, container_id: str, addresses: tuple[str, .
 
 
 def allocated_addresses(assigned: NetworkAttachment) -> tuple[str, ...]:
-    """Return the addresses of an endpoint in CIDR form: the last IPv4 one, as in Docker engines, then IPv6.
+    """Return an endpoint's addresses in CIDR form, with IPv4 first.
+
+    As in Docker engines, only the last IPv4 address is used.
 
     Raises:
         HostError: the manager sent no usable address.

@@ -1,4 +1,4 @@
-"""An endpoint on this node: the request for it, and the record that everything else is derived from."""
+"""Data types for a request to attach a container, and for the resulting endpoint."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from swarm.util.ip import IPAddress, parse_interface
 MAX_ALIASES: Final = 64
 MAX_INTERFACES: Final = 256
 MAX_NAME: Final = 253
-"""Characters of a DNS name."""
+"""Maximum length of a DNS name, in characters."""
 
 
 class NetnsOwner(StrEnum):
-    """Who created an endpoint's network namespace."""
+    """The kind of program that created an endpoint's network namespace."""
 
     AGENT = auto()
     DOCKER = auto()
-    """It chooses the endpoint's id, and moves the interface into the namespace itself."""
+    """A Docker engine, which chooses the endpoint's id and moves the interface itself."""
     OTHER = auto()
     """A runtime that calls the CNI plugin, or a user of ``swarm attach``."""
 
@@ -41,10 +41,10 @@ class Stage(StrEnum):
     """The lifecycle stage of a service task's endpoint."""
 
     STARTING = "starting"
-    """Connected, but its command does not listen yet: it is no backend."""
+    """The task is connected but not listening yet, so it receives no service traffic."""
     SERVING = "serving"
     DRAINING = "draining"
-    """Existing connections continue, new ones go to other backends."""
+    """The task keeps its existing connections, but new ones go to other backends."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,14 +56,17 @@ class ServiceConfig:
         service_name: its DNS name on the network.
         virtual_ips: its addresses on this network, without prefix length. Empty: DNS round robin.
         aliases: further DNS names of the service on this network.
-        ports: published in ingress mode, as ``[PREFIXES:]PUBLISHED:TARGET/PROTOCOL``; on the ingress network only.
+        ports: published in ingress mode, as ``[PREFIXES:]PUBLISHED:TARGET/PROTOCOL``; on the
+            ingress network only.
         stage: this backend's lifecycle stage.
         weight: its share of new connections.
         sticky: a client's connections all go to the same backend.
         prefer_local: prefer backends on the client's own node.
-        ipv4_only: the command does not listen on IPv6, so its IPv6 address is not a backend for published ports.
+        ipv4_only: the command does not listen on IPv6, so its IPv6 address is not a backend for
+            published ports.
         slot: the number of the task's slot; 0 if it has none.
-        early: the task's names are announced while it is starting: it is healthy, or its service asks for that.
+        early: the task's names are announced while it is starting: it is healthy, or its service
+            asks for that.
         named_ports: for SRV records, as ``NAME:PORT/PROTOCOL``.
     """
 
@@ -93,17 +96,19 @@ class AttachRequest:
         netns: path of its network namespace.
         interface: name inside the namespace. Empty: the first free one of eth0, eth1, ...
         ipv4: the address to allocate. Empty: any.
-        ipv6: likewise.
+        ipv6: the IPv6 address to allocate. Empty: any.
         aliases: further DNS names of the container.
         mac: the interface's MAC. Empty: derived from its address.
         endpoint_id: 64 hex digits. Empty: a new id.
-        outbound: the container may get its default route through this network. False if it has one already.
+        outbound: the container may get its default route through this network. False if it has one
+            already.
         upstreams: name servers for names outside the cluster. Empty: those of the host.
-        publish: ports of this host that lead to the container, as ``PUBLISHED:TARGET/PROTOCOL``. They are
-            published with the endpoint that has the container's default route.
+        publish: ports of this host that lead to the container, as ``PUBLISHED:TARGET/PROTOCOL``.
+            They are published with the endpoint that has the container's default route.
         service: set if the container belongs to a service task.
-        labels: of a standalone container, for network policies; None while its engine has not reported them. Of a task,
-            only the outbound rules that its service had when the task was created.
+        labels: a standalone container's labels, for network policies, or None until its engine
+            reports them. For a task, only the outbound rules that its service had when the task was
+            created.
 
     Raises:
         InvalidArgumentError: a value is not valid.
@@ -222,7 +227,7 @@ def new_attachment(
     network: OverlayNetwork,
     others: Sequence[Attachment],
 ) -> Attachment:
-    """Return the endpoint for a request; ``others`` are the endpoints that the container has.
+    """Build the endpoint for a request. ``others`` are the container's existing endpoints.
 
     Raises:
         ConflictError: one of them is on the same network.
@@ -267,7 +272,7 @@ def mac_of(address: str) -> str:
 
 
 def port_config(text: str, mode: PublishMode) -> PortConfig:
-    """Read ``PUBLISHED:TARGET/PROTOCOL``."""
+    """Parse a port mapping of the form ``PUBLISHED:TARGET/PROTOCOL``."""
     port = HostPort.parse(text)
     return PortConfig(
         protocol=PortProtocol[port.protocol.upper()],

@@ -23,7 +23,7 @@ class ContainerDns:
         self._local = local
 
     async def start(self, request: AttachRequest) -> None:
-        """Start the server of a container that is not on any network yet."""
+        """Start the DNS server of a container that is not on any network yet."""
         if not self._local.attachments(request.container_id):
             replaces = _replaced_servers(request.owner)
             await self._dns.serve(
@@ -50,7 +50,7 @@ class ContainerDns:
         )
 
     def _search_order(self, attachments: Sequence[Attachment]) -> tuple[str, ...]:
-        """Return the ids of a container's networks, first the one whose names take precedence.
+        """Return the ids of a container's networks in DNS lookup order.
 
         Docker connects networks in random order, and sorts them in libnetwork's ``Endpoint.Less``.
         """
@@ -64,7 +64,11 @@ class ContainerDns:
         return tuple(attachment.network_id for attachment in attachments)
 
     def _upstreams(self, attachments: Sequence[Attachment]) -> tuple[str, ...]:
-        """Return the servers for other names. Only the container reaches those on its networks."""
+        """Return a container's upstream DNS servers.
+
+        Servers on its overlay networks are marked, because they are only reachable from its
+        namespace.
+        """
         has_route = any(own.default_route or own.owner.is_foreign for own in attachments)
         upstreams = []
         for server in attachments[0].upstreams:
@@ -75,7 +79,7 @@ class ContainerDns:
         return tuple(upstreams) or (name_servers() if has_route else ())
 
     def _leads_to(self, attachment: Attachment, server: str) -> bool:
-        """Return whether a server is on an endpoint's network, or in a prefix behind its gateways."""
+        """Return whether a DNS server is on an endpoint's network or behind its gateways."""
         try:
             ip = ipaddress.ip_address(server)
         except ValueError:
@@ -88,7 +92,9 @@ class ContainerDns:
 
 
 def _replaced_servers(owner: NetnsOwner) -> tuple[str, ...]:
-    """Return the name servers that a runtime lists beside ours, which must give the same answers.
+    """Return the other name servers in a container's resolv.conf, which we intercept.
+
+    They must give the same answers as the agent's server.
 
     Docker lists none: its own server queries them, from the container's namespace.
     """

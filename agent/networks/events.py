@@ -17,7 +17,10 @@ log = structlog.get_logger(component="networks")
 
 
 class ManagerEvents:
-    """Each event starts an operation, which locks the container and checks again what to do."""
+    """Handles the managers' updates to this node and its attachments.
+
+    Each event starts an operation, which locks the container and then re-examines its state.
+    """
 
     def __init__(
         self, networks: Networks, session: Session, allocations: Allocations, operations: Operations
@@ -28,7 +31,7 @@ class ManagerEvents:
         self._operations = operations
 
     def node_changed(self, node: Node) -> None:
-        """Handle an updated object of this node."""
+        """Handle an update to this node's own Node object."""
         self._networks.availability = node.spec.availability
         self._local.ingress.node = node
         if self._local.restored.is_set():
@@ -44,14 +47,17 @@ class ManagerEvents:
             self._operations.start(self._check_task(task))
 
     def task_removed(self, task_id: str) -> None:
-        """Handle a deleted attachment. If its endpoint is still connected, allocate its addresses again."""
+        """Handle a deleted attachment.
+
+        If its endpoint is still connected, allocate its addresses again.
+        """
         self._allocations.task_removed(task_id)
         for attachment in self._local.attachments():
             if attachment.attachment_id == task_id and attachment.service is None:
                 self._operations.start(self._reallocate(attachment.endpoint_id))
 
     def assignments_complete(self) -> None:
-        """Handle the end of a complete list of assignments: managers know no other attachments."""
+        """Reconcile the endpoints after a manager has sent the complete list of assignments."""
         if self._local.restored.is_set():
             for attachment in self._local.attachments():
                 lost = self._session.task(attachment.attachment_id) is None
@@ -67,7 +73,7 @@ class ManagerEvents:
                 self._operations.start(self._check_task(task))
 
     async def _check_task(self, task: Task) -> None:
-        """Release an attachment without an endpoint; detach the endpoint of one that has to stop."""
+        """Release an unused attachment, or detach its endpoint if the task must stop."""
         if task in self._networks.leases:
             return
         container_id = "" if task.spec.attachment is None else task.spec.attachment.container_id
@@ -83,7 +89,7 @@ class ManagerEvents:
                 self._allocations.release(task.id)
 
     async def _reallocate(self, endpoint_id: str) -> None:
-        """Allocate the addresses of a connected endpoint again, because managers lost its attachment.
+        """Reallocate the addresses of an endpoint whose attachment the managers have lost.
 
         If that is not possible, detach it: the addresses may belong to another endpoint soon.
         """

@@ -20,14 +20,18 @@ from agent.supervision import RetryLoop
 from swarm.util.ip import IPAddress
 
 NAME_EXPIRY: Final = 5.0
+"""Time for which the DNS names on a dead node stay in use, in seconds."""
 PEER_EXPIRY: Final = LAN.tombstone_age
+"""Time for which the endpoints on a dead node stay routed, in seconds."""
 INGRESS_PEER_EXPIRY: Final = 60.0
-"""Seconds for which the entries of a dead node are used: names, remote endpoints, and remote endpoints on the
-ingress network. They count from the last answer of its kernel, but no entry stays for longer than ``PEER_EXPIRY``.
+"""Time for which a dead node's endpoints on the ingress network stay routed, in seconds.
 
-Its containers may still run, for example while its agent restarts. Gossip itself restores the entries if the
-node returns within ``tombstone_age``. On the ingress network, clients that connected through the dead node can
-connect through another one only after its endpoint has been removed.
+All three periods start at the node's last reply to a liveness probe, but no entry is kept for
+longer than ``PEER_EXPIRY`` after its death.
+
+Its containers may still run, for example while its agent restarts. Gossip itself restores the
+entries if the node returns within ``tombstone_age``. On the ingress network, clients that connected
+through the dead node can connect through another one only after its endpoint has been removed.
 """
 
 RETRY: Final = 1.0
@@ -37,7 +41,10 @@ log = structlog.get_logger(component="networks")
 
 @dataclass(slots=True)
 class _Kept:
-    """An entry of a dead node, with the times of the death and of the last sign of life in the event loop's seconds."""
+    """A gossip entry that is retained although its node is dead.
+
+    ``died`` and ``heard`` (the last reply to a liveness probe) are event loop times.
+    """
 
     owner: str
     expiry: float
@@ -52,8 +59,8 @@ class _Kept:
 class EndpointExchange:
     """Publishes this node's endpoints and applies the entries of other nodes.
 
-    Load balancer addresses (``Node.attachments``) are not published, except on the ingress network: service
-    traffic keeps the client's address, so no packet is ever sent to them.
+    Load balancer addresses (``Node.attachments``) are not published, except on the ingress network:
+    service traffic keeps the client's address, so no packet is ever sent to them.
 
     Attributes:
         gossip: None while gossip does not run.
@@ -74,7 +81,7 @@ class EndpointExchange:
     # -- endpoints on this node ----------------------------------------------------------------
 
     def join(self, network_id: str) -> None:
-        """Receive a network's entries; needed before anything is published on it."""
+        """Join a network in gossip. This must precede publishing anything on it."""
         if self.gossip is not None:
             self.gossip.join_network(network_id)
 
@@ -98,7 +105,7 @@ class EndpointExchange:
             self.put(PEER_TABLE, attachment.network_id, key, record.encode())
 
     def publish(self, attachment: Attachment) -> None:
-        """Publish where an endpoint is and what it is called."""
+        """Publish an endpoint's location and names."""
         self.publish_location(attachment)
         for key, record in endpoint_records(attachment).items():
             self.put(ENDPOINT_TABLE, attachment.network_id, key, record.encode())
@@ -111,7 +118,10 @@ class EndpointExchange:
     # -- entries of other nodes ----------------------------------------------------------------
 
     def entry_changed(self, change: TableChange) -> None:
-        """Apply a changed entry. Those of a dead node are used for a while, see :data:`PEER_EXPIRY`."""
+        """Apply a changed gossip entry.
+
+        A dead node's entries are retained for a while (see :data:`PEER_EXPIRY`).
+        """
         network = self._networks.get(change.network)
         if network is None or (self.gossip is not None and change.owner == self.gossip.node_name):
             return
@@ -136,8 +146,8 @@ class EndpointExchange:
         """Delete entries that were read from disk and not received again.
 
         Args:
-            network_id: only those of one network.
-            owners: only those of some gossip members.
+            network_id: if given, limits the deletion to this network.
+            owners: if given, limits the deletion to entries of these gossip members.
         """
         for network in self._networks.values():
             if network_id not in {None, network.id}:
@@ -148,14 +158,17 @@ class EndpointExchange:
                     network.remove_entry(table, key)
 
     def nodes_removed(self, addresses: frozenset[str]) -> None:
-        """Drop the entries of dead nodes that will not return; ``addresses`` has all nodes removed lately."""
+        """Drop the entries of removed nodes, given the addresses of all recently removed ones."""
         self._removed = addresses
         self.updates.set()
 
     # -- entries of dead nodes -----------------------------------------------------------------
 
     async def check_dead_nodes(self) -> float | None:
-        """Remove the entries of dead nodes, unless only their agents are absent."""
+        """Expire the entries of dead nodes, except while their hosts answer liveness probes.
+
+        Return the number of seconds until the next check, or None if there are no such entries.
+        """
         now = asyncio.get_running_loop().time
         self._expire(now())
         if not (hosts := self._hosts()):
@@ -167,7 +180,7 @@ class EndpointExchange:
         return 0
 
     def _hosts(self) -> dict[tuple[str, str, str], IPAddress]:
-        """Return the tunnel addresses for the entries that an answer would keep."""
+        """Return the tunnel address for each entry that a liveness probe could keep alive."""
         hosts = {}
         for (network_id, table, key), kept in self._kept.items():
             if kept.expiry < PEER_EXPIRY and self._may_return(kept.owner):

@@ -1,7 +1,8 @@
 """Endpoints of service tasks whose containers an engine is about to start.
 
-The managers allocated their addresses with the task. When the engine calls our plugin for such a container, it gets these
-addresses. Any other container needs an allocation of its own, which managers refuse on networks that are not attachable.
+The managers allocated their addresses with the task. When the engine calls our plugin for such a
+container, it gets these addresses. Any other container needs an allocation of its own, which
+managers refuse on networks that are not attachable.
 """
 
 from __future__ import annotations
@@ -18,17 +19,17 @@ from swarm.model import NetworkAttachment
 INGRESS_INTERFACE: Final = "ingress0"
 """The ingress interface of a task that has other overlay networks.
 
-The agent adds it to the namespace itself. An engine would put its address into ``/etc/hosts``, where programs look up
-the address that they advertise to their peers.
+The agent adds it to the namespace itself. An engine would put its address into ``/etc/hosts``,
+where programs look up the address that they advertise to their peers.
 """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskEndpoint:
-    """A task on one network.
+    """A service task's planned endpoint on one network.
 
     Attributes:
-        request: lacks what only the engine knows, such as the namespace.
+        request: the attach request, without the fields that the engine supplies later.
     """
 
     task_id: str
@@ -37,7 +38,7 @@ class TaskEndpoint:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """In CIDR form, IPv4 first."""
+        """The endpoint's addresses in CIDR form, with IPv4 first."""
         return allocated_addresses(self.assigned)
 
     @property
@@ -45,7 +46,7 @@ class TaskEndpoint:
         return self.request.interface == INGRESS_INTERFACE
 
     def complete(self, request: AttachRequest) -> AttachRequest:
-        """Add what the task defines to an engine's request."""
+        """Return an engine's request with the task's aliases, DNS servers, service and labels."""
         own = self.request
         request = replace(request, aliases=own.aliases, upstreams=own.upstreams)
         return replace(request, service=own.service, labels=own.labels)

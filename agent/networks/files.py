@@ -6,7 +6,7 @@
 ``memory/<id>``             the gossip entries of other nodes, one line for each change
 ``policies``                the network policies, which :mod:`agent.policy` saves
 ``service-names``           the services on these networks, with or without tasks
-``ports.json``              published ports and their allowlists (:mod:`agent.balancer`)
+``ports.json``              published ports and their allowlists (:mod:`agent.ports`)
 ==========================  ==================================================================
 
 They survive a restart of the agent, not of the host, so nothing is synced to disk.
@@ -36,7 +36,10 @@ from swarm.util.files import from_json, private_directory, read_json, replace_fi
 
 COMPACT_FACTOR: Final = 4
 COMPACT_MIN: Final = 1000
-"""A gossip cache is rewritten when it has more lines than this, and than this many times its entries."""
+"""Number of lines above which a gossip cache file may be compacted.
+
+The file must also have more than ``COMPACT_FACTOR`` lines per entry.
+"""
 
 T = TypeVar("T")
 
@@ -44,7 +47,7 @@ log = structlog.get_logger(component="networks")
 
 
 class NetworkFiles:
-    """The networks' part of the run directory. Writing raises HostError.
+    """Reads and writes the network state in the run directory. Failed writes raise HostError.
 
     With ``tidy``, reading removes damaged files and unfinished replacements.
     """
@@ -127,10 +130,10 @@ class CachedEntry(NamedTuple):
 
 
 class GossipCache:
-    """The gossip entries of other nodes on one network.
+    """An on-disk cache of other nodes' gossip entries for one network.
 
-    A restarted agent has to know them before gossip has synchronised: without them it would remove the
-    remote endpoints from the kernel, and interrupt connections.
+    A restarted agent has to know them before gossip has synchronised: without them it would remove
+    the remote endpoints from the kernel, and interrupt connections.
 
     Attributes:
         entries: by table and key.
@@ -144,11 +147,11 @@ class GossipCache:
         self.unconfirmed: set[tuple[str, str]] = set()
 
     def load(self) -> None:
-        """Read the file; damaged lines are ignored."""
+        """Load the cache file, skipping corrupt lines."""
         try:
             lines = self._path.read_text(encoding="ascii", errors="replace").splitlines()
         except OSError:
-            return  # there is none, or none that can be used
+            return  # the file is missing or unreadable
         for line in lines:
             with contextlib.suppress(ValueError, TypeError):
                 table, key, value, owner = json.loads(line)

@@ -1,4 +1,4 @@
-"""Gives servers that outlive this node's networks access to them while they are running."""
+"""Gives long-lived servers access to the network subsystem, which starts and stops."""
 
 from __future__ import annotations
 
@@ -12,18 +12,21 @@ from agent.watched import wait_for
 from swarm.errors import UnavailableError
 
 WAIT_SECONDS: Final = 10.0
-"""How long calls wait for networks that are starting. After a reboot, they need a manager."""
+"""Maximum time that calls wait for the network subsystem to start, in seconds.
+
+After a reboot, it needs a manager.
+"""
 
 
 class NetworksGate:
-    """Hands out the networks while they run.
+    """Provides the running :class:`Networks` instance, and lets callers wait for it.
 
-    All calls share one wait per outage. Docker starts its containers before it answers any client, so a wait for each
-    container would delay the host's boot by their number.
+    All calls share one deadline per outage. Docker starts its containers before it answers any
+    client, so a separate wait for each container would multiply the delay at boot.
 
     Attributes:
-        current: None while the networks do not run.
-        problem: returns why they do not, as the end of a sentence.
+        current: the running instance, or None.
+        problem: returns the reason for the outage, as the end of a sentence.
     """
 
     def __init__(self, problem: Callable[[], str] = lambda: "the daemon is starting") -> None:
@@ -34,7 +37,7 @@ class NetworksGate:
 
     @contextlib.contextmanager
     def open(self, networks: Networks) -> Iterator[None]:
-        """Hand out these networks, which are ready, until the block ends."""
+        """Make ``networks`` available to callers for the duration of the block."""
         self.current, self._deadline = networks, None
         self._opened.set()
         try:
@@ -44,7 +47,10 @@ class NetworksGate:
             self._opened.clear()
 
     async def wait(self) -> Networks | None:
-        """Return the networks, or None if they have not started within :data:`WAIT_SECONDS` of the first call."""
+        """Wait for the networks to start, and return them, or None on timeout.
+
+        The deadline is :data:`WAIT_SECONDS` after the first call of an outage.
+        """
         if self.current is None:
             now = asyncio.get_running_loop().time()
             self._deadline = self._deadline or now + WAIT_SECONDS
@@ -55,7 +61,7 @@ class NetworksGate:
         """Return the networks, after waiting like :meth:`wait`.
 
         Raises:
-            UnavailableError: they do not run.
+            UnavailableError: the networks did not start in time.
         """
         networks = await self.wait()
         if networks is None:

@@ -1,7 +1,8 @@
 """This node's membership of the ingress network, over which nodes forward published ports.
 
-Every node takes part, with or without an endpoint. Its load balancer address on this network is published:
-our nodes recognise each other by it, and Docker engines answer to it (:mod:`agent.ports.mesh`).
+Every node takes part, with or without an endpoint. Its load balancer address on this network is
+published: our nodes recognise each other by it, and Docker engines answer to it
+(:mod:`agent.ports.mesh`).
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class Ingress:
 
     Attributes:
         node: this node's object as last received from a manager.
-        error: why it could not join or leave; empty if it has.
+        error: the error from the last attempt to join or leave, or empty.
     """
 
     def __init__(
@@ -55,14 +56,14 @@ class Ingress:
 
     @property
     def vips(self) -> list[tuple[str, IPAddress]]:
-        """This node's addresses, with the network's id."""
+        """This node's addresses on the ingress network, as (network id, address) pairs."""
         assigned = self.assigned
         if assigned is None:
             return []
         return [(assigned.network.id, ipaddress.ip_interface(ip).ip) for ip in assigned.addresses]
 
     async def update(self) -> None:
-        """Join or leave as the node object says; the network may have been replaced by a new one."""
+        """Join, leave or switch the ingress network to match the node object."""
         async with self._lock:
             old, new = self._joined, self.assigned
             if old and new and (old.network.id, old.addresses) == (new.network.id, new.addresses):

@@ -1,4 +1,4 @@
-"""Addresses that a Docker engine has asked for, before it connects a container with them."""
+"""Holds the addresses that a Docker engine requests before it connects a container."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from swarm.errors import SwarmError
 from swarm.model import Task
 
 RELEASE_SECONDS: Final = 5.0
-"""How long a preferred address waits for the release of the attachment that has had it."""
+"""Maximum time to wait for a preferred address to be released, in seconds."""
 
 
 class Leases:
@@ -21,7 +21,7 @@ class Leases:
         self._allocations = allocations
         self._tasks: dict[str, Task] = {}
         self._names: set[str] = set()
-        """What managers know as the containers of the leases that are not allocated yet."""
+        """The placeholder container ids of the allocation requests in progress."""
         self._preferred: dict[str, tuple[str, ...]] = {}
 
     def __contains__(self, task: Task) -> bool:
@@ -29,13 +29,13 @@ class Leases:
         return task.id in self._tasks or name in self._names
 
     def prefer(self, network_id: str, addresses: tuple[str, ...]) -> None:
-        """Let the next lease that accepts any addresses try these first."""
+        """Set the preferred addresses for the next lease that requests no specific ones."""
         self._preferred[network_id] = addresses
 
     async def obtain(
         self, network_id: str, addresses: tuple[str, ...]
     ) -> tuple[str, tuple[str, ...]]:
-        """Allocate certain addresses, or any if none are given.
+        """Allocate the given addresses, or any free ones if none are given.
 
         Returns:
             The id of the lease, and the addresses in CIDR form, IPv4 first.
@@ -59,7 +59,7 @@ class Leases:
     async def replace(
         self, lease_id: str, network_id: str, addresses: tuple[str, ...]
     ) -> tuple[str, tuple[str, ...]]:
-        """Exchange a lease for one with these addresses, of which it may have some; see :meth:`obtain`."""
+        """Release a lease and obtain one for ``addresses``, which may overlap with it."""
         await self._allocations.release_now(lease_id)
         self.end(lease_id)
         return await self.obtain(network_id, addresses)
@@ -72,7 +72,7 @@ class Leases:
         del self._tasks[lease_id]
 
     def release(self, lease_id: str) -> None:
-        """Give the addresses back, unless an endpoint has them."""
+        """Release a lease's addresses, unless an endpoint has taken them over."""
         if lease_id in self._tasks:
             self.end(lease_id)
             self._allocations.release(lease_id)

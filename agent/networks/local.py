@@ -1,4 +1,4 @@
-"""The networks on this node, and the parts that follow their endpoints."""
+"""Manages the networks on this node, and the components that track their endpoints."""
 
 from __future__ import annotations
 
@@ -36,13 +36,15 @@ from swarm.util.ip import IPAddress
 from swarm.util.lookup import lookup
 
 REMOTE_RETRY: Final = 5.0
-"""Seconds until the kernel is asked again to accept a remote endpoint that it refused."""
+"""Delay before retrying a remote endpoint that the kernel rejected, in seconds."""
 
 log = structlog.get_logger(component="networks")
 
 
 class LocalNetworks:
-    """Creates a network when it is first used, and removes it after its last use. Each change holds the network's lock.
+    """Creates a network when it is first used, and removes it after its last use.
+
+    Each change holds the network's lock.
 
     Attributes:
         by_id: the networks.
@@ -74,7 +76,7 @@ class LocalNetworks:
         self._routes = RouteKeeper(self.by_id, self.exchange, self._update_routes)
 
     def errors(self) -> Iterator[str]:
-        """Yield what does not work; a part that works yields an empty string."""
+        """Yield each component's current error message, which is empty if it is healthy."""
         for network_id, reason in self._unrestored.items():
             if network_id not in self._dataplane.intact_networks:
                 yield f"network {self.by_id[network_id].name} could not be restored: {reason}"
@@ -96,7 +98,7 @@ class LocalNetworks:
                     await self.update_remote(network)
 
     def set_gossip(self, gossip: Gossip | None) -> None:
-        """Publish all endpoints through a new gossip node; None if gossip has stopped."""
+        """Switch to a new gossip instance and republish all endpoints. None means stopped."""
         self.exchange.gossip = gossip
         for network in self.by_id.values():
             self.exchange.join(network.id)
@@ -107,7 +109,7 @@ class LocalNetworks:
 
     @asynccontextmanager
     async def use(self, network: Network) -> AsyncIterator[LocalNetwork]:
-        """Lock a network, create it if it is not on this node, and remove it if it is unused afterwards."""
+        """Lock a network for the block, creating it if needed and removing it if left unused."""
         async with self._locks.setdefault(network.id, asyncio.Lock()):
             existing = self.by_id.get(network.id)
             local = existing or self._add_network(network)
@@ -129,7 +131,7 @@ class LocalNetworks:
                     await self._remove_network(local)
 
     async def keep(self, network: Network, until: asyncio.Event) -> None:
-        """Have a network on this node until an event is set, even without endpoints."""
+        """Keep a network on this node until an event is set, even without endpoints."""
         try:
             async with self.use(network) as local:
                 local.awaited += 1
@@ -140,7 +142,7 @@ class LocalNetworks:
             local.awaited -= 1
 
     async def _update_network(self, local: LocalNetwork, network: Network) -> None:
-        """Adapt to a network that has got more subnets."""
+        """Apply an updated network object, for example one with additional subnets."""
         overlay = overlay_network(network, self.vtep.version)
         await self._dataplane.put_network(overlay)
         local.update(network, overlay)
@@ -148,7 +150,7 @@ class LocalNetworks:
         await self.update_remote(local)
 
     async def follow(self, network: Network) -> None:
-        """Adapt to a newer description of a network."""
+        """Apply a network object if it is newer than the one in use."""
         async with self.use(network):
             pass
 
@@ -185,7 +187,10 @@ class LocalNetworks:
             log.warning("network.removal.failed", network=network.id, reason=str(error))
 
     async def update_remote(self, network: LocalNetwork) -> None:
-        """Pass changed remote endpoints on to the data plane. Those that it refuses stay in ``remote.changed``."""
+        """Pass changed remote endpoints on to the data plane.
+
+        Those that it refuses stay in ``remote.changed``.
+        """
         remote = network.remote
         changes, remote.changed = {ip: remote.get(ip) for ip in remote.changed}, set()
         if not changes:
@@ -202,13 +207,13 @@ class LocalNetworks:
             self.updates.failed(failure.text, network=network.id, address=failure.id)
 
     async def _update_routes(self, network: LocalNetwork) -> None:
-        """Pass the holders of floating addresses and gateways' prefixes on to the data plane, after their rules."""
+        """Update the policy and then the routes for floating addresses and gateway prefixes."""
         routes = network.choose_routes()
         await self.policy.try_apply(network.id)
         await self._dataplane.set_routes(network.id, routes)
 
     async def restore(self) -> set[str]:
-        """Take over the networks of an earlier agent; return the ids of endpoints that cannot be restored."""
+        """Adopt a previous agent's networks, and return the ids of unrecoverable endpoints."""
         self.files.prepare()
         attachments = self.files.attachments()
         used = {attachment.network_id for attachment in attachments}
@@ -241,7 +246,7 @@ class LocalNetworks:
         return gone
 
     async def _reconcile(self) -> set[str]:
-        """Bring the kernel into the saved state; return the ids of endpoints that cannot be restored."""
+        """Apply the saved state to the kernel, and return the ids of unrecoverable endpoints."""
         networks = tuple(self.by_id.values())
         vips = {network.id: self.balancer.vips(network.id) for network in networks}
         report = await self._dataplane.reconcile(
@@ -308,7 +313,7 @@ class LocalNetworks:
         return self.policy.explain_outbound(outbound_name(client.endpoint_id), address, port)
 
     async def counters(self, network_id: str) -> VxlanCounters:
-        """Return a network's traffic; zero if it has just been removed."""
+        """Return a network's traffic counters, or zeros if it has just been removed."""
         try:
             return await self._dataplane.counters(network_id)
         except SwarmError:
