@@ -101,8 +101,16 @@ class Allocations:
         """
 
         def arrived() -> list[Task]:
-            tasks = (each for each in self._session.tasks() if each.id not in self._releasing)
-            return [each for each in tasks if _fulfils(each, target, container_id, addresses)]
+            tasks = (
+                candidate
+                for candidate in self._session.tasks()
+                if candidate.id not in self._releasing
+            )
+            return [
+                candidate
+                for candidate in tasks
+                if _fulfils(candidate, target, container_id, addresses)
+            ]
 
         task = None
         try:
@@ -228,10 +236,12 @@ def _fulfils(task: Task, target: str, container_id: str, addresses: tuple[str, .
         return False
     if not _is_allocated(task) or max(task.status.state, task.desired_state) > TaskState.RUNNING:
         return False
-    network, found = task.networks[0].network, allocated_addresses(task.networks[0])
-    ips = [{parse_interface(each).ip for each in texts} for texts in (addresses, found)]
-    named = network.id.startswith(target) or network.spec.annotations.name == target
-    return named and ips[0] <= ips[1]
+    assigned = task.networks[0]
+    network = assigned.network
+    allocated = {parse_interface(address).ip for address in allocated_addresses(assigned)}
+    requested = {parse_interface(address).ip for address in addresses}
+    is_target = network.id.startswith(target) or network.spec.annotations.name == target
+    return is_target and requested <= allocated
 
 
 def allocated_addresses(assigned: NetworkAttachment) -> tuple[str, ...]:
@@ -243,10 +253,11 @@ def allocated_addresses(assigned: NetworkAttachment) -> tuple[str, ...]:
         HostError: the manager sent no usable address.
     """
     try:
-        found = [parse_interface(address) for address in assigned.addresses]
+        addresses = [parse_interface(address) for address in assigned.addresses]
     except ValueError as error:
         raise HostError(f"the manager sent a malformed address: {error}") from error
-    if not found:
+    if not addresses:
         raise HostError("the manager sent no address")
-    ipv4 = [address for address in found if address.version == 4][-1:]
-    return tuple(str(each) for each in (*ipv4, *(each for each in found if each.version == 6)))
+    ipv4 = [str(address) for address in addresses if address.version == 4]
+    ipv6 = [str(address) for address in addresses if address.version == 6]
+    return tuple(ipv4[-1:] + ipv6)

@@ -237,7 +237,8 @@ def new_attachment(
             f"container {request.container_name} is already on network {request.target}"
         )
     interfaces = {other.interface for other in others}
-    free = (name for index in range(MAX_INTERFACES) if (name := f"eth{index}") not in interfaces)
+    names = (f"eth{index}" for index in range(MAX_INTERFACES))
+    free = (name for name in names if name not in interfaces)
     has_route = not request.outbound or any(other.default_route for other in others)
     return Attachment(
         endpoint_id=request.endpoint_id or secrets.token_hex(32),

@@ -36,7 +36,8 @@ class ContainerDns:
         if not attachments:
             await self._dns.stop(container_id)
             return
-        first, interface = attachments[0], limited_interface(attachments)
+        first = attachments[0]
+        interface = limited_interface(attachments)
         if first.waiting and not netns_exists(first.netns):
             return  # older engines create the namespace after they have connected it
         gate = self._local.policy.gate

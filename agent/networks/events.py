@@ -25,7 +25,8 @@ class ManagerEvents:
     def __init__(
         self, networks: Networks, session: Session, allocations: Allocations, operations: Operations
     ) -> None:
-        self._networks, self._local = networks, networks.local
+        self._networks = networks
+        self._local = networks.local
         self._session = session
         self._allocations = allocations
         self._operations = operations

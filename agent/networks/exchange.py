@@ -171,7 +171,8 @@ class EndpointExchange:
         """
         now = asyncio.get_running_loop().time
         self._expire(now())
-        if not (hosts := self._hosts()):
+        hosts = self._hosts()
+        if not hosts:
             return min((kept.deadline - now() for kept in self._kept.values()), default=None)
         answering = await self._dataplane.answering(set(hosts.values()))  # takes a second
         for entry, vtep in hosts.items():
@@ -200,7 +201,8 @@ class EndpointExchange:
 
     def _may_return(self, owner: str) -> bool:
         """Return whether a member is dead, and its node is still in the cluster."""
-        return (host := self._host(owner)) is not None and host not in self._removed
+        host = self._host(owner)
+        return host is not None and host not in self._removed
 
     def _host(self, owner: str) -> str | None:
         return None if self.gossip is None else self.gossip.failed_host(owner)

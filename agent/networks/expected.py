@@ -73,8 +73,8 @@ class ExpectedEndpoints:
     def with_address(self, network_id: str, ip: str) -> TaskEndpoint | None:
         for endpoints in self._containers.values():
             for endpoint in endpoints:
-                if endpoint.assigned.network.id == network_id and any(
-                    address.partition("/")[0] == ip for address in endpoint.addresses
-                ):
+                if endpoint.assigned.network.id != network_id:
+                    continue
+                if any(address.partition("/")[0] == ip for address in endpoint.addresses):
                     return endpoint
         return None

@@ -27,8 +27,7 @@ import structlog
 
 from agent.networks.attachment import Attachment, NetnsOwner
 from agent.policy.gate import LOOKUPS
-from agent.ports import allowlist_filter as client_filter
-from agent.ports import held_ports
+from agent.ports import allowlist_filter, held_ports
 from swarm.api import codec
 from swarm.errors import HostError, SwarmError
 from swarm.model import Network
@@ -60,7 +59,7 @@ class NetworkFiles:
         self.policies = run_dir / "policies"
         self.lookups = run_dir / LOOKUPS
         self.service_names = run_dir / "service-names"
-        self._of_ports = [run_dir / name for name in (*client_filter.FILES, held_ports.MARKER)]
+        self._port_files = [run_dir / name for name in (*allowlist_filter.FILES, held_ports.MARKER)]
 
     def prepare(self) -> None:
         for path in (self._attachments, self._networks, self._memory):
@@ -69,7 +68,7 @@ class NetworkFiles:
     def wipe(self) -> None:
         for path in (self._attachments, self._networks, self._memory):
             shutil.rmtree(path, ignore_errors=True)
-        for path in (self.policies, self.lookups, self.service_names, *self._of_ports):
+        for path in (self.policies, self.lookups, self.service_names, *self._port_files):
             path.unlink(missing_ok=True)
 
     def save_attachment(self, attachment: Attachment) -> None:
@@ -115,11 +114,15 @@ class NetworkFiles:
 
 
 def _read_attachment(path: Path) -> Attachment:
-    attachment = from_json(Attachment, record := read_json(path))
-    owner = NetnsOwner.OTHER if record.get("foreign") else NetnsOwner.AGENT
-    return dataclasses.replace(
-        attachment, owner=NetnsOwner.DOCKER if record.get("engine") else owner
-    )
+    record = read_json(path)
+    attachment = from_json(Attachment, record)
+    if record.get("engine"):
+        owner = NetnsOwner.DOCKER
+    elif record.get("foreign"):
+        owner = NetnsOwner.OTHER
+    else:
+        owner = NetnsOwner.AGENT
+    return dataclasses.replace(attachment, owner=owner)
 
 
 class CachedEntry(NamedTuple):

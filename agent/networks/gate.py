@@ -38,7 +38,8 @@ class NetworksGate:
     @contextlib.contextmanager
     def open(self, networks: Networks) -> Iterator[None]:
         """Make ``networks`` available to callers for the duration of the block."""
-        self.current, self._deadline = networks, None
+        self.current = networks
+        self._deadline = None
         self._opened.set()
         try:
             yield

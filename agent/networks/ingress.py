@@ -52,7 +52,9 @@ class Ingress:
     def assigned(self) -> NetworkAttachment | None:
         """The ingress network and this node's addresses on it."""
         attachments = () if self.node is None else self.node.attachments
-        return next((a for a in attachments if a.network.spec.ingress and a.addresses), None)
+        return next(
+            (entry for entry in attachments if entry.network.spec.ingress and entry.addresses), None
+        )
 
     @property
     def vips(self) -> list[tuple[str, IPAddress]]:
@@ -65,7 +67,8 @@ class Ingress:
     async def update(self) -> None:
         """Join, leave or switch the ingress network to match the node object."""
         async with self._lock:
-            old, new = self._joined, self.assigned
+            old = self._joined
+            new = self.assigned
             if old and new and (old.network.id, old.addresses) == (new.network.id, new.addresses):
                 return
             self.error = ""
@@ -87,7 +90,8 @@ class Ingress:
         self.publish()
 
     async def _leave(self, assigned: NetworkAttachment) -> None:
-        if (record := self._mesh.peer_record()) is not None:
+        record = self._mesh.peer_record()
+        if record is not None:
             network_id, key, _ = record
             self._exchange.delete(PEER_TABLE, network_id, key)
         self._joined = None
@@ -100,5 +104,6 @@ class Ingress:
 
     def publish(self) -> None:
         """Publish this node's address on the ingress network."""
-        if (record := self._mesh.peer_record()) is not None:
+        record = self._mesh.peer_record()
+        if record is not None:
             self._exchange.put(PEER_TABLE, *record)

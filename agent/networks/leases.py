@@ -43,7 +43,8 @@ class Leases:
         Raises:
             SwarmError: see :meth:`Allocations.allocate`.
         """
-        if (preferred := self._preferred.pop(network_id, ())) and not addresses:
+        preferred = self._preferred.pop(network_id, ())
+        if preferred and not addresses:
             await self._allocations.wait_released(RELEASE_SECONDS)
             with contextlib.suppress(SwarmError):
                 return await self.obtain(network_id, preferred)

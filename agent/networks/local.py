@@ -62,8 +62,12 @@ class LocalNetworks:
         files: NetworkFiles,
         node: Node | None,
     ) -> None:
-        self.vtep, self._dataplane, self._names = vtep, dataplane, names
-        self.balancer, self.mesh, self.files = balancer, mesh, files
+        self.vtep = vtep
+        self._dataplane = dataplane
+        self._names = names
+        self.balancer = balancer
+        self.mesh = mesh
+        self.files = files
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.by_id: dict[str, LocalNetwork] = {}
         self.restored = asyncio.Event()
@@ -164,9 +168,12 @@ class LocalNetworks:
         self._names.set_network(local.id, local.name, ingress=network.spec.ingress)
         records.follow(self._names, local.endpoints)
         self.balancer.follow(local.endpoints)
-        local.endpoints.watch_members(
-            lambda _: self.updates.set() if local.remote.changed else None
-        )
+
+        def members_changed(_: object) -> None:
+            if local.remote.changed:
+                self.updates.set()
+
+        local.endpoints.watch_members(members_changed)
         if not network.spec.ingress:
             self.service_names.add_network(network.id)
         return local
@@ -192,7 +199,8 @@ class LocalNetworks:
         Those that it refuses stay in ``remote.changed``.
         """
         remote = network.remote
-        changes, remote.changed = {ip: remote.get(ip) for ip in remote.changed}, set()
+        changes = {ip: remote.get(ip) for ip in remote.changed}
+        remote.changed = set()
         if not changes:
             return
         await self.policy.try_apply(network.id)  # a server with a route but no rules is refused
@@ -249,22 +257,28 @@ class LocalNetworks:
         """Apply the saved state to the kernel, and return the ids of unrecoverable endpoints."""
         networks = tuple(self.by_id.values())
         vips = {network.id: self.balancer.vips(network.id) for network in networks}
+        all_vips = list(self.ingress.vips)
+        routes = []
+        for network in networks:
+            all_vips += [(network.id, vip) for vip in vips[network.id]]
+            routes += [(network.id, target, via) for target, via in network.choose_routes().items()]
         report = await self._dataplane.reconcile(
             WantedState(
                 networks=tuple(network.overlay for network in networks),
                 endpoints=tuple(attachment.local_endpoint() for attachment in self.attachments()),
                 peers=tuple(endpoint for network in networks for endpoint in network.remote),
-                vips=(
-                    *self.ingress.vips,
-                    *((network_id, vip) for network_id in vips for vip in vips[network_id]),
-                ),
-                routes=tuple(
-                    (net.id, *route) for net in networks for route in net.choose_routes().items()
-                ),
+                vips=tuple(all_vips),
+                routes=tuple(routes),
             )
         )
-        counts = {k: len(getattr(report, k)) for k in ("adopted", "attached", "gone", "removed")}
-        log.info("dataplane.reconciled", operations=report.operations, **counts)
+        log.info(
+            "dataplane.reconciled",
+            operations=report.operations,
+            adopted=len(report.adopted),
+            attached=len(report.attached),
+            gone=len(report.gone),
+            removed=len(report.removed),
+        )
         for network in networks:
             network.remote.changed.clear()
             self.balancer.add_network(network.id, vips[network.id])
@@ -282,8 +296,10 @@ class LocalNetworks:
         return sorted(selected, key=attrgetter("order"))
 
     def attachment(self, endpoint_id: str) -> Attachment | None:
-        matches = (network.attachments.get(endpoint_id) for network in self.by_id.values())
-        return next(filter(None, matches), None)
+        for network in self.by_id.values():
+            if endpoint_id in network.attachments:
+                return network.attachments[endpoint_id]
+        return None
 
     def in_use(self) -> list[LocalNetwork]:
         return list(self.by_id.values())
@@ -305,7 +321,8 @@ class LocalNetworks:
     def explain(self, client: Attachment, address: IPAddress, port: int) -> PolicyFacts | None:
         """Return the policy's verdict on a connection from a container; None if there is none."""
         for attachment in (client, *self.attachments(client.container_id)):
-            network, ips = self.by_id[attachment.network_id], attachment.ips
+            network = self.by_id[attachment.network_id]
+            ips = attachment.ips
             routed = any(address in prefix for prefix in network.routes.current)
             if routed or network.overlay.subnet_of(address):
                 source = next((ip for ip in ips if ip.version == address.version), ips[0])
