@@ -1,4 +1,4 @@
-"""One overlay network on this node."""
+"""The state of one overlay network on this node."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ ENCRYPTED_OPTION: Final = "encrypted"
 L2_OPTION: Final = "overswarm.l2"
 
 OWN_CLAIMS: Final = "own_claims"
-"""Table of this node's claims in the gossip cache. If a restarted agent made them anew, they would be the newest."""
+"""Name of the gossip cache table that stores this node's claims to floating addresses.
+
+Without it, a restarted agent would make new claims, which would win over those of other nodes.
+"""
 
 log = structlog.get_logger(component="networks")
 
@@ -46,13 +49,14 @@ class LocalNetwork:
     It writes its own endpoints and the gossip entries of other nodes into the endpoint table.
 
     Attributes:
-        network: as the manager described it.
-        overlay: the same for the data plane; see :func:`overlay_network` for the errors.
+        network: the network object from the managers.
+        overlay: the data plane's view of the network. See :func:`overlay_network` for errors.
         attachments: the endpoints on this node by id.
-        endpoints: those of all nodes; ``remote`` is a part of it.
-        routes: who holds its floating addresses and gateways' prefixes; calls ``routes_changed``.
+        endpoints: the endpoint table for all nodes, which includes ``remote``.
+        routes: the holders of floating addresses and gateway prefixes. Calls ``routes_changed``.
         ingress: this node stays on the network even without endpoints.
-        awaited: the number of starting containers that keep it on this node until they have their endpoints.
+        awaited: the number of starting containers that keep it on this node until they have their
+            endpoints.
     """
 
     def __init__(
@@ -82,21 +86,21 @@ class LocalNetwork:
         return self.network.spec.annotations.name
 
     def record(self, key: str) -> EndpointRecord | None:
-        """Return what an endpoint is called."""
+        """Return the record with an endpoint's names, or None if it is unknown."""
         endpoint = self.endpoints.rows.get(key)
         return None if endpoint is None else endpoint.record
 
     def is_silent(self, key: str) -> bool:
-        """Tell whether a remote endpoint is only known from a node that does not respond."""
+        """Return whether a remote endpoint is only known from a node that does not respond."""
         endpoint = self.endpoints.rows.get(key)
         return self.remote.is_stale(key) if endpoint is None else endpoint.silent
 
     def owner(self, key: str) -> str:
-        """Return the name of the gossip member that has a remote endpoint."""
+        """Return the name of the gossip member that published a remote endpoint."""
         return self.cache.entries[PEER_TABLE, key].owner
 
     def has_backend(self, service_id: str, *, besides: Attachment, in_slot: bool = False) -> bool:
-        """Tell whether a service has a serving endpoint on this network other than the given one."""
+        """Return whether a service has a serving endpoint here other than ``besides``."""
         own = addresses_by_key(besides)
         rows = self.endpoints.rows.items()
         records = (each.record for key, each in rows if key not in own and not each.silent)
@@ -107,18 +111,21 @@ class LocalNetwork:
         )
 
     def choose_routes(self) -> dict[IPNetwork, IPAddress]:
-        """Return the current routes through containers, and enter the holders of floating addresses in the table."""
+        """Return the current routes through containers.
+
+        This also records the holders of floating addresses in the endpoint table.
+        """
         routes = self.routes.current
         single = {to.network_address: via for to, via in routes.items() if to.num_addresses == 1}
         self.endpoints.set_holders({k: v for k, v in single.items() if self.overlay.subnet_of(k)})
         return routes
 
     def is_outdated_by(self, network: Network) -> bool:
-        """Tell whether a manager's description of this network is newer than the one in use."""
+        """Return whether ``network`` is a newer version than the one in use."""
         return network.meta.version.index > self.network.meta.version.index
 
     def update(self, network: Network, overlay: OverlayNetwork) -> None:
-        """Use a newer description, and the entries of other nodes that only make sense with it."""
+        """Switch to a newer network object, and retry the gossip entries rejected so far."""
         self.network, self.overlay = network, overlay
         self.endpoints.set_network(overlay)
         for (table, key), entry in self.cache.entries.items():
@@ -138,7 +145,7 @@ class LocalNetwork:
         self.endpoints.put_local(attachment.ips, None)
 
     def announce(self, attachment: Attachment) -> None:
-        """Make an endpoint known on this node, or what has changed about it."""
+        """Add or update a local endpoint in this node's endpoint table."""
         self.routes.put_local(attachment)
         for key, record in endpoint_records(attachment).items():
             self.endpoints.put(key, record, local=True)
@@ -149,7 +156,7 @@ class LocalNetwork:
         self.routes.remove_local(attachment)
 
     def save_claim(self, key: str, claim: Claim | None) -> None:
-        """Keep a claim of this node for the next agent; None removes it."""
+        """Persist this node's claim to a floating address, or delete it if ``claim`` is None."""
         if claim is None:
             self.cache.remove(OWN_CLAIMS, key)
         else:
@@ -158,7 +165,7 @@ class LocalNetwork:
     # -- gossip entries of other nodes ---------------------------------------------------------
 
     def restore_entries(self) -> None:
-        """Apply the entries that an earlier agent received; any other record takes precedence."""
+        """Apply the gossip entries that a previous agent cached. Fresh records take precedence."""
         self.cache.load()
         for (table, key), entry in self.cache.entries.items():
             self._apply(table, key, entry.value)
@@ -179,7 +186,7 @@ class LocalNetwork:
         self._discard(table, key)
 
     def mark_stale(self, table: str, key: str) -> None:
-        """Prefer any other endpoint, because the node that wrote this entry is dead."""
+        """Mark a dead node's gossip entry as stale, so that other entries take precedence."""
         if table == PEER_TABLE:
             self.endpoints.mark_peer_stale(key)
         elif table == CLAIM_TABLE:
@@ -209,12 +216,15 @@ class LocalNetwork:
 
 
 def is_overlay(network: Network) -> bool:
-    """Tell whether a network spans nodes. The others, such as ``host`` or a macvlan, belong to each node's engine."""
+    """Return whether a network spans nodes.
+
+    The others, such as ``host`` or a macvlan, belong to each node's engine.
+    """
     return network.driver_state is None or network.driver_state.name in {"", DRIVER}
 
 
 def overlay_network(network: Network, underlay_version: int = 4) -> OverlayNetwork:
-    """Translate a network of the managers for the data plane.
+    """Convert a manager's network object into the data plane's representation.
 
     Args:
         network: allocated, with ``driver_state`` and ``ipam``.
@@ -246,7 +256,8 @@ def overlay_network(network: Network, underlay_version: int = 4) -> OverlayNetwo
                 raise InvalidArgumentError(f"network {name} has fewer VNIs than IPv4 subnets")
             vni = vnis.pop(0) if cidr.version == 4 else None
             subnets.append(OverlaySubnet(cidr=cidr, gateway=gateway, vni=vni))
-        # The option is the MTU of the underlay. Docker engines always subtract the overhead of IPv4.
+        # The option is the MTU of the underlay. Docker engines always subtract the overhead of
+        # IPv4.
         mtu = int(state.options.get(MTU_OPTION) or 0)
         if mtu > 0:
             mtu = min(overlay_mtu(mtu, version, encrypted) for version in (4, underlay_version))

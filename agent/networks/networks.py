@@ -45,7 +45,7 @@ log = structlog.get_logger(component="networks")
 def _operation(
     method: Callable[Concatenate[Networks, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Networks, P], Coroutine[Any, Any, T]]:
-    """Let a method run to its end even if its caller is cancelled."""
+    """Decorate a method so that it runs to completion even if its caller is cancelled."""
 
     async def run(self: Networks, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return await self._operations.run(method(self, *args, **kwargs))
@@ -54,11 +54,11 @@ def _operation(
 
 
 class Networks:
-    """Connects the containers of this node. Every change holds the container's lock.
+    """Attaches and detaches this node's containers. Every change holds the container's lock.
 
     Attributes:
-        local: the networks that they are on.
-        availability: of this node; only an active one accepts new standalone containers.
+        local: the networks on this node.
+        availability: the node's availability. Only active nodes accept standalone containers.
         changes: notified whenever an endpoint on this node is saved or removed.
     """
 
@@ -90,7 +90,7 @@ class Networks:
 
     @_operation
     async def attach(self, request: AttachRequest) -> Attachment:
-        """Connect a container to a network; it can be reached, also by name, when this returns.
+        """Connect a container to a network. It is reachable by address and name on return.
 
         Raises:
             NotFoundError: no such network, or the network namespace is gone.
@@ -147,7 +147,7 @@ class Networks:
 
     @_operation
     async def attach_leased(self, request: AttachRequest, lease_id: str) -> Attachment:
-        """Connect a container of an engine, which already has the addresses of a lease.
+        """Connect an engine's container, using the addresses of an existing lease.
 
         Raises:
             SwarmError: see :meth:`attach`; the lease stays.
@@ -166,7 +166,8 @@ class Networks:
     ) -> Attachment:
         """Connect a service task to a network; the manager has allocated its addresses already.
 
-        The endpoint is not announced before :meth:`set_stage`. If it exists already, it is returned.
+        The endpoint is not announced before :meth:`set_stage`. If it exists already, it is
+        returned.
 
         Raises:
             SwarmError: see :meth:`attach`.
@@ -178,7 +179,10 @@ class Networks:
             return await self._connect(request, task_id, assigned)
 
     async def attach_expected(self, container_id: str) -> None:
-        """Connect the endpoints of a starting task that bypass its engine, once the engine has connected the others."""
+        """Connect the endpoints of a starting task that its engine does not manage.
+
+        Nothing happens until the engine has connected at least one other endpoint.
+        """
         expected = self.expected.of_container(container_id)
         connected = self.attachments(container_id)
         for task in expected:
@@ -255,13 +259,16 @@ class Networks:
         self.changes.notify()
 
     def _announce(self, attachment: Attachment) -> None:
-        """Make an endpoint, or a change of it, known on this node and on others."""
+        """Announce a new or changed endpoint locally and through gossip."""
         self.local.by_id[attachment.network_id].announce(attachment)
         self.local.exchange.publish(attachment)
 
     @contextmanager
     def preparing(self, networks: Iterable[Network]) -> Iterator[None]:
-        """Create networks while an engine starts a container in the block, so that they are ready when it connects it."""
+        """Create networks in the background, and keep them for the duration of the block.
+
+        They are then ready by the time an engine connects the container that it is starting.
+        """
         ended = asyncio.Event()
         for network in networks:
             self._operations.start(self.local.keep(network, ended))
@@ -274,7 +281,7 @@ class Networks:
 
     @_operation
     async def change(self, /, endpoint_id: str, **changes: Any) -> None:
-        """Change the record of an engine's endpoint: names, labels, or where its interface is.
+        """Update the names, labels or interface location of an engine's endpoint.
 
         Raises:
             HostError: the interface cannot be configured.
@@ -292,7 +299,7 @@ class Networks:
             self._announce(changed)
 
     async def publish(self, container_id: str, ports: Sequence[str]) -> None:
-        """Publish ports of a task on this host, unless that is done.
+        """Publish a task's ports on this host, unless they are already published.
 
         Raises:
             PreconditionError: it has no outbound interface.
@@ -322,9 +329,10 @@ class Networks:
             await self._dns.update(container_id)
 
     def set_stage(self, container_id: str, stage: Stage, *, ipv4_only: bool = False) -> None:
-        """Announce that a service task serves, or that it accepts no new connections.
+        """Set and announce a service task's lifecycle stage, such as serving or draining.
 
-        ``ipv4_only`` says that its command does not listen on IPv6. On IPv6 hosts, the agent then relays those clients.
+        ``ipv4_only`` means that its command does not listen on IPv6. On IPv6 hosts, the agent then
+        relays IPv6 clients.
         """
         for attachment in self.attachments(container_id):
             if attachment.service is not None and attachment.service.stage is not stage:
@@ -336,7 +344,7 @@ class Networks:
                 self._announce(changed)
 
     def set_balancing(self, container_id: str, options: Balancing) -> None:
-        """Announce how connections are distributed to a service task from now on."""
+        """Set and announce a service task's load-balancing options."""
         for attachment in self.attachments(container_id):
             if attachment.service is None:
                 continue
@@ -352,7 +360,10 @@ class Networks:
                 self._announce(changed)
 
     def announce_names(self, container_id: str) -> None:
-        """Give a healthy task its names although it does not listen yet. Only load balancers wait for that."""
+        """Announce the DNS names of a healthy task before it is listening.
+
+        Load balancers still wait until it listens.
+        """
         attachments = self.attachments(container_id)
         services = [(own, own.service) for own in attachments if own.service is not None]
         if not any(service.virtual_ips or service.ports for _, service in services):
@@ -392,20 +403,26 @@ class Networks:
 
     @_operation
     async def detach_interface(self, container_id: str, interface: str) -> None:
-        """Disconnect one interface of a container, even during its attach. A missing one is ignored."""
+        """Disconnect one interface of a container, if it exists.
+
+        An attach in progress is completed first.
+        """
         async with self.lock(container_id):
             for attachment in self.attachments(container_id):
                 if attachment.interface == interface:
                     await self.detach_locked(attachment)
 
     async def detach_container(self, container_id: str) -> None:
-        """Disconnect a container from all networks, the last one first."""
+        """Disconnect a container from all networks, in reverse order of attachment."""
         await self.detach_all(self.attachments(container_id))
 
     async def detach_vanished(self) -> None:
-        """Detach namespaces that other programs have removed. Docker's are compared with its list.
+        """Detach the endpoints whose namespace another program has removed.
 
-        The kernel sends no notification, because a container's DNS server keeps its namespace alive.
+        Docker's containers are skipped, because they are checked against the engine's list.
+
+        The kernel sends no notification, because a container's DNS server keeps its namespace
+        alive.
         """
         others = [other for other in self.attachments() if other.owner is NetnsOwner.OTHER]
         gone = (other for other in others if not netns_exists(other.netns))
@@ -434,7 +451,7 @@ class Networks:
             await self.detach_locked(rest[0])
 
     async def _disconnect(self, network: LocalNetwork, attachment: Attachment) -> None:
-        """Undo :meth:`_connect`, however far it came."""
+        """Undo a complete or partial :meth:`_connect`."""
         self.local.exchange.withdraw(attachment)  # first, so that other nodes stop sending packets
         network.withdraw(attachment)
         self._ports.withdraw(attachment.endpoint_id)
@@ -451,7 +468,7 @@ class Networks:
 
     @property
     def error(self) -> str:
-        """What does not work, for the user."""
+        """A message that lists all current networking errors, or "" if there are none."""
         ports = {self._lost_ports.get(attachment.endpoint_id) for attachment in self.attachments()}
         return "; ".join(
             filter(
@@ -469,12 +486,12 @@ class Networks:
         return self.local.attachments(container_id)
 
     def task_container(self, task_id: str) -> str:
-        """Return the id under which a task's endpoints are known; empty if it has none."""
+        """Return the container id of a task's endpoints, or "" if it has none."""
         attachments = (own for local in self.local.in_use() for own in local.attachments.values())
         return next((own.container_id for own in attachments if own.attachment_id == task_id), "")
 
     def has_other_backends(self, container_id: str, *, in_slot: bool = False) -> bool:
-        """Tell whether another task of a container's service, or of its slot, accepts connections."""
+        """Return whether another task of a container's service (or slot) accepts connections."""
         return any(
             self.local.by_id[own.network_id].has_backend(
                 own.service.service_id, besides=own, in_slot=in_slot

@@ -1,4 +1,4 @@
-"""Operations that run to completion, even if their caller is cancelled because a client disconnected."""
+"""Runs network changes to completion, even if the requesting client disconnects."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ log = structlog.get_logger(component="networks")
 
 
 class Operations:
-    """Starts operations in a task group.
+    """Runs coroutines in a task group, shielded from their caller's cancellation.
 
     Attributes:
         group: None before it is open and during shutdown, when no operation can start.
@@ -26,7 +26,7 @@ class Operations:
         self.group: asyncio.TaskGroup | None = None
 
     async def run(self, operation: Coroutine[Any, Any, T]) -> T:
-        """Run an operation and return its result. Raises what it raises."""
+        """Run an operation, and return its result or propagate its exception."""
         if self.group is None:
             operation.close()
             raise PreconditionError("this node's networks are not running")

@@ -1,8 +1,9 @@
-"""The gossip records of an endpoint. Pure.
+"""Builds the gossip records of an endpoint. This module does no I/O.
 
 Each endpoint has a record in two tables: where it is (``overlay_peer_table``) and what it is called
-(``endpoint_table``). A record has a single address, so the IPv6 address of a dual-stack endpoint has
-records of its own, under a second key. To a Docker engine they look like those of another endpoint.
+(``endpoint_table``). A record has a single address, so the IPv6 address of a dual-stack endpoint
+has records of its own, under a second key. To a Docker engine they look like those of another
+endpoint.
 
 Source: libnetwork ``agent.proto``, ``drivers/overlay/overlay.proto``.
 """
@@ -28,7 +29,7 @@ from swarm.settings.balancing import Balancing
 from swarm.util.ip import IPAddress, IPNetwork, parse_interface
 
 SHORT_ID: Final = 12
-"""Digits of the container id that are also a DNS name."""
+"""Length of the short container id, which is also a DNS name."""
 
 
 def addresses_by_key(attachment: Attachment) -> dict[str, str]:
@@ -41,7 +42,7 @@ def addresses_by_key(attachment: Attachment) -> dict[str, str]:
 def peer_records(
     attachment: Attachment, vtep: IPAddress, *, esp_in_udp: bool = False
 ) -> dict[str, PeerRecord]:
-    """Return the records that say where an endpoint is, by key."""
+    """Return the gossip records with an endpoint's location, by key."""
     owner = owner_of(attachment)
     return {
         key: PeerRecord(
@@ -56,7 +57,7 @@ def peer_records(
 
 
 def member_of(attachment: Attachment) -> NetworkMember:
-    """Return an endpoint for this node's network policies."""
+    """Describe a local endpoint as a network member for the policy engine."""
     rules = (attachment.labels or {}).get(policy.OUTBOUND)
     return NetworkMember(
         owner=owner_of(attachment),
@@ -67,15 +68,16 @@ def member_of(attachment: Attachment) -> NetworkMember:
 
 
 def limited_interface(attachments: Iterable[Attachment]) -> str:
-    """Return the outbound interface of the container with these endpoints, if it may have outbound rules."""
+    """Return a container's outbound interface if it may have outbound rules, or else ""."""
     limited = (each for each in attachments if policy.OUTBOUND in (each.labels or ()))
     return next((outbound_name(each.endpoint_id) for each in limited if each.default_route), "")
 
 
 def owner_of(attachment: Attachment) -> Owner:
-    """Return what network policies know about an endpoint.
+    """Return the service or container identity by which policies match an endpoint.
 
-    Of too many labels, the shortest count: images bring long descriptive ones. Invalid rules allow nothing.
+    If there are too many labels, the shortest are kept, because long ones are usually descriptions
+    from the image. Invalid rules allow nothing.
     """
     if attachment.service is not None:
         return Owner(service_id=attachment.service.service_id)
@@ -94,7 +96,10 @@ def owner_of(attachment: Attachment) -> Owner:
 
 
 def endpoint_records(attachment: Attachment) -> dict[str, EndpointRecord]:
-    """Return the records that name an endpoint, by key; none before its container can answer."""
+    """Return the gossip records with an endpoint's names, by key.
+
+    The result is empty until the container is ready.
+    """
     service = attachment.service or ServiceConfig(stage=Stage.SERVING)
     starting = service.stage is Stage.STARTING
     if (starting and not service.early) or attachment.waiting:

@@ -1,4 +1,4 @@
-"""Moves floating addresses and gateways' prefixes: follows the containers, and tells other nodes and the data plane."""
+"""Watches containers for floating addresses, and updates gossip and the data plane's routes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from agent.supervision import RetryLoop
 from swarm.errors import SwarmError
 
 PAUSE: Final = 0.05
-"""Seconds between two rounds, which limits what a container that keeps changing addresses costs the cluster."""
+"""Minimum interval between route updates, in seconds.
+
+It limits the load caused by a container that keeps changing its addresses.
+"""
 RETRY: Final = 5.0
 
 log = structlog.get_logger(component="networks")
@@ -28,7 +31,7 @@ class RouteKeeper:
     """Keeps the routes through containers up to date, on all networks of this node.
 
     Args:
-        networks: those on this node, by id.
+        networks: the networks on this node, by id.
         exchange: publishes claims.
         apply: passes a network's routes on to the data plane.
     """
@@ -47,13 +50,13 @@ class RouteKeeper:
         self._unread: set[str] = set()
 
     def publish(self) -> None:
-        """Publish all claims through a new gossip node."""
+        """Republish this node's claims to floating addresses after gossip has restarted."""
         for network in self._networks.values():
             for key, claim in network.routes.own.items():
                 self._exchange.put(CLAIM_TABLE, network.id, key, claim.encode())
 
     async def run(self) -> None:
-        """Serve until cancelled; routes stay."""
+        """Update routes until cancelled. They stay in the kernel on exit."""
         try:
             await self.updates.run(self._update_all)
         finally:
@@ -91,7 +94,7 @@ class RouteKeeper:
             self.updates.failed(error, network=network.id)
 
     async def _follow(self, network: LocalNetwork, attachment: Attachment) -> None:
-        """Read the addresses of an endpoint if it is new, or they have changed."""
+        """Update an endpoint's claims if it is new or its interface's addresses have changed."""
         endpoint_id, place = attachment.endpoint_id, (attachment.netns, attachment.interface)
         names, floating = attachment.names, network.routes.options.floating
         if attachment.waiting or not any(address.admits(names) for address in floating):

@@ -1,8 +1,8 @@
-"""Which container holds each floating address of a network, and which is the gateway of each prefix. Pure.
+"""Chooses the holder of each floating address and the gateway of each prefix. Does no I/O.
 
-A container *claims* a floating address while its interface has it. Its node publishes the claim in gossip, and the newest
-claim wins on all nodes. Gateways need no records of their own: all nodes know the names of all endpoints, and choose the
-same one.
+A container *claims* a floating address while its interface has it. Its node publishes the claim in
+gossip, and the newest claim wins on all nodes. Gateways need no records of their own: all nodes
+know the names of all endpoints, and choose the same one.
 """
 
 from __future__ import annotations
@@ -21,7 +21,11 @@ from swarm.settings.network_options import GatewayRoute
 from swarm.util.ip import IPAddress, IPNetwork
 
 CLAIM_TABLE: Final = "overswarm_claim_table"
-"""Gossip table of claims. A key is that of the holder's peer record, ``@`` and the address; the value is the claim's time."""
+"""Name of the gossip table of claims to floating addresses.
+
+A key is ``HOLDER@ADDRESS``, where HOLDER is the key of the holder's peer record. The value is the
+claim's time.
+"""
 
 _TIME_BYTES: Final = 8
 _LATEST: Final = (1 << 8 * _TIME_BYTES) - 1
@@ -29,11 +33,12 @@ _LATEST: Final = (1 << 8 * _TIME_BYTES) - 1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Claim:
-    """A container has a floating address on its interface.
+    """An announcement that a container has a floating address on its interface.
 
     Attributes:
         holder: key of the container's peer record.
-        time: nanoseconds since the epoch, but always later than the claims that its node knew: clocks may differ.
+        time: nanoseconds since the epoch, but always later than the claims that its node knew:
+            clocks may differ.
         stale: its node is dead.
     """
 
@@ -69,7 +74,7 @@ def decode_claim_untrusted(key: str, value: bytes) -> Claim:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Gateway:
-    """An endpoint with a name that a route refers to."""
+    """An endpoint that can be a gateway, because a route refers to one of its names."""
 
     ip: IPAddress
     names: frozenset[str]
@@ -81,7 +86,7 @@ class Routes:
     """The floating addresses and gateways of one network.
 
     Args:
-        endpoints: of the network, which are watched.
+        endpoints: the network's endpoint table, which is watched for changes.
         changed: called when :attr:`current` or :attr:`local` may have changed.
 
     Attributes:
@@ -107,7 +112,7 @@ class Routes:
 
     @property
     def current(self) -> dict[IPNetwork, IPAddress]:
-        """For each floating address and prefix that has a holder, the holder's own address."""
+        """A mapping from each held floating address or prefix to its holder's own address."""
         floating = {claim.address: ip for claim, ip in sorted(self._claims(), key=_precedence)}
         found = {host_network(address): ip for address, ip in floating.items()}
         for route in self.options.routes:
@@ -129,14 +134,14 @@ class Routes:
                 yield claim, ip
 
     def _address_of(self, key: str) -> IPAddress | None:
-        """Return an endpoint's address, unless it leads to another container by now."""
+        """Return an endpoint's address, or None if another container now has that address."""
         endpoint = self._remote.by_key.get(key)
         if endpoint is not None and self._remote.get(endpoint.ip) is endpoint:
             return endpoint.ip
         return self._addresses.get(key)
 
     def _gateway(self, route: GatewayRoute) -> IPAddress | None:
-        """Choose one gateway, so that both directions of a connection pass the same."""
+        """Choose a route's gateway deterministically, so that all nodes use the same one."""
         ranks = [
             (each.stale, each.draining, each.ip)
             for key, each in self._gateways.items()
@@ -172,12 +177,12 @@ class Routes:
         added: Collection[IPAddress],
         now: int,
     ) -> None:
-        """Make a local endpoint's claims match its interface.
+        """Update a local endpoint's claims to match the addresses on its interface.
 
         Args:
             attachment: the endpoint.
             present: the addresses of its interface.
-            added: those that it has just configured, maybe not for the first time.
+            added: the addresses that were just added or re-added.
             now: nanoseconds since the epoch.
         """
         names = attachment.names
@@ -222,13 +227,13 @@ class Routes:
             self._touch()
 
     def mark_stale(self, key: str) -> None:
-        """Prefer any other claim to one of a dead node."""
+        """Mark a dead node's claim as stale, so that any other claim takes precedence."""
         if key in self._others:
             self._others[key] = replace(self._others[key], stale=True)
             self._touch()
 
     def _endpoint_changed(self, key: str, endpoint: Endpoint | None) -> None:
-        """Note the names of an endpoint on any node."""
+        """Update the gateway candidates after a local or remote endpoint has changed."""
         if endpoint is None or not self._names:
             self._remove_gateway(key)
             return
@@ -243,14 +248,17 @@ class Routes:
         self._touch()
 
     def _remove_gateway(self, key: str) -> None:
-        """Forget the names of an endpoint. That of a dead node may still run, and stays the last resort."""
+        """Remove a gateway candidate.
+
+        One on a dead node may still be running, so it is kept as a last resort.
+        """
         gateway = self._gateways.get(key)
         if gateway is not None and not (gateway.stale and key in self._remote.by_key):
             del self._gateways[key]
             self._touch()
 
     def _peer_changed(self, key: str) -> None:
-        """Note that a remote endpoint has appeared, moved or gone."""
+        """Handle a remote endpoint that was added, moved or removed."""
         if key in self._gateways and self._gateways[key].stale and key not in self._remote.by_key:
             del self._gateways[key]
         self._touch()

@@ -1,4 +1,4 @@
-"""The names and the outbound rules that the last agent knew, for :mod:`agent.dns_standby`."""
+"""Loads the DNS names and outbound rules saved by the agent, for :mod:`agent.dns_standby`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ from swarm.settings.policy import Mode
 
 
 class Saved(NamedTuple):
-    """``interfaces`` has the outbound interfaces of containers with outbound rules, by container id."""
+    """The state that the standby DNS server needs while no agent is running.
+
+    ``interfaces`` maps the id of each container with outbound rules to its outbound interface.
+    """
 
     names: NameTable
     gate: NameGate
@@ -30,7 +33,10 @@ class Saved(NamedTuple):
 
 
 def saved_names(run_dir: Path) -> Saved:
-    """Read them from the run directory. Nothing is changed there, because the next agent may be starting."""
+    """Load the DNS names and outbound rules from the run directory.
+
+    Nothing is written there, because the next agent may be starting.
+    """
     files, names = NetworkFiles(run_dir, tidy=False), NameTable()
     attachments, directory = files.attachments(), Directory(files.policies)
     directory.load()

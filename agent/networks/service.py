@@ -1,4 +1,4 @@
-"""Builds and runs the parts of this package, and takes over from an earlier agent."""
+"""Builds and runs the networking components, and adopts a previous agent's endpoints."""
 
 from __future__ import annotations
 
@@ -35,13 +35,16 @@ from swarm.util.ip import IPAddress
 NAMESPACE_CHECK: Final = 60.0
 """Seconds between checks for namespaces that other programs removed without detaching them."""
 RESOLV_CONF_POLL: Final = 1.0
-"""Seconds. The file is often a link to one that is replaced, which inotify does not follow."""
+"""Polling interval for the host's resolv.conf, in seconds.
+
+The file is often a symlink whose target is replaced, which inotify does not follow.
+"""
 
 log = structlog.get_logger(component="networks")
 
 
 class NetworkService:
-    """The networks of this node, from the start of the agent until it stops or leaves the cluster.
+    """Runs this node's networks until the agent stops or leaves the cluster.
 
     Args:
         vtep: this node's tunnel address.
@@ -50,7 +53,7 @@ class NetworkService:
         dns: the DNS service, which must be ready.
         run_dir: holds the state that a restarted agent takes over.
         node: this node's object as last received from a manager.
-        keeper: holds published ports between two daemons.
+        keeper: keeps published ports open while the daemon restarts.
     """
 
     def __init__(
@@ -89,7 +92,7 @@ class NetworkService:
         self._parts = (balancer, local.policy, ports, mesh, allocations, local.service_names)
 
     async def run(self) -> None:
-        """Serve until cancelled; endpoints stay connected."""
+        """Run the networks until cancelled. Endpoints stay connected on exit."""
         local = self.networks.local
         async with asyncio.TaskGroup() as group:
             for part in self._parts:
@@ -131,7 +134,7 @@ class NetworkService:
         self._dns.restored()
 
     async def _follow_name_servers(self) -> None:
-        """Pass the host's name servers, which DHCP and VPNs change, on to running containers."""
+        """Propagate changes to the host's name servers (by DHCP or a VPN) to containers."""
         known = name_servers()
         await self.networks.local.restored.wait()
         while True:

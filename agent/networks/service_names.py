@@ -1,7 +1,9 @@
-"""The names of services that have no task. Proxies such as nginx refuse to start if a name is unknown.
+"""Makes the names of services resolve even if they have no tasks.
 
-Gossip knows a service only through its running tasks, so these names come from a manager. They are saved, so that they also
-resolve while the agent restarts.
+Proxies such as nginx refuse to start if a name is unknown.
+
+Gossip knows a service only through its running tasks, so these names come from a manager. They are
+saved, so that they also resolve while the agent restarts.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ class ServiceNames:
         self._names = names
         self._services: dict[str, dict[str, pb.ServiceName]] = {}  # by network and id
         self._changed = asyncio.Event()
-        self._current = asyncio.Event()  # nothing is on its way
+        self._current = asyncio.Event()  # set while no list is expected
         self._current.set()
         self._following = False
 
@@ -59,11 +61,11 @@ class ServiceNames:
             self._put(service)
 
     async def current(self) -> None:
-        """Wait briefly for the names of networks that were just added, if a manager is going to send them."""
+        """Wait briefly for the service names of new networks, if a manager is connected."""
         await wait_for(self._current, FIRST_LIST_SECONDS)
 
     async def run(self) -> None:
-        """Follow the managers until cancelled. Names stay while none answers."""
+        """Receive service names until cancelled. They are kept while no manager is reachable."""
         async with asyncio.TaskGroup() as group:
             while True:
                 self._changed.clear()
@@ -115,7 +117,7 @@ class ServiceNames:
 
 
 def saved(path: Path) -> Sequence[pb.ServiceName]:
-    """Return the names in a file; none if it is missing or damaged."""
+    """Read the saved service names. The result is empty if the file is missing or corrupt."""
     try:
         return pb.WatchServiceNamesResponse.FromString(path.read_bytes()).services
     except (OSError, DecodeError):
@@ -123,7 +125,7 @@ def saved(path: Path) -> Sequence[pb.ServiceName]:
 
 
 def put(names: NameTable, service: pb.ServiceName) -> None:
-    """Enter a service in a name table, or remove one that has neither a name nor an address."""
+    """Add a service to a name table, or remove it if it has neither a name nor an address."""
     key = f"service {service.service_id}"
     names.remove(service.network_id, key)
     try:
