@@ -102,13 +102,14 @@ class LocalNetwork:
     def has_backend(self, service_id: str, *, besides: Attachment, in_slot: bool = False) -> bool:
         """Return whether a service has a serving endpoint here other than ``besides``."""
         own = addresses_by_key(besides)
-        rows = self.endpoints.rows.items()
-        records = (each.record for key, each in rows if key not in own and not each.silent)
         slot = f"{besides.container_name.rpartition('.')[0]}." if in_slot else ""  # SERVICE.SLOT.ID
-        serving = (record for record in records if not record.service_disabled)
-        return any(
-            other.service_id == service_id and other.name.startswith(slot) for other in serving
-        )
+        for key, endpoint in self.endpoints.rows.items():
+            record = endpoint.record
+            if key in own or endpoint.silent or record.service_disabled:
+                continue
+            if record.service_id == service_id and record.name.startswith(slot):
+                return True
+        return False
 
     def choose_routes(self) -> dict[IPNetwork, IPAddress]:
         """Return the current routes through containers.
@@ -116,8 +117,11 @@ class LocalNetwork:
         This also records the holders of floating addresses in the endpoint table.
         """
         routes = self.routes.current
-        single = {to.network_address: via for to, via in routes.items() if to.num_addresses == 1}
-        self.endpoints.set_holders({k: v for k, v in single.items() if self.overlay.subnet_of(k)})
+        holders = {}
+        for target, via in routes.items():
+            if target.num_addresses == 1 and self.overlay.subnet_of(target.network_address):
+                holders[target.network_address] = via
+        self.endpoints.set_holders(holders)
         return routes
 
     def is_outdated_by(self, network: Network) -> bool:
@@ -126,7 +130,8 @@ class LocalNetwork:
 
     def update(self, network: Network, overlay: OverlayNetwork) -> None:
         """Switch to a newer network object, and retry the gossip entries rejected so far."""
-        self.network, self.overlay = network, overlay
+        self.network = network
+        self.overlay = overlay
         self.endpoints.set_network(overlay)
         for (table, key), entry in self.cache.entries.items():
             known = self.remote.by_key if table == PEER_TABLE else self.endpoints.rows
@@ -236,7 +241,8 @@ def overlay_network(network: Network, underlay_version: int = 4) -> OverlayNetwo
 
     Source: libnetwork ``drivers/overlay/ov_network.go``.
     """
-    name, state = network.spec.annotations.name, network.driver_state
+    name = network.spec.annotations.name
+    state = network.driver_state
     if state is None or network.ipam is None:
         raise InvalidArgumentError(f"network {name} is not allocated yet")
     if not is_overlay(network):

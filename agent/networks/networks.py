@@ -309,7 +309,8 @@ class Networks:
             routed = [own for own in self.attachments(container_id) if own.default_route]
             if not routed:
                 raise PreconditionError(
-                    "ports can be published on the host only by a task on a network that is not internal"
+                    "ports can be published on the host only by a task "
+                    "on a network that is not internal"
                 )
             if not routed[0].published:
                 await self._publish_ports(routed[0], ports)
@@ -470,35 +471,35 @@ class Networks:
     def error(self) -> str:
         """A message that lists all current networking errors, or "" if there are none."""
         ports = {self._lost_ports.get(attachment.endpoint_id) for attachment in self.attachments()}
-        return "; ".join(
-            filter(
-                None,
-                (
-                    *ports,
-                    self.clients.updates.error,
-                    *self.local.errors(),
-                    self._dataplane.unrepaired,
-                ),
-            )
-        )
+        errors = [
+            *ports,
+            self.clients.updates.error,
+            *self.local.errors(),
+            self._dataplane.unrepaired,
+        ]
+        return "; ".join(error for error in errors if error)
 
     def attachments(self, container_id: str | None = None) -> list[Attachment]:
         return self.local.attachments(container_id)
 
     def task_container(self, task_id: str) -> str:
         """Return the container id of a task's endpoints, or "" if it has none."""
-        attachments = (own for local in self.local.in_use() for own in local.attachments.values())
-        return next((own.container_id for own in attachments if own.attachment_id == task_id), "")
+        for network in self.local.in_use():
+            for attachment in network.attachments.values():
+                if attachment.attachment_id == task_id:
+                    return attachment.container_id
+        return ""
 
     def has_other_backends(self, container_id: str, *, in_slot: bool = False) -> bool:
         """Return whether another task of a container's service (or slot) accepts connections."""
-        return any(
-            self.local.by_id[own.network_id].has_backend(
-                own.service.service_id, besides=own, in_slot=in_slot
-            )
-            for own in self.attachments(container_id)
-            if own.service is not None and own.service.service_id
-        )
+        for attachment in self.attachments(container_id):
+            service = attachment.service
+            if service is None or not service.service_id:
+                continue
+            network = self.local.by_id[attachment.network_id]
+            if network.has_backend(service.service_id, besides=attachment, in_slot=in_slot):
+                return True
+        return False
 
     async def count_connections(self, container_id: str) -> int:
         """Count the open TCP connections to a container."""

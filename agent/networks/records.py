@@ -69,8 +69,10 @@ def member_of(attachment: Attachment) -> NetworkMember:
 
 def limited_interface(attachments: Iterable[Attachment]) -> str:
     """Return a container's outbound interface if it may have outbound rules, or else ""."""
-    limited = (each for each in attachments if policy.OUTBOUND in (each.labels or ()))
-    return next((outbound_name(each.endpoint_id) for each in limited if each.default_route), "")
+    for attachment in attachments:
+        if attachment.default_route and policy.OUTBOUND in (attachment.labels or ()):
+            return outbound_name(attachment.endpoint_id)
+    return ""
 
 
 def owner_of(attachment: Attachment) -> Owner:
@@ -123,8 +125,8 @@ def endpoint_records(attachment: Attachment) -> dict[str, EndpointRecord]:
             endpoint_ip=str(ip),
             ingress_ports=tuple(ports.pop((), ())),
             restricted_ports=tuple(
-                RestrictedPorts(prefixes=prefixes, ports=tuple(each))
-                for prefixes, each in ports.items()
+                RestrictedPorts(prefixes=prefixes, ports=tuple(configs))
+                for prefixes, configs in ports.items()
             ),
             named_ports=tuple(map(_named_port, service.named_ports)),
             aliases=service.aliases,
@@ -137,11 +139,11 @@ def endpoint_records(attachment: Attachment) -> dict[str, EndpointRecord]:
 
 
 def _by_prefixes(ports: Iterable[str]) -> dict[tuple[IPNetwork, ...], list[PortConfig]]:
-    found: dict[tuple[IPNetwork, ...], list[PortConfig]] = {}
+    grouped: dict[tuple[IPNetwork, ...], list[PortConfig]] = {}
     for text in ports:
         port = port_config(text, PublishMode.INGRESS)
-        found.setdefault(HostPort.parse(text).prefixes, []).append(port)
-    return found
+        grouped.setdefault(HostPort.parse(text).prefixes, []).append(port)
+    return grouped
 
 
 def _named_port(text: str) -> PortConfig:

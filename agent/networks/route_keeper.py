@@ -75,8 +75,10 @@ class RouteKeeper:
 
     async def _update(self, network: LocalNetwork) -> None:
         routes = network.routes
-        routes.outdated, before = False, dict(routes.own)
-        for attachment in tuple(routes.local.values()) if routes.options.floating else ():
+        routes.outdated = False
+        before = dict(routes.own)
+        candidates = tuple(routes.local.values()) if routes.options.floating else ()
+        for attachment in candidates:
             try:
                 await self._follow(network, attachment)
             except SwarmError as error:
@@ -95,8 +97,10 @@ class RouteKeeper:
 
     async def _follow(self, network: LocalNetwork, attachment: Attachment) -> None:
         """Update an endpoint's claims if it is new or its interface's addresses have changed."""
-        endpoint_id, place = attachment.endpoint_id, (attachment.netns, attachment.interface)
-        names, floating = attachment.names, network.routes.options.floating
+        endpoint_id = attachment.endpoint_id
+        place = (attachment.netns, attachment.interface)
+        names = attachment.names
+        floating = network.routes.options.floating
         if attachment.waiting or not any(address.admits(names) for address in floating):
             self._unwatch(endpoint_id)
             network.routes.update_claims(attachment, (), (), 0)
@@ -120,7 +124,8 @@ class RouteKeeper:
 
     def _unwatch(self, endpoint_id: str) -> None:
         self._unread.discard(endpoint_id)
-        if (watch := self._watches.pop(endpoint_id, None)) is not None:
+        watch = self._watches.pop(endpoint_id, None)
+        if watch is not None:
             asyncio.get_running_loop().remove_reader(watch.socket)
             watch.socket.close()
 

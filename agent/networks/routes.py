@@ -114,14 +114,14 @@ class Routes:
     def current(self) -> dict[IPNetwork, IPAddress]:
         """A mapping from each held floating address or prefix to its holder's own address."""
         floating = {claim.address: ip for claim, ip in sorted(self._claims(), key=_precedence)}
-        found = {host_network(address): ip for address, ip in floating.items()}
+        holders = {host_network(address): ip for address, ip in floating.items()}
         for route in self.options.routes:
             via = self._gateway(route) if isinstance(route.via, str) else route.via
             if via is not None and self.options.floating_at(via) is not None:
                 via = floating.get(via)
             if via is not None:
-                found[route.prefix] = via
-        return found
+                holders[route.prefix] = via
+        return holders
 
     def _claims(self) -> Iterator[tuple[Claim, IPAddress]]:
         """Yield the claims whose holder is known, each with the holder's own address."""
@@ -142,14 +142,15 @@ class Routes:
 
     def _gateway(self, route: GatewayRoute) -> IPAddress | None:
         """Choose a route's gateway deterministically, so that all nodes use the same one."""
-        ranks = [
-            (each.stale, each.draining, each.ip)
-            for key, each in self._gateways.items()
-            if route.via in each.names
-            and each.ip.version == route.prefix.version
-            and each.ip == self._address_of(key)
-        ]
-        return min(ranks)[2] if ranks else None
+        ranks = []
+        for key, gateway in self._gateways.items():
+            matches = route.via in gateway.names and gateway.ip.version == route.prefix.version
+            if matches and gateway.ip == self._address_of(key):
+                ranks.append((gateway.stale, gateway.draining, gateway.ip))
+        if not ranks:
+            return None
+        _, _, ip = min(ranks)
+        return ip
 
     def _touch(self) -> None:
         if self._used:
@@ -195,18 +196,21 @@ class Routes:
                 if address not in present or not floating.admits(names):
                     self.own.pop(key, None)
                 elif key not in self.own or address in added:
-                    time = self._after_all(address, now)
+                    time = self._next_claim_time(address, now)
                     self.own[key] = Claim(holder=holder, address=address, time=time)
 
-    def _after_all(self, address: IPAddress, now: int) -> int:
-        claims = (*self.own.values(), *self._others.values())
-        return min(
-            max([now, *(each.time + 1 for each in claims if each.address == address)]), _LATEST
-        )
+    def _next_claim_time(self, address: IPAddress, now: int) -> int:
+        time = now
+        for claim in (*self.own.values(), *self._others.values()):
+            if claim.address == address:
+                time = max(time, claim.time + 1)
+        return min(time, _LATEST)
 
     def drop_orphans(self) -> None:
         """Forget the claims of endpoints that have left this node."""
-        self.own = {key: each for key, each in self.own.items() if each.holder in self._addresses}
+        self.own = {
+            key: claim for key, claim in self.own.items() if claim.holder in self._addresses
+        }
 
     # -- gossip --------------------------------------------------------------------------------
 
@@ -237,11 +241,13 @@ class Routes:
         if endpoint is None or not self._names:
             self._remove_gateway(key)
             return
-        record, stale = endpoint.record, endpoint.silent
+        record = endpoint.record
+        stale = endpoint.silent
         texts = (record.name, record.service_name, *record.aliases, *record.task_aliases)
         names = frozenset(text.lower() for text in texts if text.lower() in self._names)
         if names:
-            ip, draining = ipaddress.ip_address(record.endpoint_ip), record.service_disabled
+            ip = ipaddress.ip_address(record.endpoint_ip)
+            draining = record.service_disabled
             self._gateways[key] = _Gateway(ip=ip, names=names, draining=draining, stale=stale)
         elif self._gateways.pop(key, None) is None:
             return

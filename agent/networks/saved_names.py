@@ -37,8 +37,10 @@ def saved_names(run_dir: Path) -> Saved:
 
     Nothing is written there, because the next agent may be starting.
     """
-    files, names = NetworkFiles(run_dir, tidy=False), NameTable()
-    attachments, directory = files.attachments(), Directory(files.policies)
+    files = NetworkFiles(run_dir, tidy=False)
+    names = NameTable()
+    attachments = files.attachments()
+    directory = Directory(files.policies)
     directory.load()
     limited: Limited = {}
     for network in files.networks():
@@ -58,7 +60,8 @@ def saved_names(run_dir: Path) -> Saved:
         service_names.put(names, service)
     gate = NameGate(files.lookups)
     gate.set_rules({interface: rules for interface, (_, rules) in limited.items()})
-    interfaces = {
-        each.container_id: name for each in attachments if (name := limited_interface([each]))
-    }
+    interfaces = {}
+    for attachment in attachments:
+        if interface := limited_interface([attachment]):
+            interfaces[attachment.container_id] = interface
     return Saved(names, gate, interfaces)

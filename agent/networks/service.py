@@ -71,7 +71,8 @@ class NetworkService:
         self._dns = dns
         self._allocations = allocations = Allocations(session)
         self._operations = operations = Operations()
-        balancer, files = Balancer(dataplane), NetworkFiles(run_dir)
+        balancer = Balancer(dataplane)
+        files = NetworkFiles(run_dir)
         self._held = held = HeldPorts(keeper, run_dir)
         self._clients = clients = ClientFilter(dataplane, run_dir, keeper)
         clients.load(has_networks=bool(files.networks()))
@@ -139,7 +140,8 @@ class NetworkService:
         await self.networks.local.restored.wait()
         while True:
             await next_poll(RESOLV_CONF_POLL)
-            if (servers := name_servers()) not in {known, ()}:  # empty while the file is rewritten
+            servers = name_servers()  # empty while the file is being rewritten
+            if servers and servers != known:
                 known = servers
                 log.info("name_servers.changed", servers=servers)
                 await self._refresh_dns(self.networks.attachments())

@@ -103,14 +103,15 @@ class ServiceNames:
                 self._put(pb.ServiceName(network_id=network_id, service_id=service_id))
 
     def _put(self, service: pb.ServiceName) -> None:
-        if (services := self._services.get(service.network_id)) is not None:
+        services = self._services.get(service.network_id)
+        if services is not None:
             services[service.service_id] = service
             if not (service.name or service.virtual_ips):
                 del services[service.service_id]
             put(self._names, service)
 
     def _save(self) -> None:
-        services = (each for known in self._services.values() for each in known.values())
+        services = (service for known in self._services.values() for service in known.values())
         content = pb.WatchServiceNamesResponse(services=services).SerializeToString()
         with contextlib.suppress(HostError):  # the next agent gets them from a manager
             replace_file(self._path, content)
