@@ -258,8 +258,8 @@ def _dispatch_rules(direction: Direction, prefixes: Mapping[IPNetwork, Profile])
     rules = []
     for prefix, profile in prefixes.items():
         not_a_container = f"{IP[prefix.version]} {server} != @known{prefix.version}"
-        for match in prefix_matches([prefix], server):
-            rules.append(f"{match} {not_a_container} jump {direction.name}-{profile.name}")
+        (match,) = prefix_matches([prefix], server)
+        rules.append(f"{match} {not_a_container} jump {direction.name}-{profile.name}")
     rules += _for_both(f"meta priority set {{ip}} {server} map @servers{{v}} goto {direction.name}")
     return tuple(rules)
 
