@@ -1,16 +1,15 @@
 """Service discovery: the DNS server that every container finds at 127.0.0.11.
 
-- :mod:`agent.dns.service`: ``DnsService`` starts and stops the server of each container.
-- :mod:`agent.dns.redirect`: opens the sockets in the container's network namespace.
-- :mod:`agent.keeper`: keeps them open between two daemons, for :mod:`agent.dns_standby`.
-- :mod:`agent.dns.server`: answers from the name table, and forwards the rest.
-- :mod:`agent.dns.names`: the name table, filled from gossip and from this node's own endpoints.
-- :mod:`agent.dns.records`: converts endpoint records for it.
-- :mod:`agent.dns.messages`: parses queries and writes replies.
-- :mod:`agent.dns.prepared`: repeats replies without parsing, and caches those of other servers.
-- :mod:`agent.dns.forwarder`: queries upstream DNS servers.
-- :mod:`agent.dns.quota`: queues bursts of forwarded queries.
-- :mod:`agent.dns.resolvconf`: the DNS servers of the host.
+- :mod:`agent.dns.service` starts and stops each container's server. Start reading here.
+- :mod:`agent.dns.redirect` opens the sockets in the container's network namespace.
+  :mod:`agent.keeper` keeps them open for :mod:`agent.dns_standby` while the daemon restarts.
+- :mod:`agent.dns.server` answers from the name table, and forwards all other queries.
+- :mod:`agent.dns.names` is the name table, and :mod:`agent.dns.records` fills it from endpoints.
+- :mod:`agent.dns.messages` parses queries and builds replies.
+- :mod:`agent.dns.prepared` caches local and forwarded replies in wire format.
+- :mod:`agent.dns.forwarder` queries upstream DNS servers.
+- :mod:`agent.dns.quota` limits the number of concurrent forwarded queries.
+- :mod:`agent.dns.resolvconf` reads the host's name servers.
 
-More: ``docs/networking/dns.md``.
+See ``docs/networking/dns.md`` for the behaviour that users see.
 """

@@ -1,11 +1,12 @@
 """Forwards queries to upstream DNS servers.
 
-The first server in the configured order that answers decides, as in Docker: a public fallback must
-not overrule a slow internal server. The next one is asked early, so that its reply is at hand.
+As in Docker, replies take precedence in the configured order of the servers, so that a public
+fallback cannot overrule a slow internal server. The next server is queried early, so that its reply
+is ready if needed.
 
-Every query has its own socket, hence a random source port, and a random message id. Only the
-sockets that lead to a container's engine are used again: they take a thread to open, and their
-packets never leave the container.
+Every query has a random message id and its own socket, and so a random source port. Only sockets to
+the DNS server of a container's engine are reused. Opening them requires a thread, and their packets
+never leave the container.
 """
 
 from __future__ import annotations
@@ -33,23 +34,29 @@ from swarm.errors import InvalidArgumentError, SwarmError, UnavailableError, Wir
 from swarm.net.sockets import split_target
 
 MAX_UPSTREAMS: Final = 6
-"""Maximum number of servers per container; resolv.conf(5) allows three."""
+"""Maximum number of upstream DNS servers per container. resolv.conf(5) allows three."""
 MAX_QUERIES: Final = 4096
-"""Maximum number of forwarded queries of all containers at a time; further ones wait."""
+"""Maximum number of concurrent forwarded queries on this node. Further queries wait."""
 HEDGE: Final = 0.4
-"""Seconds without a reply after which the next server is asked as well."""
+"""Seconds without a reply after which the next upstream server is queried in parallel."""
 PATIENCE: Final = 4.0
-"""Seconds after which the reply of a later server is used, although an earlier one is pending."""
+"""Seconds to wait for a preferred upstream server before using a fallback server's reply."""
 DEADLINE: Final = 4.5
-"""Seconds for a whole query; stub resolvers give up after five."""
+"""Overall timeout for a forwarded query, in seconds. Stub resolvers give up after five."""
 MAX_MISSES: Final = 3
-"""Consecutive queries that only a later server has answered, after which a server is down."""
+"""Number of consecutive misses after which an upstream server is considered down.
+
+A miss is a query that only a later server answered.
+"""
 PENALTY: Final = 30.0
-"""Seconds for which no reply waits for a server that is down, unless it answers again."""
+"""Seconds for which an upstream server is considered down, unless it answers again.
+
+Replies from other servers are used without waiting for it.
+"""
 MAX_REMEMBERED: Final = 1024
 """Maximum number of failed servers that are remembered."""
 MAX_IDLE: Final = 24
-"""Maximum number of unused sockets that are kept for a container's engine."""
+"""Maximum number of idle sockets kept for queries to a container engine's DNS server."""
 
 _TRY_NEXT: Final = {SERVFAIL, REFUSED, NOTIMP, FORMERR}
 
@@ -88,7 +95,10 @@ class Upstream:
 
 
 def parse_upstreams(texts: Iterable[str], netns: str) -> tuple[Upstream, ...]:
-    """Parse the servers of the container with a network namespace; raises like :meth:`Upstream.parse`."""
+    """Parse a container's upstream DNS servers.
+
+    Raises the same errors as :meth:`Upstream.parse`.
+    """
     upstreams = []
     for text in texts:
         upstream = Upstream.parse(text.removeprefix(redirect.ON_OVERLAY))
@@ -100,7 +110,8 @@ def parse_upstreams(texts: Iterable[str], netns: str) -> tuple[Upstream, ...]:
 class Channel:
     """A connected UDP socket for one query at a time.
 
-    It stays in the event loop until it is closed, because adding and removing it costs more than a query.
+    It stays in the event loop until it is closed, because adding and removing it costs more than a
+    query.
     """
 
     def __init__(self, sock: socket.socket) -> None:
@@ -111,7 +122,10 @@ class Channel:
         self._loop.add_reader(sock.fileno(), self._receive)
 
     def ask(self, query: Query, identity: bytes) -> asyncio.Future[tuple[bytes, Rcode]]:
-        """Send a query with another id; the result is its reply, or an OSError."""
+        """Send a query with the message id ``identity``, and return a future for the reply.
+
+        Socket errors are reported as OSError.
+        """
         if self._error is not None:
             raise self._error
         self._socket.send(identity + query.data[2:])  # its buffer is empty
@@ -141,11 +155,14 @@ class Channel:
 
 
 Idle = dict[Upstream, list[Channel]]
-"""A container's unused UDP sockets. Its server closes them, because they keep its namespace alive."""
+"""A container's unused UDP sockets.
+
+Its server closes them, because they keep its namespace alive.
+"""
 
 
 class Forwarder:
-    """Forwards the queries of all containers.
+    """Forwards the DNS queries of all containers to their upstream servers.
 
     Args:
         rng: for message ids; must be :class:`random.SystemRandom` except in tests.
@@ -159,7 +176,7 @@ class Forwarder:
         """How many queries a server has missed in a row, and when it missed the last one."""
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.quota = Quota(min(MAX_QUERIES, files // 4))
-        """For the queries of all containers; it leaves descriptors for the rest of the agent."""
+        """The node-wide limit on concurrent queries, which protects the agent's descriptors."""
 
     async def ask(
         self,
@@ -170,7 +187,9 @@ class Forwarder:
         idle: Idle | None = None,
         seconds: float | None = None,
     ) -> bytes:
-        """Return the good reply of the first server that has one, within ``seconds`` if given.
+        """Forward a query, and return the usable reply of the most preferred server.
+
+        ``seconds`` overrides the default timeout.
 
         Raises:
             UnavailableError: no server answered in time, or all of them failed.
@@ -221,7 +240,7 @@ class Forwarder:
     async def _attempt(
         self, query: Query, upstream: Upstream, *, tcp: bool, idle: Idle | None
     ) -> bytes | None:
-        """Return a server's reply; empty if it reports a failure, and None if it is unreachable."""
+        """Query one server. Return its reply, b"" for an error code, or None if unreachable."""
         exchange = _ask_tcp if tcp else partial(_ask_udp, idle=idle if upstream.is_engine else None)
         try:
             reply, code = await exchange(query, upstream, self._rng.randbytes(2))
@@ -317,7 +336,7 @@ async def _connect(upstream: Upstream, kind: socket.SocketKind) -> socket.socket
 
 
 def _check_reply(data: bytes, query: Query, identity: bytes) -> tuple[bytes, Rcode]:
-    """Return a reply with the client's message id, and its response code."""
+    """Validate a reply, and return it with the client's message id, plus its response code."""
     if data[:2] != identity:
         raise WireError("reply to another query")
     reply = query.data[:2] + data[2:]

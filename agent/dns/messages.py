@@ -44,7 +44,7 @@ MAX_OPTIONS: Final = 16
 MAX_OTHER_DATA: Final = 32
 """Maximum size of an additional record's data in a query, except for EDNS and signatures."""
 MAX_ANSWERS: Final = 128
-"""Maximum number of records that :func:`parse_answer_untrusted` reads, and of a cached reply."""
+"""Maximum number of records in a cached reply, or read by :func:`parse_answer_untrusted`."""
 
 HEADER_SIZE: Final = 12
 
@@ -59,12 +59,12 @@ _SRV: Final = struct.Struct(">HHH")  # priority, weight, port; the target follow
 _ADDRESS_SIZES: Final = {dns.rdatatype.A: 4, dns.rdatatype.AAAA: 16}
 _MAX_NAME: Final = 255
 _MAX_POINTER: Final = 0x3FFF
-_OPT_SIZE: Final = 11  # of an EDNS record without options
+_OPT_SIZE: Final = 11  # size of an EDNS record without options
 _PARSER_ERRORS: Final = (dns.exception.DNSException, ValueError, struct.error, IndexError)
 
 
 class BadQueryError(WireError):
-    """An invalid query; ``reply`` has an error code, and is empty if no reply may be sent."""
+    """An invalid DNS query. ``reply`` is the error response, or empty if none may be sent."""
 
     def __init__(self, text: str, reply: bytes = b"") -> None:
         super().__init__(text)
@@ -73,7 +73,7 @@ class BadQueryError(WireError):
 
 @dataclass(kw_only=True)
 class Query:
-    """A valid query.
+    """A validated DNS query.
 
     Attributes:
         data: the message as received.
@@ -87,7 +87,7 @@ class Query:
 
     @cached_property
     def message(self) -> dns.message.Message:
-        """The parsed message, which forwarding rarely needs."""
+        """The parsed message. It is parsed lazily, because forwarding rarely needs it."""
         return dns.message.from_wire(self.data)
 
     @property
@@ -96,7 +96,7 @@ class Query:
 
 
 class Answer(NamedTuple):
-    """What a reply says about the name in its question: the targets of CNAME records and the addresses, with their TTLs."""
+    """The CNAME targets and addresses that a DNS reply gives for a name, with their TTLs."""
 
     name: str
     aliases: tuple[tuple[str, int], ...] = ()
@@ -104,7 +104,7 @@ class Answer(NamedTuple):
 
 
 class RecordSpan(NamedTuple):
-    """A record's type and TTL, and the offsets of its start, its TTL and its end in a message."""
+    """The type and TTL of a resource record, and its byte offsets in a DNS message."""
 
     kind: int
     ttl: int
@@ -149,7 +149,7 @@ def parse_query_untrusted(data: bytes) -> Query:
 
 
 def _check_limits(data: bytes, additionals: int) -> None:
-    """Raise ValueError if a query is slow to parse: each string, name or option takes its time."""
+    """Raise ValueError if a query is too large or complex to parse cheaply."""
     if len(data) > MAX_QUERY:
         raise ValueError("the query is too large")
     end = _name_end(data, HEADER_SIZE) + 4
@@ -177,7 +177,7 @@ def _name_end(data: bytes, start: int) -> int:
 
 
 def _refusal(data: bytes, rcode: dns.rcode.Rcode) -> bytes:
-    """Return a reply to a query that cannot be parsed: only a header."""
+    """Return a header-only error reply to a query that cannot be parsed."""
     identity, flags, *_ = _HEADER.unpack_from(data)
     flags = dns.flags.QR | dns.flags.RA | (flags & _COPIED_FLAGS) | rcode
     return _HEADER.pack(identity, flags, 0, 0, 0, 0)
@@ -210,7 +210,7 @@ def reply_addresses(query: Query, records: Sequence[bytes], limit: int) -> bytes
 
 
 def reply_services(query: Query, records: Sequence[ServiceRecord], ttl: int, limit: int) -> bytes:
-    """Return a reply with as many SRV records as fit, and with the addresses of their targets if there is room.
+    """Return a reply with as many SRV records as fit, plus their addresses if there is room.
 
     Source: RFC 2782, which forbids the compression of targets.
     """
@@ -246,7 +246,10 @@ def _reply(
     additional: Callable[[int], Iterable[bytes]],
     limit: int,
 ) -> bytes:
-    """Return a reply with encoded records; ``additional`` gets the offset of the first answer."""
+    """Build a reply from encoded records.
+
+    ``additional`` is called with the offset of the first answer, and returns additional records.
+    """
     response = _response(query.message)
     flags = response.flags | dns.flags.AA
     renderer: Any = dns.renderer.Renderer(response.id, flags, limit)  # type: ignore[no-untyped-call]
@@ -263,7 +266,7 @@ def _reply(
         write(dns.renderer.ADDITIONAL, list(additional(start)))
     if response.opt:
         renderer.add_opt(response.opt)
-    if not is_complete and limit < MAX_MESSAGE:  # after TCP there is nothing to try
+    if not is_complete and limit < MAX_MESSAGE:  # a TCP client has no larger transport to retry
         renderer.flags |= dns.flags.TC
     renderer.write_header()
     wire: bytes = renderer.get_wire()
@@ -271,7 +274,7 @@ def _reply(
 
 
 def reply_pointer(query: Query, target: str, ttl: int, limit: int) -> bytes:
-    """Return a reply with one PTR record; without it if ``target`` is not a valid domain name."""
+    """Return a reply with one PTR record, or an empty one if ``target`` is not a valid name."""
     response = _response(query.message)
     response.flags |= dns.flags.AA
     try:
@@ -302,7 +305,10 @@ def parse_reply_untrusted(data: bytes, query: Query) -> dns.rcode.Rcode:
 
 
 def parse_answer_untrusted(data: bytes, query: Query) -> Answer:
-    """Follow the CNAME records in a server's reply. Records of unrelated names do not count, nor does anything after damage."""
+    """Extract the CNAME chain and the addresses from an upstream server's reply.
+
+    Records of unrelated names are ignored, and parsing stops at the first malformed record.
+    """
     targets: dict[dns.name.Name, tuple[dns.name.Name, int]] = {}
     addresses: list[tuple[dns.name.Name, IPAddress, int]] = []
     name = dns.name.root
@@ -330,9 +336,9 @@ def parse_answer_untrusted(data: bytes, query: Query) -> Answer:
 
 
 def positive_records_untrusted(data: bytes, query: Query) -> list[RecordSpan]:
-    """Locate the records of a complete reply that has the requested type; otherwise return none.
+    """Return the positions of the records in a cacheable reply, except for the EDNS record.
 
-    The EDNS record is left out.
+    The result is empty unless the reply is complete and has an answer of the requested type.
     """
     records = []
     with suppress(*_PARSER_ERRORS):
@@ -355,7 +361,7 @@ def positive_records_untrusted(data: bytes, query: Query) -> list[RecordSpan]:
 
 
 def _repeats_question(data: bytes, query: Query) -> bool:
-    """Return whether a message is a reply with the id and the very bytes of the question, as nearly all are."""
+    """Return whether a reply echoes the query's id and question byte for byte, as most do."""
     asked, end = query.data, HEADER_SIZE
     while 0 < asked[end] < 64:  # the length of a label
         end += asked[end] + 1

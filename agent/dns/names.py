@@ -1,7 +1,7 @@
 """The names that containers can resolve, by network.
 
-A name belongs to containers, to services, or to both. A service is known by its id, so that one that
-was removed and created again under the same name answers with its new address only.
+A name belongs to containers, to services, or to both. A service is known by its id, so that one
+that was removed and created again under the same name answers with its new address only.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ from swarm.util.ip import IPAddress
 Family = Literal["A", "AAAA"]
 
 DEFAULT_TTL: Final = 5
-"""Seconds an answer may be cached. Docker uses 600, so its clients keep addresses of dead tasks."""
+"""TTL of local DNS answers, in seconds.
+
+Docker uses 600, so its clients keep the addresses of dead tasks.
+"""
 
 TASKS_PREFIX: Final = "tasks."
 
@@ -32,13 +35,15 @@ class NameRecord:
         name: the container's name, also returned for reverse lookups; may be empty.
         addresses: the endpoint's IPv4 and IPv6 addresses.
         service_name: empty for a container that belongs to no service.
-        service_id: likewise.
-        virtual_ips: the service's virtual IPs; without any, its name resolves to all tasks (DNS round robin).
+        service_id: empty for a container that belongs to no service.
+        virtual_ips: the service's virtual IPs; without any, its name resolves to all tasks (DNS
+            round robin).
         aliases: additional names of the service.
         task_aliases: additional names of this container.
-        disabled: the task is shutting down. Its own names are gone; those of its slot and its service stay
-            until it is removed.
-        starting: the task does not serve yet. It has its own names, but the service's name does not lead to it.
+        disabled: the task is shutting down. Its own names are gone; those of its slot and its
+            service stay until it is removed.
+        starting: the task does not serve yet. It has its own names, but the service's name does not
+            lead to it.
         silent: its node's agent does not respond. Its names count only while nothing else has them.
         ports: name, protocol and number of the ports that SRV records can be requested for.
         weight: the task's share of the connections.
@@ -59,7 +64,7 @@ class NameRecord:
 
     @property
     def slot(self) -> str:
-        """The number of a task's slot, from an alias or else from its name ``SERVICE.SLOT.ID``; empty if it has none."""
+        """The task's slot number, from an alias or its name ``SERVICE.SLOT.ID``, or ""."""
         prefix = f"{self.service_name}."
         for name in (
             (*self.task_aliases[::-1], self.name.rpartition(".")[0]) if self.service_id else ()
@@ -79,14 +84,17 @@ class ServiceRecord(NamedTuple):
 
 
 _Names = dict[str, Counter[tuple[str, IPAddress]]]
-"""By name: service id (empty for a container) and address, with the number of endpoints behind it."""
+"""Maps a name to reference-counted (service id, address) pairs.
+
+The service id is empty for a container.
+"""
 _Pointers = dict[IPAddress, Counter[str]]
-"""By address: its names, with the number of endpoints behind them."""
+"""Maps an address to its reference-counted names, for reverse lookups."""
 
 
 @dataclass(slots=True)
 class _Network:
-    """Names on one network. A lookup costs the same however many names and tasks there are."""
+    """The DNS names on one network, indexed so that lookups do not scan all endpoints."""
 
     domain: str = ""
     ingress: bool = False
@@ -96,7 +104,10 @@ class _Network:
     tasks: _Names = field(default_factory=dict)
     """Names that return all tasks: ``tasks.NAME``, and services without a virtual address."""
     standby: _Names = field(default_factory=dict)
-    """Names of services and slots whose tasks start, shut down or are silent; used only while nothing else has the name."""
+    """Fallback names of tasks that are starting, stopping or on an unresponsive node.
+
+    They are only used if nothing else has the name.
+    """
     members: dict[str, Counter[NameRecord]] = field(default_factory=dict)
     """The records of each service's tasks, by each of its names."""
     known: dict[str, Counter[str]] = field(default_factory=dict)
@@ -120,7 +131,7 @@ class _Network:
                 del index[key]
 
     def _entries(self, record: NameRecord | None) -> Iterator[tuple[dict[Any, Any], Any, Any]]:
-        """Return what a record contributes: an index, the key in it, and the value."""
+        """Yield a record's index entries as (index, key, value)."""
         if record is None:
             return
         service_id = record.service_id
@@ -165,7 +176,7 @@ class _Network:
 
 
 class NameTable:
-    """All names on the networks of this node.
+    """The DNS names of all containers and services on this node's networks.
 
     Attributes:
         version: increases with every change.
@@ -177,7 +188,10 @@ class NameTable:
         self.version = 0
 
     def set_network(self, network_id: str, name: str, *, ingress: bool = False) -> None:
-        """Set a network's name, for ``NAME.NETWORK``. Nothing is resolved on the ingress network."""
+        """Set a network's name, for ``NAME.NETWORK``.
+
+        Nothing is resolved on the ingress network.
+        """
         network = self._networks.setdefault(network_id, _Network())
         network.domain = fold(name)
         network.ingress = ingress
@@ -204,8 +218,8 @@ class NameTable:
     ) -> tuple[IPAddress, ...] | None:
         """Resolve a name for a container; return its addresses sorted, or None if it is unknown.
 
-        The whole name is tried on all networks first, then as ``NAME.NETWORK``. Only the first network
-        that knows the name answers.
+        The whole name is tried on all networks first, then as ``NAME.NETWORK``. Only the first
+        network that knows the name answers.
 
         Args:
             networks: the ids of the container's networks, in its order of preference.
@@ -219,7 +233,10 @@ class NameTable:
         return None
 
     def names_a_service(self, networks: Sequence[str], name: str) -> bool:
-        """Tell whether a name is ``[tasks.]SERVICE[.SLOT].NETWORK`` for a service that exists, with or without tasks."""
+        """Return whether a name is ``[tasks.]SERVICE[.SLOT].NETWORK`` for an existing service.
+
+        The service does not need to have any tasks.
+        """
         name = fold(name)
         for network, label in self._candidates(networks, name):
             service, _, slot = label.rpartition(".")
@@ -229,10 +246,10 @@ class NameTable:
         return False
 
     def service_records(self, networks: Sequence[str], name: str) -> list[ServiceRecord] | None:
-        """Return an SRV record for each task of a service; None if the service or its port is unknown.
+        """Return an SRV record per task of a service, or None for an unknown service or port.
 
-        The name is ``[_PORT._PROTOCOL.][tasks.]SERVICE[.NETWORK]``, where PORT is a number or a port's name. Without
-        it, the records have the service's only named port, or else 0.
+        The name is ``[_PORT._PROTOCOL.][tasks.]SERVICE[.NETWORK]``, where PORT is a number or a
+        port's name. Without it, the records have the service's only named port, or else 0.
         """
         port_name, protocol, rest = "", "", fold(name)
         if found := _PORT_LABELS.fullmatch(rest):
@@ -289,10 +306,10 @@ def _port_of(record: NameRecord, name: str, protocol: str) -> int | None:
 
 
 def is_slot(label: str) -> bool:
-    """Return whether a part of a name is a number from 1 on."""
+    """Return whether a DNS label is a positive integer without leading zeros."""
     return label.isascii() and label.isdecimal() and label[0] != "0" and len(label) < 20
 
 
 def fold(name: str) -> str:
-    """Return a name as it is compared: lower case, without the final dot."""
+    """Normalise a DNS name to lower case, without the final dot."""
     return name.lower().removesuffix(".")

@@ -1,7 +1,8 @@
-"""Replies in wire format, for queries that a container has sent before. Pure.
+"""Caches DNS replies in wire format for a container's repeated queries. Does no I/O.
 
-Parsing a query and writing its reply with dnspython costs far more than receiving and sending them. So the first reply is
-taken apart, and later ones are put together from its parts and the query's own id and spelling of the name.
+Parsing a query and building its reply with dnspython costs far more than the network I/O. The first
+reply is therefore stored as a template, and later replies only fill in the query's id and its
+spelling of the name.
 
 Positive replies of other servers are kept in the same way, for a few seconds. Containers share
 nothing, so none can see or poison the answers of another.
@@ -19,25 +20,31 @@ import dns.rdatatype
 from agent.dns.messages import HEADER_SIZE, Query, RecordSpan, positive_records_untrusted
 
 MAX_PREPARED_BYTES: Final = 256 << 10
-"""Memory for the prepared replies of one container. At the limit, all are dropped."""
+"""Maximum size of one container's reply cache, in bytes. A full cache is cleared."""
 MAX_CACHE_SECONDS: Final = 5
-"""Longest time for which a forwarded reply is repeated; at most half of its shortest TTL."""
+"""Maximum time for which a forwarded reply is cached, in seconds.
+
+It is also limited to half of the reply's shortest TTL.
+"""
 ENGINE_TTL: Final = 600
-"""Docker's TTL for its own containers. They come and go, so such replies of it are not cached."""
+"""The TTL that Docker's DNS server uses for its own containers.
+
+Its replies with this TTL are not cached, because containers come and go.
+"""
 
 _ENTRY_BYTES, _RECORD_BYTES = 400, 52  # with Python's overhead
 _OPT, _COOKIE = b"\0\0\x29", b"\0\x0a"  # how the EDNS record and that option begin
 
 
 class Prepared(NamedTuple):
-    """What all replies to a query share.
+    """A template from which replies to a repeated DNS query are assembled.
 
     Attributes:
         name, udp_limit: as in :class:`Query`.
-        header: without the id; empty if the query is forwarded.
+        header: the DNS header without the id, or empty if the query must be forwarded.
         records: the answers that are shuffled, of which the first ``fitting`` are sent.
-        rest: everything after them.
-        aliases: the answers before them.
+        rest: the bytes that follow ``records``.
+        aliases: the answers that precede ``records``.
         expires: when a forwarded reply must no longer be used.
     """
 
@@ -55,7 +62,7 @@ class Prepared(NamedTuple):
         return self.expires < math.inf
 
     def reply(self, data: bytes, rng: Random) -> bytes:
-        """Return the reply to a query."""
+        """Assemble the reply to the raw query ``data``."""
         question = data[HEADER_SIZE : data.index(0, HEADER_SIZE) + 5]
         records = list(self.records)
         if len(records) > 1:
@@ -64,12 +71,12 @@ class Prepared(NamedTuple):
         return b"".join((data[:2], self.header, question, self.aliases, *answers, self.rest))
 
     def query(self, data: bytes) -> Query:
-        """Return a query without parsing it."""
+        """Wrap the raw query ``data`` in a :class:`Query` without parsing it."""
         return Query(data=data, name=self.name, udp_limit=self.udp_limit)
 
 
 class PreparedReplies:
-    """The prepared replies of one container, which hold until a name or its list of networks changes."""
+    """One container's cache of reply templates, valid until names or its networks change."""
 
     def __init__(self) -> None:
         self._replies: dict[tuple[bytes, bytes, bytes, bool], Prepared] = {}
@@ -80,15 +87,15 @@ class PreparedReplies:
         self._size = 0
 
     def get(self, data: bytes, *, tcp: bool) -> Prepared | None:
-        """Return what was prepared for a query that differs from ``data`` at most in its id and the case of its name."""
+        """Return the template for a raw query, ignoring its id and the case of its name."""
         return self._replies.get(_key(data, tcp))
 
     def put(
         self, query: Query, reply: bytes | None, records: Sequence[bytes] = (), *, tcp: bool
     ) -> None:
-        """Remember the reply to a query, or that it is forwarded (None).
+        """Store the reply to a query. None records that the query must be forwarded.
 
-        ``records`` are all that its answers were chosen from, if it has addresses.
+        ``records`` are all of the name's address records, including any that did not fit.
         """
         name = query.question.name.to_wire() or b""
         if not _is_plain(query.data, name):
@@ -106,7 +113,9 @@ class PreparedReplies:
         self._store(query, prepared, tcp=tcp)
 
     def cache(self, query: Query, reply: bytes, now: float, *, tcp: bool, of_engine: bool) -> None:
-        """Keep another server's reply to a query that :meth:`get` knows, if it may be repeated.
+        """Cache an upstream server's reply, if it is cacheable.
+
+        :meth:`get` must already have an entry for the query.
 
         Its TTLs are reduced by the time for which it is kept, so no client uses it for too long.
         """
@@ -149,7 +158,7 @@ def _size(query: Query, prepared: Prepared) -> int:
 
 
 def _final_addresses(reply: bytes, answers: list[RecordSpan]) -> list[RecordSpan]:
-    """Return the last answer, and those before it that differ from it only in their address.
+    """Return the trailing run of answer records that differ only in their address.
 
     Shuffling them keeps round-robin names working, and moves no target of a compressed name.
     """
@@ -162,7 +171,11 @@ def _final_addresses(reply: bytes, answers: list[RecordSpan]) -> list[RecordSpan
 
 
 def _is_plain(data: bytes, name: bytes) -> bool:
-    """Return whether a query's only name ends at its first zero byte. A compressed name could even point at the id."""
+    """Return whether a query is simple enough to be answered from a template.
+
+    Its name must end at the first zero byte, because a compressed name could even point at the id.
+    It may have an EDNS record, but no option other than a cookie.
+    """
     rest = data[HEADER_SIZE + len(name) + 4 :]
     options = rest[11:]
     return (
@@ -174,6 +187,9 @@ def _is_plain(data: bytes, name: bytes) -> bool:
 
 
 def _key(data: bytes, tcp: bool) -> tuple[bytes, bytes, bytes, bool]:
-    """The length of a label is at most 63, so it is no letter that ``lower`` would change."""
+    """Return the cache key of a raw query, which ignores its id and the case of its name.
+
+    Label lengths are at most 63, so ``lower`` cannot mistake them for letters.
+    """
     end = data.find(0, HEADER_SIZE)
     return data[2:HEADER_SIZE], data[HEADER_SIZE:end].lower(), data[end:], tcp

@@ -6,7 +6,7 @@ import asyncio
 from typing import Final
 
 QUEUE_FACTOR: Final = 3
-"""Queries that may wait, for each one that may be forwarded; further ones are refused."""
+"""Length of the queue of waiting queries, as a multiple of the concurrency limit."""
 QUEUE_SECONDS: Final = 4.0
 """Seconds after which a waiting query is refused, as in Docker."""
 
@@ -16,7 +16,10 @@ class OverloadedError(Exception):
 
 
 class Quota:
-    """Lets ``size`` tasks into its block at a time, in order. Entering raises OverloadedError."""
+    """An async context manager that admits ``size`` tasks at a time, in order of arrival.
+
+    Entering raises OverloadedError if the queue is full or the wait times out.
+    """
 
     def __init__(self, size: int) -> None:
         self._slots = asyncio.Semaphore(size)

@@ -1,4 +1,4 @@
-"""Between endpoint records and the name table. Pure."""
+"""Converts endpoint records into entries of the DNS name table. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from swarm.util.ip import IPAddress
 def name_record(
     record: EndpointRecord, virtual_ip: IPAddress | None, *, silent: bool = False
 ) -> NameRecord:
-    """Return the names of an endpoint; ``virtual_ip`` is that of the record, if it is a possible one."""
+    """Return the DNS names of an endpoint. ``virtual_ip`` is its validated virtual IP."""
     return NameRecord(
         name=record.name,
         addresses=(ip_address(record.endpoint_ip),),
@@ -34,12 +34,15 @@ def name_record(
 
 
 def slot_names(service_names: Iterable[str], slot: int) -> tuple[str, ...]:
-    """Return names such as ``db.1``. As aliases of a task, they also work for clients on Docker engines."""
+    """Return a task's slot names, such as ``db.1``.
+
+    As task aliases, they also work for clients on Docker engines.
+    """
     return tuple(f"{name}.{slot}" for name in dict.fromkeys(service_names) if name and slot)
 
 
 def follow(names: NameTable, endpoints: EndpointTable) -> None:
-    """Keep the names of a network's endpoints in a name table."""
+    """Keep a name table in sync with a network's endpoint table."""
     network_id = endpoints.remote.network.id
 
     def changed(key: str, endpoint: Endpoint | None) -> None:

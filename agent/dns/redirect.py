@@ -1,14 +1,15 @@
 """Makes a DNS server available at 127.0.0.11:53 in a container.
 
 The sockets are created in the container's network namespace, on random ports of 127.0.0.11, and the
-nftables table ``overswarm_dns`` translates port 53 to them. So the container can run a DNS server of its
-own on port 53.
+nftables table ``overswarm_dns`` translates port 53 to them. So the container can run a DNS server
+of its own on port 53.
 
-Docker does the same in its containers, with a chain of priority -100. Ours comes before it. Names that we do not know
-are forwarded to Docker's server from the container's namespace, with a mark that our chain lets pass.
+Docker does the same in its containers, with a chain of priority -100. Ours comes before it. Names
+that we do not know are forwarded to Docker's server from the container's namespace, with a mark
+that our chain lets pass.
 
-Podman and others add the host's name servers to the container's, and some C libraries ask all of them and take the
-first answer. So queries to other addresses can be translated, too.
+Podman and others add the host's name servers to the container's, and some C libraries ask all of
+them and take the first answer. So queries to other addresses can be translated, too.
 """
 
 from __future__ import annotations
@@ -30,9 +31,9 @@ from swarm.linux.nftables import Listing, Nftables, NftablesError
 
 ADDRESS: Final = "127.0.0.11"
 ON_OVERLAY: Final = "overlay:"
-"""Precedes the address of an upstream server that is queried from the container's namespace."""
+"""Prefix that marks an upstream server as reachable only from the container's namespace."""
 RECEIVE_BUFFER: Final = 1 << 20
-"""Bytes of queries that can wait in the socket while the event loop is busy."""
+"""Receive buffer size in bytes, for queries that arrive while the event loop is busy."""
 
 _SO_RCVBUFFORCE: Final = 33  # asm-generic/socket.h; goes beyond net.core.rmem_max
 _TABLE: Final = "ip overswarm_dns"
@@ -53,15 +54,16 @@ _NOT_FROM_LOOPBACK: Final = tuple(
 def open_sockets(
     netns: str, others: Iterable[str] = (), inherited: Sequence[socket.socket] = ()
 ) -> tuple[socket.socket, socket.socket, Table]:
-    """Return a UDP and a TCP socket that receive the queries of a container, and the table that leads to them.
+    """Open a container's UDP and TCP DNS sockets, and return them with their redirect table.
 
-    The ports of an existing redirect are used again, because the kernel keeps sending the queries of
-    clients with a long-lived socket there. Call it in a worker thread.
+    The ports of an existing redirect are used again, because the kernel keeps sending the queries
+    of clients with a long-lived socket there. Call it in a worker thread.
 
     Args:
         netns: path of the container's network namespace, which the sockets keep alive.
-        others: IPv4 addresses of name servers in whose place this one answers, too.
-        inherited: the UDP and the TCP socket of an earlier daemon. They are closed unless the redirect leads to them.
+        others: IPv4 addresses of other name servers whose queries are also redirected.
+        inherited: the UDP and the TCP socket of an earlier daemon. They are closed unless the
+            redirect leads to them.
 
     Raises:
         NotFoundError: the namespace does not exist.
@@ -138,7 +140,7 @@ def _table(udp: int, tcp: int, others: Iterable[str]) -> Table:
 
 
 def _ports(listing: Listing) -> list[int]:
-    """Return the UDP and the TCP port that a table leads to; zeros if it is not one of ours."""
+    """Return the UDP and TCP target ports of a redirect table, or zeros if it is malformed."""
     parts = (part for item in listing for part in item.get("rule", {}).get("expr", ()))
     ports = [part["dnat"].get("port") for part in parts if "dnat" in part]
     return ports if [type(port) for port in ports] == [int, int] else [0, 0]

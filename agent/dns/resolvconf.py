@@ -8,11 +8,14 @@ from typing import Final
 
 RESOLV_CONF: Final = Path("/etc/resolv.conf")
 SYSTEMD: Final = Path("/run/systemd/resolve/resolv.conf")
-"""Has the servers behind systemd-resolved, which itself listens on the host's loopback interface only."""
+"""The file that lists systemd-resolved's upstream servers.
+
+Its own stub only listens on the host's loopback interface.
+"""
 
 
 def name_servers(path: Path = RESOLV_CONF) -> tuple[str, ...]:
-    """Return the first three name servers, as resolv.conf(5) limits them; none if the file is unreadable."""
+    """Return the first three name servers in a resolv.conf file, or none if it is unreadable."""
     try:
         with path.open("rb", buffering=0) as file:  # the cheapest way: it is polled
             lines = file.readall().decode(errors="replace").splitlines()
@@ -23,6 +26,6 @@ def name_servers(path: Path = RESOLV_CONF) -> tuple[str, ...]:
 
 
 def copied_name_servers(paths: Iterable[Path] = (RESOLV_CONF, SYSTEMD)) -> tuple[str, ...]:
-    """Return the IPv4 addresses of name servers that container engines copy from this host into containers."""
+    """Return the host's IPv4 name servers, which engines copy into their containers."""
     found = (server for path in paths for server in name_servers(path) if ":" not in server)
     return tuple(dict.fromkeys(found))

@@ -27,7 +27,7 @@ from agent.dns.quota import OverloadedError, Quota
 from swarm.errors import UnavailableError
 
 MAX_FORWARDED: Final = 1024
-"""Maximum number of forwarded queries of one container at a time; further ones wait."""
+"""Maximum number of concurrent forwarded queries per container. Further queries wait."""
 MAX_CONNECTIONS: Final = 128
 """Maximum number of TCP connections of one container."""
 MAX_PIPELINED: Final = 32
@@ -36,24 +36,33 @@ IDLE: Final = 10.0
 """Seconds after which a TCP connection without new queries is closed (RFC 7766: a few seconds)."""
 BACKLOG: Final = 64
 MAX_BATCH: Final = 32
-"""Prepared replies, or records in them, after which other containers and the rest of the agent get their turn. A query
-that has to be parsed ends the turn."""
+"""Work budget for one container's queries before yielding to the event loop.
+
+A prepared reply costs one unit per record. A query that has to be parsed uses the whole budget.
+"""
 FORWARD_COST: Final = 4
-"""Prepared replies that a query counts as if it is known to be forwarded."""
+"""The share of :data:`MAX_BATCH` that forwarding a previously seen query uses."""
 LABEL_SECONDS: Final = 1.0
-"""Seconds that a container's engine has to resolve a single-label name. It knows its containers at once, but asks
-its own upstreams for all other names, and Docker 20.10 stays silent if they fail."""
+"""Timeout for a forwarded query for a single-label name, in seconds.
+
+An engine answers immediately for its own containers. It forwards all other names, and Docker 20.10
+does not reply if that fails.
+"""
 
 Reply = Callable[[bytes], object]
 Admit = Callable[[Answer], Awaitable[bool]]
-"""Lets a container connect to the addresses in an answer, as far as its rules allow; False if that has failed."""
+"""A callback that allows a DNS answer's addresses in a container's outbound rules.
+
+It returns False on failure.
+"""
 
 
 class Server:
-    """Answers the queries of one container.
+    """Answers the DNS queries of one container.
 
-    The ids of its networks are in its order of preference. ``group`` owns the tasks of this server. A forwarded
-    reply waits for ``admit``, also if it is cached. ``clock`` returns monotonic seconds.
+    ``networks`` has the ids of its networks, in order of preference. ``group`` owns the server's
+    tasks. ``admit`` is awaited before a forwarded reply is sent, even a cached one. ``clock``
+    returns monotonic seconds.
     """
 
     def __init__(
@@ -170,9 +179,9 @@ class Server:
             writer.transport.abort()
 
     def _handle(self, data: bytes, reply: Reply, *, tcp: bool) -> int:
-        """Call ``reply`` with the answer, now or later; with empty bytes if there is none.
+        """Handle a raw query, and return the share of :data:`MAX_BATCH` used.
 
-        Return how much of :data:`MAX_BATCH` that has used.
+        ``reply`` is called with the answer, now or later, or with empty bytes if there is none.
         """
         if self._version != self._names.version:
             self._version = self._names.version
@@ -210,16 +219,16 @@ class Server:
             reply(local)
 
     def _start_forwarding(self, query: Query, reply: Reply, *, tcp: bool) -> int:
-        """Return how much of :data:`MAX_BATCH` that has used."""
+        """Forward a query in the background, and return the share of :data:`MAX_BATCH` used."""
         limit = MAX_MESSAGE if tcp else query.udp_limit
         if not self._upstreams:
             reply(messages.reply_code(query, dns.rcode.SERVFAIL, limit))
-            return MAX_BATCH  # the library has written a reply
+            return MAX_BATCH  # building a reply with dnspython is expensive
         known = self._prepared.get(query.data, tcp=tcp)
         task = self._group.create_task(self._forward(query, known, reply, limit, tcp=tcp))
         self._forwarded.add(task)
         task.add_done_callback(self._forwarded.discard)
-        # Beyond the quota, the library may have to write a refusal.
+        # Beyond the quota, a refusal may have to be built, which is expensive.
         return FORWARD_COST if len(self._forwarded) <= MAX_FORWARDED else MAX_BATCH
 
     async def _forward(
@@ -239,7 +248,7 @@ class Server:
     async def _resolve(
         self, query: Query, known: Prepared | None, limit: int, *, tcp: bool
     ) -> bytes:
-        """Return the cached or a new reply, once the container may use it."""
+        """Return a cached or fresh upstream reply, after allowing it in the outbound rules."""
         async with self._quota, self._forwarder.quota:
             has_engine = self._has_engine
             if known and self._is_fresh(known):
@@ -280,11 +289,15 @@ def answer(
 ) -> bytes | None:
     """Answer a query from the name table, or return None if it is to be forwarded.
 
-    A known name is never forwarded, whatever type of record is requested. Neither is an unknown name of
-    a single label, which can only mean a container, unless an engine has further containers
-    (``forward_labels``), nor that of a service's absent tasks on a network. The reply has at most ``limit`` bytes.
+    A known name is never forwarded, whatever the record type. Neither is a network-qualified name
+    of a service's missing tasks. An unknown single-label name can only refer to a container, so it
+    is only forwarded with ``forward_labels``, when an engine has additional containers.
 
-    ``prepare`` gets the result and its address records, unless it has SRV records, whose order changes the rest.
+    The reply has at most ``limit`` bytes. ``prepare`` is called with the result and its address
+    records for caching. SRV replies are not cached, because their order affects the rest.
+
+    ``prepare`` gets the result and its address records, unless it has SRV records, whose order
+    changes the rest.
     """
     kind, records = query.question.rdtype, []
     if query.question.rdclass != dns.rdataclass.IN:
@@ -327,6 +340,9 @@ def _without_addresses(
 
 
 def _is_label(query: Query) -> bool:
-    """Return whether a name can only mean a container, a service or a slot. No top-level domain is a number."""
+    """Return whether a name can only mean a container, a service or a slot.
+
+    No top-level domain is a number.
+    """
     name, dot, rest = query.name.removeprefix(TASKS_PREFIX).partition(".")
     return bool(query.name) and (not dot or (is_slot(rest) and not name.isdecimal()))

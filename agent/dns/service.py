@@ -29,14 +29,17 @@ if TYPE_CHECKING:
     from agent.dns.server import Admit, Server
 
 PARK_DELAY: Final = 0.2
-"""Seconds in which changes are collected for the keeper, so that no attach waits for it."""
+"""Delay for batching socket handovers to the keeper process, in seconds.
+
+No attach has to wait for a handover.
+"""
 
 log = structlog.get_logger(component="dns")
 
 
 @dataclass(slots=True)
 class _Served:
-    """A container's server and redirect, and the data plane that has been asked to keep the redirect."""
+    """A container's DNS server and redirect table, and the data plane that repairs the table."""
 
     held: Held
     server: Server
@@ -47,13 +50,14 @@ class _Served:
 class DnsService:
     """Runs a DNS server for every container.
 
-    Cancelling :meth:`run` leaves the redirects in the containers, and the sockets to the keeper. If that is lost, the next
-    agent uses the same ports again, so that clients with a long-lived socket keep working.
+    When :meth:`run` is cancelled, the redirects stay in the containers and the keeper process takes
+    over the sockets. If the keeper dies, the next agent reuses the same ports, so that clients with
+    a long-lived socket keep working.
 
     Args:
         names: the name table; the caller keeps it up to date.
         rng: must be :class:`random.SystemRandom` except in tests.
-        keeper: answers between two daemons.
+        keeper: holds the sockets and answers queries while the daemon restarts.
     """
 
     def __init__(
@@ -71,7 +75,7 @@ class DnsService:
         self._restored = False
         self._changed = Wakeup()
         self.dataplane: Dataplane | None = None
-        """Restores the redirects that are served after it was set, if another program changes them."""
+        """The data plane that repairs the redirect tables of servers started or updated later."""
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def run(self) -> None:
@@ -95,7 +99,7 @@ class DnsService:
                 self._served.clear()
 
     def restored(self) -> None:
-        """Take the place of the earlier daemon's keeper: all containers that still exist are served."""
+        """Take over from the previous daemon's keeper, once all containers are served again."""
         self._restored = True
         self._park()
 
@@ -120,11 +124,12 @@ class DnsService:
             netns_path: its network namespace, which is kept alive until :meth:`stop`.
             networks: the ids of its networks, in order of preference.
             upstreams: servers for all names that are not in the table, as ``ADDRESS`` or
-                ``ADDRESS:PORT``. A container that has only internal networks gets none. 127.0.0.11 is the
+                ``ADDRESS:PORT``. A container that has only internal networks gets none. 127.0.0.11
+                is the
                 server of the container's engine, which also knows names of a single label.
-            replaces: IPv4 addresses of other name servers that the container may ask; it gets this one's
-                answers from them, too. Used when the server starts.
-            admit: for a container with outbound rules.
+            replaces: IPv4 addresses of other name servers whose queries are redirected to this one.
+                Only used when the server starts.
+            admit: called with forwarded answers, if the container has outbound rules.
 
         Raises:
             PreconditionError: :meth:`run` is not running.
@@ -192,7 +197,7 @@ class DnsService:
         return self._group
 
     def _keep(self, served: _Served) -> None:
-        """Have the sockets parked, and the redirect repaired."""
+        """Schedule the sockets' handover to the keeper, and register the table for repair."""
         self._changed.set()
         if self.dataplane is not None and served.dataplane is not self.dataplane:
             served.dataplane = self.dataplane
