@@ -129,8 +129,9 @@ class Channel:
         if self._error is not None:
             raise self._error
         self._socket.send(identity + query.data[2:])  # its buffer is empty
-        self._waiting = query, identity, self._loop.create_future()
-        return self._waiting[2]
+        reply: asyncio.Future[tuple[bytes, Rcode]] = self._loop.create_future()
+        self._waiting = (query, identity, reply)
+        return reply
 
     def close(self) -> None:
         self._loop.remove_reader(self._socket.fileno())
@@ -194,7 +195,8 @@ class Forwarder:
         Raises:
             UnavailableError: no server answered in time, or all of them failed.
         """
-        attempt, reply = partial(self._attempt, query, tcp=tcp, idle=idle), None
+        attempt = partial(self._attempt, query, tcp=tcp, idle=idle)
+        reply = None
         if len(upstreams) == 1:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds or DEADLINE):
@@ -223,7 +225,8 @@ class Forwarder:
                     unasked.clear()
                     seconds = min(seconds, PATIENCE)
                 pending = {attempts[server] for server in earlier if not attempts[server].done()}
-                if (left := began + seconds - now()) <= 0 or not (pending or unasked):
+                left = began + seconds - now()
+                if left <= 0 or not (pending or unasked):
                     break
                 if unasked:
                     server = unasked.pop(0)
@@ -233,17 +236,22 @@ class Forwarder:
                 await asyncio.wait(pending, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
             for task in attempts.values():
                 task.cancel()
-        for server in earlier if reply else ():
-            self._note_miss(server)
+        if reply:
+            for server in earlier:
+                self._note_miss(server)
         return reply
 
     async def _attempt(
         self, query: Query, upstream: Upstream, *, tcp: bool, idle: Idle | None
     ) -> bytes | None:
         """Query one server. Return its reply, b"" for an error code, or None if unreachable."""
-        exchange = _ask_tcp if tcp else partial(_ask_udp, idle=idle if upstream.is_engine else None)
+        identity = self._rng.randbytes(2)
         try:
-            reply, code = await exchange(query, upstream, self._rng.randbytes(2))
+            if tcp:
+                reply, code = await _ask_tcp(query, upstream, identity)
+            else:
+                reusable = idle if upstream.is_engine else None
+                reply, code = await _ask_udp(query, upstream, identity, idle=reusable)
         except (OSError, EOFError, WireError):
             return None
         if self._misses:

@@ -214,7 +214,8 @@ def reply_services(query: Query, records: Sequence[ServiceRecord], ttl: int, lim
 
     Source: RFC 2782, which forbids the compression of targets.
     """
-    answers, valid = [], []
+    answers = []
+    valid = []
     for record in records:
         try:
             target = dns.name.Name([*record.target.encode().split(b"."), b""]).to_wire() or b""
@@ -226,7 +227,8 @@ def reply_services(query: Query, records: Sequence[ServiceRecord], ttl: int, lim
 
     def addresses(offset: int) -> Iterator[bytes]:
         for record, answer in zip(valid, answers, strict=True):
-            if (target := offset + _RECORD.size + _SRV.size) > _MAX_POINTER:
+            target = offset + _RECORD.size + _SRV.size
+            if target > _MAX_POINTER:
                 return
             offset += len(answer)
             for address in record.addresses:
@@ -254,15 +256,19 @@ def _reply(
     flags = response.flags | dns.flags.AA
     renderer: Any = dns.renderer.Renderer(response.id, flags, limit)  # type: ignore[no-untyped-call]
     renderer.add_question(query.question.name, query.question.rdtype)
-    start, end = renderer.output.tell(), limit - (_OPT_SIZE if response.opt else 0)
+    start = renderer.output.tell()
+    end = limit - (_OPT_SIZE if response.opt else 0)
 
     def write(section: int, records: Sequence[bytes]) -> bool:
-        count = bisect_right(list(accumulate(map(len, records))), end - renderer.output.tell())
+        room = end - renderer.output.tell()
+        total_sizes = list(accumulate(map(len, records)))
+        count = bisect_right(total_sizes, room)
         renderer.output.write(b"".join(records[:count]))
         renderer.counts[section] = count
         return count == len(records)
 
-    if is_complete := write(dns.renderer.ANSWER, answers):
+    is_complete = write(dns.renderer.ANSWER, answers)
+    if is_complete:
         write(dns.renderer.ADDITIONAL, list(additional(start)))
     if response.opt:
         renderer.add_opt(response.opt)
@@ -316,22 +322,26 @@ def parse_answer_untrusted(data: bytes, query: Query) -> Answer:
         _, flags, questions, count, _, _ = _HEADER.unpack_from(data)
         name, size = dns.name.from_wire(data, HEADER_SIZE)
         end = HEADER_SIZE + size + 4
-        for _ in range(min(count, MAX_ANSWERS) if questions == 1 and not flags & 0xF else 0):
+        if questions != 1 or flags & 0xF:  # the low bits are the response code
+            count = 0
+        for _ in range(min(count, MAX_ANSWERS)):
             owner, size = dns.name.from_wire(data, end)
             kind, rdclass, ttl, length = _FIELDS.unpack_from(data, end + size)
             start = end + size + _FIELDS.size
-            if (end := start + length) > len(data) or rdclass != dns.rdataclass.IN:
+            end = start + length
+            if end > len(data) or rdclass != dns.rdataclass.IN:
                 continue
             if kind == dns.rdatatype.CNAME:
                 targets[owner] = dns.name.from_wire(data, start)[0], ttl
             elif _ADDRESS_SIZES.get(kind) == length:
                 addresses.append((owner, ip_address(data[start:end]), ttl))
-    aliases, longest = [], 0x7FFFFFFF
+    aliases = []
+    chain_ttl = 0x7FFFFFFF
     while name in targets:
         name, ttl = targets.pop(name)
-        longest = min(longest, ttl)
-        aliases.append((name.to_text(omit_final_dot=True).lower(), longest))
-    own = ((address, min(ttl, longest)) for owner, address, ttl in addresses if owner == name)
+        chain_ttl = min(chain_ttl, ttl)
+        aliases.append((name.to_text(omit_final_dot=True).lower(), chain_ttl))
+    own = ((address, min(ttl, chain_ttl)) for owner, address, ttl in addresses if owner == name)
     return Answer(query.name, tuple(aliases), tuple(own))
 
 
@@ -342,27 +352,30 @@ def positive_records_untrusted(data: bytes, query: Query) -> list[RecordSpan]:
     """
     records = []
     with suppress(*_PARSER_ERRORS):
-        _, flags, _, *counts = _HEADER.unpack_from(data)
-        if flags & _INCOMPLETE or sum(counts) > MAX_ANSWERS or not _repeats_question(data, query):
+        _, flags, _, answers, authorities, additionals = _HEADER.unpack_from(data)
+        total = answers + authorities + additionals
+        if flags & _INCOMPLETE or total > MAX_ANSWERS or not _repeats_question(data, query):
             return []
         end = _name_end(data, HEADER_SIZE) + 4
         requested = int.from_bytes(data[end - 4 : end - 2], "big")
-        for index in range(sum(counts)):
-            start, fields = end, _name_end(data, end)
+        for index in range(total):
+            start = end
+            fields = _name_end(data, end)
             kind, _, ttl, length = _FIELDS.unpack_from(data, fields)
             end = fields + _FIELDS.size + length
             if kind != dns.rdatatype.OPT:
                 records.append(RecordSpan(kind, ttl, start, fields + 4, end))
-            elif ttl >> 24 or index < counts[0]:  # the upper bits of the response code
+            elif ttl >> 24 or index < answers:  # its TTL holds the response code's upper bits
                 return []
-        if end == len(data) and any(record.kind == requested for record in records[: counts[0]]):
+        if end == len(data) and any(record.kind == requested for record in records[:answers]):
             return records
     return []
 
 
 def _repeats_question(data: bytes, query: Query) -> bool:
     """Return whether a reply echoes the query's id and question byte for byte, as most do."""
-    asked, end = query.data, HEADER_SIZE
+    asked = query.data
+    end = HEADER_SIZE
     while 0 < asked[end] < 64:  # the length of a label
         end += asked[end] + 1
     return (

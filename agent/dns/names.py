@@ -65,10 +65,11 @@ class NameRecord:
     @property
     def slot(self) -> str:
         """The task's slot number, from an alias or its name ``SERVICE.SLOT.ID``, or ""."""
+        if not self.service_id:
+            return ""
         prefix = f"{self.service_name}."
-        for name in (
-            (*self.task_aliases[::-1], self.name.rpartition(".")[0]) if self.service_id else ()
-        ):
+        name_without_id, _, _ = self.name.rpartition(".")
+        for name in (*reversed(self.task_aliases), name_without_id):
             if name.startswith(prefix) and is_slot(name[len(prefix) :]):
                 return name[len(prefix) :]
         return ""
@@ -140,9 +141,11 @@ class _Network:
             services = []
         for name in services:
             yield self.known, name, service_id
-        slots = {f"{name}.{slot}" for name in services} if (slot := record.slot) else set()
+        slot = record.slot
+        slots = {f"{name}.{slot}" for name in services} if slot else set()
         # With start-first, a slot has two tasks. Its name belongs to the one that serves.
-        direct, tasks = (self.standby,) * 2 if record.silent else (self.direct, self.tasks)
+        direct = self.standby if record.silent else self.direct
+        tasks = self.standby if record.silent else self.tasks
         preferred = self.standby if record.disabled or record.starting else direct
         for address in record.addresses:
             for name in slots:
@@ -168,11 +171,11 @@ class _Network:
     def lookup(self, name: str) -> set[IPAddress]:
         direct = self.direct.get(name, ())
         balanced = {service_id for service_id, _ in direct}
-        found = {address for _, address in direct}
+        addresses = {address for _, address in direct}
         for service_id, address in self.tasks.get(name, ()):
             if service_id not in balanced:
-                found.add(address)
-        return found or {address for _, address in self.standby.get(name, ())}
+                addresses.add(address)
+        return addresses or {address for _, address in self.standby.get(name, ())}
 
 
 class NameTable:
@@ -227,9 +230,9 @@ class NameTable:
             family: ``"A"`` or ``"AAAA"``.
         """
         for network, label in self._candidates(networks, fold(name)):
-            if found := network.lookup(label):
+            if addresses := network.lookup(label):
                 version = 4 if family == "A" else 6
-                return tuple(sorted((each for each in found if each.version == version), key=int))
+                return tuple(sorted((ip for ip in addresses if ip.version == version), key=int))
         return None
 
     def names_a_service(self, networks: Sequence[str], name: str) -> bool:
@@ -241,7 +244,7 @@ class NameTable:
         for network, label in self._candidates(networks, name):
             service, _, slot = label.rpartition(".")
             forms = {label, label.removeprefix(TASKS_PREFIX), service if is_slot(slot) else label}
-            if label != name and any(each in network.known for each in forms):
+            if label != name and any(form in network.known for form in forms):
                 return True
         return False
 
@@ -251,26 +254,27 @@ class NameTable:
         The name is ``[_PORT._PROTOCOL.][tasks.]SERVICE[.NETWORK]``, where PORT is a number or a
         port's name. Without it, the records have the service's only named port, or else 0.
         """
-        port_name, protocol, rest = "", "", fold(name)
-        if found := _PORT_LABELS.fullmatch(rest):
-            port_name, protocol, rest = found.groups()
+        port_name = ""
+        protocol = ""
+        rest = fold(name)
+        if labels := _PORT_LABELS.fullmatch(rest):
+            port_name, protocol, rest = labels.groups()
         for network, label in self._candidates(networks, rest):
             service = label if label in network.members else label.removeprefix(TASKS_PREFIX)
             targets: dict[tuple[str, int], int] = {}
             for record in network.members.get(service, ()):
-                if (port := _port_of(record, port_name, protocol)) is not None:
-                    own = f"{record.service_name}.{slot}" if (slot := record.slot) else record.name
+                port = _port_of(record, port_name, protocol)
+                if port is not None:
+                    slot = record.slot
+                    own = f"{record.service_name}.{slot}" if slot else record.name
                     targets[fold(own), port] = record.weight
             if targets:
-                return [
-                    ServiceRecord(
-                        f"{own}.{network.domain}" if network.domain else own,
-                        port,
-                        weight,
-                        tuple(sorted(network.lookup(own), key=lambda ip: (ip.version, ip))),
-                    )
-                    for (own, port), weight in sorted(targets.items())
-                ]
+                records = []
+                for (own, port), weight in sorted(targets.items()):
+                    target = f"{own}.{network.domain}" if network.domain else own
+                    addresses = sorted(network.lookup(own), key=lambda ip: (ip.version, ip))
+                    records.append(ServiceRecord(target, port, weight, tuple(addresses)))
+                return records
         return None
 
     def reverse(self, networks: Sequence[str], address: IPAddress) -> str | None:
@@ -302,7 +306,10 @@ def _port_of(record: NameRecord, name: str, protocol: str) -> int | None:
         return numbers.pop() if len(numbers) == 1 else 0
     if is_slot(name):
         return int(name) if int(name) <= 0xFFFF else None
-    return next((port[2] for port in record.ports if port[:2] == (name, protocol)), None)
+    for port_name, port_protocol, number in record.ports:
+        if port_name == name and port_protocol == protocol:
+            return number
+    return None
 
 
 def is_slot(label: str) -> bool:

@@ -32,8 +32,11 @@ ENGINE_TTL: Final = 600
 Its replies with this TTL are not cached, because containers come and go.
 """
 
-_ENTRY_BYTES, _RECORD_BYTES = 400, 52  # with Python's overhead
-_OPT, _COOKIE = b"\0\0\x29", b"\0\x0a"  # how the EDNS record and that option begin
+# Estimated sizes, including Python's overhead.
+_ENTRY_BYTES = 400
+_RECORD_BYTES = 52
+_OPT = b"\0\0\x29"  # the start of an EDNS record
+_COOKIE = b"\0\x0a"  # the code of the EDNS cookie option
 
 
 class Prepared(NamedTuple):
@@ -120,14 +123,16 @@ class PreparedReplies:
         Its TTLs are reduced by the time for which it is kept, so no client uses it for too long.
         """
         spans = positive_records_untrusted(reply, query)
-        seconds = min(MAX_CACHE_SECONDS, min((span.ttl for span in spans), default=0) // 2)
+        shortest_ttl = min((span.ttl for span in spans), default=0)
+        seconds = min(MAX_CACHE_SECONDS, shortest_ttl // 2)
         if seconds <= 0 or (of_engine and spans[0].ttl == ENGINE_TTL):
             return
         aged = bytearray(reply)
         for span in spans:
             aged[span.ttl_offset : span.ttl_offset + 4] = (span.ttl - seconds).to_bytes(4, "big")
         reply = bytes(aged)
-        shuffled = _final_addresses(reply, spans[: int.from_bytes(reply[6:8], "big")])
+        answer_count = int.from_bytes(reply[6:8], "big")
+        shuffled = _final_addresses(reply, spans[:answer_count])
         prepared = Prepared(
             query.name,
             query.udp_limit,
@@ -141,7 +146,8 @@ class PreparedReplies:
         self._store(query, prepared, tcp=tcp)
 
     def _store(self, query: Query, prepared: Prepared, *, tcp: bool) -> None:
-        key, size = _key(query.data, tcp), _size(query, prepared)
+        key = _key(query.data, tcp)
+        size = _size(query, prepared)
         if size > MAX_PREPARED_BYTES:
             return
         if replaced := self._replies.get(key):
@@ -162,7 +168,8 @@ def _final_addresses(reply: bytes, answers: list[RecordSpan]) -> list[RecordSpan
 
     Shuffling them keeps round-robin names working, and moves no target of a compressed name.
     """
-    last, first = answers[-1], len(answers) - 1
+    last = answers[-1]
+    first = len(answers) - 1
     if last.kind in {dns.rdatatype.A, dns.rdatatype.AAAA}:
         fields = reply[last.start : last.ttl_offset + 6]
         while first and reply.startswith(fields, answers[first - 1].start):

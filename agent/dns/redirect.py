@@ -141,9 +141,13 @@ def _table(udp: int, tcp: int, others: Iterable[str]) -> Table:
 
 def _ports(listing: Listing) -> list[int]:
     """Return the UDP and TCP target ports of a redirect table, or zeros if it is malformed."""
-    parts = (part for item in listing for part in item.get("rule", {}).get("expr", ()))
-    ports = [part["dnat"].get("port") for part in parts if "dnat" in part]
-    return ports if [type(port) for port in ports] == [int, int] else [0, 0]
+    ports = []
+    for item in listing:
+        expressions = item.get("rule", {}).get("expr", ())
+        ports += [part["dnat"].get("port") for part in expressions if "dnat" in part]
+    if len(ports) == 2 and all(isinstance(port, int) for port in ports):
+        return ports
+    return [0, 0]
 
 
 def _bind(kind: socket.SocketKind, port: int) -> socket.socket:

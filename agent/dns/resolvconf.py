@@ -21,11 +21,17 @@ def name_servers(path: Path = RESOLV_CONF) -> tuple[str, ...]:
             lines = file.readall().decode(errors="replace").splitlines()
     except OSError:
         return ()
-    words = [line.split() for line in lines]
-    return tuple(each[1] for each in words if len(each) > 1 and each[0] == "nameserver")[:3]
+    servers = []
+    for line in lines:
+        match line.split():
+            case ["nameserver", address, *_]:
+                servers.append(address)
+    return tuple(servers[:3])  # the limit in resolv.conf(5)
 
 
 def copied_name_servers(paths: Iterable[Path] = (RESOLV_CONF, SYSTEMD)) -> tuple[str, ...]:
     """Return the host's IPv4 name servers, which engines copy into their containers."""
-    found = (server for path in paths for server in name_servers(path) if ":" not in server)
-    return tuple(dict.fromkeys(found))
+    servers = []
+    for path in paths:
+        servers += [server for server in name_servers(path) if ":" not in server]
+    return tuple(dict.fromkeys(servers))

@@ -101,7 +101,8 @@ class Server:
         return any(upstream.is_engine for upstream in self._upstreams)
 
     def configure(self, networks: tuple[str, ...], upstreams: tuple[Upstream, ...]) -> None:
-        self._networks, self._upstreams = networks, upstreams
+        self._networks = networks
+        self._upstreams = upstreams
         self._prepared.clear()
 
     async def listen(self, udp: socket.socket, tcp: socket.socket) -> None:
@@ -186,14 +187,15 @@ class Server:
         if self._version != self._names.version:
             self._version = self._names.version
             self._prepared.clear()
-        if (prepared := self._prepared.get(data, tcp=tcp)) is None:
+        prepared = self._prepared.get(data, tcp=tcp)
+        if prepared is None:
             self._handle_new(data, reply, tcp=tcp)
-        elif self._is_fresh(prepared) and not (self.admit and prepared.is_cached):
+            return MAX_BATCH
+        needs_admission = self.admit is not None and prepared.is_cached
+        if self._is_fresh(prepared) and not needs_admission:
             reply(prepared.reply(data, self._rng))
             return len(prepared.records) or 1
-        else:
-            return self._start_forwarding(prepared.query(data), reply, tcp=tcp)
-        return MAX_BATCH
+        return self._start_forwarding(prepared.query(data), reply, tcp=tcp)
 
     def _is_fresh(self, prepared: Prepared) -> bool:
         return bool(prepared.header) and self._clock() < prepared.expires
@@ -299,16 +301,19 @@ def answer(
     ``prepare`` gets the result and its address records, unless it has SRV records, whose order
     changes the rest.
     """
-    kind, records = query.question.rdtype, []
+    kind = query.question.rdtype
+    records = []
     if query.question.rdclass != dns.rdataclass.IN:
         return messages.reply_code(query, dns.rcode.REFUSED, limit)
-    if kind == dns.rdatatype.SRV and (services := names.service_records(networks, query.name)):
-        rng.shuffle(services)
-        return messages.reply_services(query, services, names.ttl, limit)
-    found = names.lookup(networks, query.name, "A" if kind == dns.rdatatype.A else "AAAA")
+    if kind == dns.rdatatype.SRV:
+        services = names.service_records(networks, query.name)
+        if services:
+            rng.shuffle(services)
+            return messages.reply_services(query, services, names.ttl, limit)
+    addresses = names.lookup(networks, query.name, "A" if kind == dns.rdatatype.A else "AAAA")
     reply: bytes | None
-    if found and kind in {dns.rdatatype.A, dns.rdatatype.AAAA}:
-        records = messages.address_records(query, found, names.ttl)
+    if addresses and kind in {dns.rdatatype.A, dns.rdatatype.AAAA}:
+        records = messages.address_records(query, addresses, names.ttl)
         shuffled = records.copy()
         rng.shuffle(shuffled)
         reply = messages.reply_addresses(query, shuffled, limit)

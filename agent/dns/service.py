@@ -205,7 +205,8 @@ class DnsService:
 
     async def _close(self, key: str) -> str | None:
         """Close a container's server, if there is one, and return the namespace."""
-        if (served := self._served.pop(key, None)) is None:
+        served = self._served.pop(key, None)
+        if served is None:
             return None
         served.server.close()
         self._changed.set()
@@ -231,5 +232,6 @@ async def _open_sockets(
 
 def _close_sockets(opening: asyncio.Future[tuple[socket.socket, socket.socket, Table]]) -> None:
     if not opening.cancelled() and opening.exception() is None:
-        for sock in opening.result()[:2]:
-            sock.close()
+        udp, tcp, _ = opening.result()
+        udp.close()
+        tcp.close()
