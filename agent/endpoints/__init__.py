@@ -1,7 +1,8 @@
-"""The endpoints of a network, on this node and on others, in one table.
+"""A table of a network's local and remote endpoints.
 
-:mod:`agent.networks` writes the table. Names, gateways' routes, load balancer, routing mesh and policy watch it, and the
-data plane gets what has changed in its ``remote`` part.
+Start with ``table``. :mod:`agent.networks` writes it, and DNS, gateway routes, the load balancer,
+the routing mesh and the policies watch it. ``remote`` tracks the locations of other nodes'
+endpoints for the data plane.
 """
 
 from agent.endpoints.table import Endpoint, EndpointTable, NetworkMember

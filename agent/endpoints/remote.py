@@ -1,7 +1,8 @@
-"""A network's endpoints on other nodes, according to their gossip records. Pure.
+"""Tracks a network's endpoints on other nodes from their gossip records. Does no I/O.
 
-Several records may name the same address, for example after an endpoint has moved. The first one is used
-until it is deleted, then the next one, as in Docker engines. Only a node's own record replaces an earlier one of its host.
+Several records may name the same address, for example after an endpoint has moved. The first one is
+used until it is deleted, then the next one, as in Docker engines. Only a node's own record replaces
+an earlier one of its host.
 
 Source: libnetwork ``drivers/overlay/peerdb.go``, ``joinleave.go``.
 """
@@ -24,7 +25,7 @@ class RemoteEndpoints:
     """The remote endpoints of one network.
 
     Attributes:
-        network: as the data plane has it.
+        network: the data plane's description of the network.
         by_key: the endpoint of each valid record, in use or not.
         changed: addresses whose endpoint has changed since the data plane was last updated.
     """
@@ -47,20 +48,20 @@ class RemoteEndpoints:
         return filter(None, map(self.get, self._keys))
 
     def get(self, ip: IPAddress) -> RemoteEndpoint | None:
-        """Return the remote endpoint that has an address."""
+        """Return the remote endpoint in use for ``ip``, or None."""
         if ip in self._local or ip not in self._keys:
             return None
         return self.by_key[self._keys[ip][0]]
 
     def record(self, ip: IPAddress) -> PeerRecord | None:
-        """Return the record of the remote endpoint that has an address."""
+        """Return the gossip record of the remote endpoint in use for ``ip``, or None."""
         return None if self.get(ip) is None else self._records[self._keys[ip][0]]
 
     def put(self, key: str, record: PeerRecord) -> None:
-        """Add or replace a record.
+        """Add or replace the gossip record of a remote endpoint.
 
         Raises:
-            WireError: it cannot be true; the old record is still there.
+            WireError: the record is invalid for this network. The old record is kept.
         """
         endpoint = self._validate(record)
         if self._records.get(key) != record or key in self._stale:
@@ -95,7 +96,7 @@ class RemoteEndpoints:
             self._stale.discard(key)
 
     def mark_stale(self, key: str) -> None:
-        """Use a record only while no other one names the same address."""
+        """Mark a record as stale, so that any other record for its address takes precedence."""
         endpoint = self.by_key.get(key)
         if endpoint is not None and key not in self._stale:
             with self._track(endpoint.ip):
@@ -118,7 +119,7 @@ class RemoteEndpoints:
 
     @contextmanager
     def _track(self, *ips: IPAddress) -> Iterator[None]:
-        """Note which addresses have another endpoint afterwards."""
+        """Add each of ``ips`` to :attr:`changed` if the block changes its endpoint."""
         before = [self.get(ip) for ip in ips]
         yield
         self.changed.update(ip for ip, old in zip(ips, before, strict=True) if self.get(ip) != old)

@@ -1,4 +1,4 @@
-"""What the endpoints of a network are called, and where they are. Pure."""
+"""The names, owners and locations of a network's endpoints. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from swarm.util.ip import IPAddress
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Endpoint:
-    """One address of a container.
+    """One address of a container, with its names and service information.
 
     Attributes:
         record: its names, service and ports.
         local: it is on this node.
         silent: its node does not respond.
-        vip: the record's virtual IP, if it is a possible one.
+        vip: the record's virtual IP, if it is valid for the network.
     """
 
     record: EndpointRecord
@@ -36,13 +36,14 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkMember:
-    """The container that has an address, for network policies.
+    """The container that owns an address, as network policies see it.
 
     Attributes:
         owner: None if its node does not publish it.
         local: it is on this node.
         pending: the engine has not reported its labels yet.
-        outbound: the name of its outbound interface and its rules, if it is local and started with any.
+        outbound: the name of its outbound interface and its rules, if it is local and started with
+            any.
     """
 
     owner: Owner | None
@@ -52,12 +53,14 @@ class NetworkMember:
 
 
 class EndpointTable:
-    """The endpoints of one network, by gossip key. Watchers are called during a change, in the order they were added.
+    """The endpoints of one network, by gossip key.
+
+    Watchers are called during a change, in the order they were added.
 
     Attributes:
         rows: the endpoints that have a name.
-        remote: where those of other nodes are; it has the ``network``.
-        local: who has the addresses on this node.
+        remote: the locations of other nodes' endpoints, and the ``network`` itself.
+        local: the owner of each address on this node.
     """
 
     def __init__(self, network: OverlayNetwork, vtep: IPAddress) -> None:
@@ -70,31 +73,34 @@ class EndpointTable:
         self._peer_watchers: list[Callable[[str], None]] = []
 
     def watch(self, changed: Callable[[str, Endpoint | None], None]) -> None:
-        """Report all rows, and then each change; None for a row that is gone."""
+        """Call ``changed`` for every row now and on each change, with None for a removal."""
         self._watchers.append(changed)
         for key, endpoint in self.rows.items():
             changed(key, endpoint)
 
     def watch_peers(self, moved: Callable[[str], None]) -> None:
-        """Report the key of each endpoint that appears in, moves in or leaves :attr:`remote`."""
+        """Call ``moved`` with the key of each remote endpoint that is added, moved or removed."""
         self._peer_watchers.append(moved)
 
     def watch_members(self, changed: Callable[[Collection[IPAddress]], None]) -> None:
-        """Report the addresses whose :meth:`member` may have changed."""
+        """Call ``changed`` with the addresses whose :meth:`member` may have changed."""
         self._member_watchers.append(changed)
 
     def addresses(self) -> list[IPAddress]:
-        """Return all that have a :meth:`member`."""
+        """Return all local, floating and remote addresses that are in use."""
         return [*self.local, *self._holders, *(each.ip for each in self.remote)]
 
     def member(self, address: IPAddress) -> NetworkMember | None:
-        """Return who has an address: a remote one belongs to the record that its route follows."""
+        """Return the container that owns an address, or None.
+
+        For a remote address, this is the owner in the record that the route is based on.
+        """
         address = self._holders.get(address, address)
         record = self.remote.record(address)
         return self.local.get(address) if record is None else NetworkMember(owner=record.owner)
 
     def put_local(self, addresses: Collection[IPAddress], member: NetworkMember | None) -> None:
-        """Note who has addresses on this node; None if nobody has any more."""
+        """Set the owner of local addresses, or remove them if ``member`` is None."""
         if member is None:
             self.remote.remove_local(addresses)
             for address in addresses:
@@ -105,12 +111,14 @@ class EndpointTable:
         self._members_changed(*addresses)
 
     def set_holders(self, holders: Mapping[IPAddress, IPAddress]) -> None:
-        """Let each floating address belong to the member that has another address."""
+        """Set the mapping from each floating address to its holder's own address."""
         before, self._holders = self._holders, holders
         self._members_changed(*before)
 
     def put(self, key: str, record: EndpointRecord, *, local: bool = False) -> None:
-        """Add or replace a row. After a restart, this node's own records may return from gossip; they are ignored.
+        """Add or replace a row.
+
+        After a restart, this node's own records may return from gossip; they are ignored.
 
         Raises:
             WireError: another node's record has an address outside the network.
@@ -135,12 +143,15 @@ class EndpointTable:
             self._set(key, None)
 
     def mark_silent(self, key: str) -> None:
-        """Prefer any other endpoint to one whose node is dead."""
+        """Mark an endpoint's node as dead, so that other endpoints take precedence."""
         if key in self.rows and not self._is_local(key):
             self._set(key, replace(self.rows[key], silent=True))
 
     def put_peer(self, key: str, record: PeerRecord | None) -> None:
-        """Note where an endpoint of another node is; None if it is gone. Raises WireError if that cannot be true."""
+        """Set the location of a remote endpoint, or remove it if ``record`` is None.
+
+        Raises WireError if the record is invalid.
+        """
         before = self.remote.by_key.get(key)
         if record is None:
             self.remote.remove(key)
@@ -153,7 +164,7 @@ class EndpointTable:
         self._moved(key)
 
     def set_network(self, network: OverlayNetwork) -> None:
-        """Use a newer description of the network; peer watchers get an empty key."""
+        """Switch to an updated network, and call the peer watchers with an empty key."""
         self.remote.network = network
         self._moved("")
 
@@ -177,4 +188,4 @@ class EndpointTable:
 
     def _members_changed(self, *addresses: IPAddress) -> None:
         for changed in self._member_watchers:
-            changed((*addresses, *self._holders))  # these may be among the holders
+            changed((*addresses, *self._holders))  # floating addresses follow their holders

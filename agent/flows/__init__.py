@@ -1,11 +1,13 @@
-"""Records who connects to whom, for ``swarm flows``, the web page and metrics. See ``docs/networking/flows.md``.
+"""Records connections between services, for ``swarm flows``, the web UI and metrics.
 
-The tables of :mod:`agent.policy` count connections by address. :class:`FlowRecorder` reads them while each address
-still has the same owner, and keeps the counts by service or container.
+See ``docs/networking/flows.md``.
 
-- ``kernel`` reads the counters of a table, and ``cursor`` computes what is new since the last reading.
-- ``ledger`` keeps the flows within their limits.
-- ``recorder`` drives them and names the two ends, and ``state`` saves the result.
+The tables of :mod:`agent.policy` count connections by address. :class:`FlowRecorder` reads them
+while each address still has the same owner, and keeps the counts by service or container.
+
+- ``recorder`` polls the tables and identifies clients and servers. Start reading here.
+- ``kernel`` reads a table's counters, and ``cursor`` computes the increase since the last reading.
+- ``ledger`` stores a bounded number of flows, and ``state`` saves them to disk.
 """
 
 from agent.flows.recorder import FlowRecorder

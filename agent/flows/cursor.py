@@ -1,6 +1,7 @@
-"""Turns the kernel's running totals into the connections that are new.
+"""Computes the number of new connections from the kernel's cumulative counters.
 
-The kernel cannot list and reset a set in one step, so the sets are only read, and a cursor remembers how far.
+The kernel cannot list and reset a set atomically, so the sets are only read, and a cursor stores
+the previous values.
 """
 
 from __future__ import annotations
@@ -11,7 +12,10 @@ from typing import NamedTuple
 
 
 class Element(NamedTuple):
-    """The key of an element. ``client`` is an address, or an interface's name for outbound connections."""
+    """The key under which an nftables set counts connections.
+
+    ``client`` is an address, or an interface name for outbound connections.
+    """
 
     client: str
     server: str
@@ -20,7 +24,7 @@ class Element(NamedTuple):
 
 
 class Count(NamedTuple):
-    """The connections of an element, the time of the latest, and when the kernel forgets them (Unix times)."""
+    """A set element's connection count, with the Unix times of its last use and expiry."""
 
     connections: int
     last: float
@@ -29,11 +33,12 @@ class Count(NamedTuple):
 
 @dataclass(slots=True)
 class Cursor:
-    """How much of one verdict's counts has been read.
+    """The last reading of the kernel's connection counters for one verdict.
 
     Attributes:
         total: the counter of all connections, at the latest reading.
-        accounted: connections that were found in an element or reported as lost; at least ``total``.
+        accounted: connections that were found in an element or reported as lost; at least
+            ``total``.
         checked: when ``total`` was last known to be current.
         counts: the elements at the latest reading.
     """
@@ -46,7 +51,7 @@ class Cursor:
     def advance(
         self, total: int, counts: Mapping[Element, Count], now: float
     ) -> tuple[dict[Element, Count], int]:
-        """Return the new connections by element, and how many more the kernel has no element for.
+        """Return the new connections by element, and the number that went unrecorded.
 
         ``total`` must have been read before ``counts``.
         """
@@ -64,6 +69,6 @@ class Cursor:
         return new, lost
 
     def forget(self, elements: Iterable[Element]) -> None:
-        """Note that these elements were deleted."""
+        """Forget elements that were deleted from the kernel's set."""
         for element in elements:
             self.counts.pop(element, None)

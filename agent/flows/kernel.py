@@ -14,13 +14,16 @@ from swarm.linux.nftables import Nftables, NftablesError
 from swarm.reports.flows import ALLOWED, AUDITED, REFUSED
 
 MARKER: Final = "reader-"
-"""Prefix of a counter with a random name, which tells a table from an earlier one of the same name."""
+"""Name prefix of a randomly named counter that reveals when a table has been recreated."""
 
 PRUNE_ABOVE: Final = 1024
-"""Elements of a verdict above which idle ones are deleted, to make room and to keep readings short."""
+"""Number of set elements per verdict above which idle ones are deleted.
+
+This makes room and keeps readings fast.
+"""
 
 MAX_PRUNE: Final = 4096
-"""Elements that one reading deletes."""
+"""Maximum number of idle set elements that one reading deletes."""
 
 _PRUNE_MARGIN: Final = 10.0  # seconds: deleting an element that has just expired would fail
 _PROTOCOLS: Final = {
@@ -36,7 +39,7 @@ _PROTOCOLS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """The counts of one verdict.
+    """A snapshot of the kernel's connection counters for one verdict.
 
     Attributes:
         total: all connections since the table was created.
@@ -52,13 +55,13 @@ class Reading:
 def read_table(
     nft: Nftables, table: str, marker: str, cursors: Mapping[str, Cursor]
 ) -> tuple[str, dict[str, Reading]]:
-    """Return a table's marker and its counts by verdict; no marker if there is no such table.
+    """Return a policy table's marker and its counts by verdict, or empty values if missing.
 
     Args:
-        nft: of the table's network namespace.
+        nft: the nftables context of the table's namespace.
         table: family and name.
-        marker: of the table that ``cursors`` belong to.
-        cursors: by verdict; they are not changed.
+        marker: identifies the instance of the table that ``cursors`` belong to.
+        cursors: the previous readings, by verdict. They are not modified.
     """
     try:
         listing = nft.query(f"list counters table {table}")
@@ -91,7 +94,7 @@ def read_table(
 
 
 def protocol_name(element: Element) -> str:
-    """Return the protocol as rules name it, or else as nft does."""
+    """Return an element's protocol name as used in policy rules, falling back to nft's."""
     return _PROTOCOLS.get(element.protocol, element.protocol)
 
 

@@ -1,4 +1,4 @@
-"""The flows of one node, within their limits."""
+"""Stores a bounded number of flows for one node."""
 
 from __future__ import annotations
 
@@ -10,21 +10,23 @@ from swarm.reports.flows import FlowFacts, FlowKey
 
 MAX_FLOWS: Final = 10_000
 MAX_FLOWS_PER_CLIENT: Final = 2_000
-"""So that a port scan cannot displace the flows of other clients."""
+"""Maximum number of flows per client, so that a port scan cannot evict all others."""
 
 
 class Loss(NamedTuple):
-    """Connections that are in no flow, and the time of the latest in nanoseconds since the epoch."""
+    """A count of unrecorded connections, with the latest one's Unix time in nanoseconds."""
 
     connections: int = 0
     last: int = 0
 
 
 class Ledger:
-    """Counts connections by flow. At a limit, the flow that has been idle longest makes room, and counts as lost.
+    """Counts connections by flow.
+
+    At a limit, the least recently active flow is evicted and counted as lost.
 
     Attributes:
-        losses: by network id.
+        losses: the unrecorded connections, by network id.
     """
 
     def __init__(self) -> None:

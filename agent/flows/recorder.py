@@ -34,14 +34,18 @@ from swarm.reports.flows import (
 from swarm.settings.policy import Identity, Mode
 
 READ_INTERVAL: Final = 5.0
+"""Minimum interval between readings of the kernel's counters, in seconds."""
 SAVE_INTERVAL: Final = 60.0
-"""Seconds."""
+"""Interval between writes of the flows to disk, in seconds."""
 
 MAX_READING_SHARE: Final = 0.05
 """Maximum fraction of time spent reading flows, which occupies the data plane's worker."""
 
 MAX_NAMES: Final = 8
-"""Host names of a server outside. With more, a flow has only the address."""
+"""Maximum number of host names for an external server.
+
+With more, the flow only shows its address.
+"""
 
 _HOST: Final = ""
 """The network id of outbound connections, in saved flows and in the API."""
@@ -88,7 +92,7 @@ class FlowRecorder:
             self._save()
 
     async def refresh(self) -> None:
-        """Read all tables."""
+        """Read the connection counters of all policy tables."""
         recorded = self._recorded()
         self._state.names |= recorded
         for network_id in recorded:
@@ -127,12 +131,18 @@ class FlowRecorder:
         return {key: name for key, name in names.items() if self._has_policy(key)}
 
     def _has_policy(self, network_id: str) -> bool:
-        """Return whether there is a table. After a restart, it counts only once its addresses have owners again."""
+        """Return whether a network, or the host, has an active policy table.
+
+        After a restart, a table only counts once the owners of its addresses are known again.
+        """
         policy = self._networks.policy
         return policy.mode(network_id) is not Mode.OPEN if network_id else policy.has_outbound
 
     async def _read(self, place: RouterOrHost) -> None:
-        """Add a table's new connections to the flows. Errors are kept for the answers, not raised."""
+        """Add a table's new connections to the flows.
+
+        Errors are stored for :meth:`recordings` instead of being raised.
+        """
         network_id, name = (_HOST, OUTBOUND_TABLE) if place is HOST else (place, TABLE)
         async with self._reading:
             if not self._has_policy(network_id):
@@ -205,7 +215,7 @@ class FlowRecorder:
         )
 
     def _owner(self, network_id: str, address: str) -> tuple[str, str]:
-        """Return the kind and name of whoever has an address now."""
+        """Return the kind and name of an address's current owner."""
         ip = ipaddress.ip_address(address)
         identity = self._networks.policy.identity(network_id, ip)
         if identity is not None and not _named(identity):  # its node announces only DNS names

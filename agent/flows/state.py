@@ -1,6 +1,7 @@
-"""What the recorder keeps across restarts, and its file.
+"""Saves and loads the flow recorder's state across restarts.
 
-Flows and cursors are saved together. After a crash both are equally old, so the next reading makes up the difference.
+Flows and cursors are saved together. After a crash both are equally old, so the next reading makes
+up the difference.
 """
 
 from __future__ import annotations
@@ -35,10 +36,13 @@ class TableCursors:
 
 @dataclass(slots=True)
 class State:
-    """The flows, and by network id its name and its table. The empty id stands for outbound connections.
+    """The recorded flows, and each network's name and cursors by network id.
+
+    The empty id stands for outbound connections.
 
     Attributes:
-        damaged: when an earlier state was found damaged, in nanoseconds since the epoch; 0 if never.
+        damaged: when an earlier state was found damaged, in nanoseconds since the epoch; 0 if
+            never.
     """
 
     ledger: Ledger = field(default_factory=Ledger)
@@ -63,7 +67,7 @@ class _Saved:
 
 
 def save(state: State, directory: Path) -> None:
-    """Replace the file. Raises HostError."""
+    """Write the state to the flows file, replacing it. Raises HostError on failure."""
     flows, tables = codec.dumps(Facts(flows=tuple(state.ledger))), {}
     for network_id, table in state.tables.items():
         saved = tables[network_id] = _SavedTable(table.marker, {})

@@ -1,10 +1,12 @@
-"""The nftables tables of the agent: one way to describe them, to write them, and to compare them with the kernel.
+"""Describes, writes and repairs the agent's nftables tables.
 
-- ``table``: :class:`Table`, and the commands that create or change one. Pure.
-- ``compare``: finds out whether the kernel has a table as described, rule by rule.
-- ``keeper``: writes the tables of balancer, routing mesh, policies and DNS, and restores them.
+- ``table`` defines :class:`Table`, and builds the commands that write one. Start reading here.
+- ``compare`` checks a table in the kernel against its description, rule by rule.
+- ``keeper`` writes and repairs the tables of the load balancer, routing mesh, policies and DNS.
+- ``user_rules`` saves and restores the rules that users add to a table.
 
-The data plane's own tables are steps of its plans, because links depend on them. Its repair loop checks both kinds.
+The data plane's own tables are steps of its plans, because links depend on them. Its repair loop
+checks both kinds.
 """
 
 from agent.nft.table import Chain, Elements, Table

@@ -1,7 +1,7 @@
 """Compares a table in the kernel with its description.
 
-The kernel lists a rule in another form than it was written in. To learn that form, the rules are created once in a
-network namespace that has no other use.
+nftables lists a rule in a different form from the one it was written in. To obtain the expected
+listing, the rules are created once in a scratch network namespace.
 """
 
 from __future__ import annotations
@@ -19,14 +19,17 @@ from swarm.linux.netns import in_new_netns
 from swarm.linux.nftables import Listing, Nftables
 
 MAX_REMEMBERED: Final = 16384
-"""Tables whose listed form is remembered, as two hashes each."""
+"""Maximum number of tables whose expected listing is cached. Each takes two hashes."""
 
 _remembered: dict[int, int] = {}
 _lock = threading.Lock()
 
 
 def read(nft: Nftables, table: Table) -> Listing | None:
-    """Return what there is to compare of a table; None if it is missing. Logs can be huge, so they are left out if possible."""
+    """List a table for comparison, or return None if it is missing.
+
+    Sets that the kernel fills can be huge, so they are skipped if possible.
+    """
     family, name = table.name.split()
     if table.sets or not table.logs:
         return nft.list_table(family, name)
@@ -36,7 +39,9 @@ def read(nft: Nftables, table: Table) -> Listing | None:
 
 
 def difference(table: Table, listing: Listing | None, elements: Elements | None = None) -> str:
-    """Return how a listing differs from a table, and from its elements if they are given; empty if it does not.
+    """Return the name of the first part in which a listing differs from a table, or "".
+
+    Set elements are only compared if ``elements`` is given.
 
     Raises:
         HostError: the kernel refused.
@@ -61,7 +66,7 @@ def difference(table: Table, listing: Listing | None, elements: Elements | None 
 
 
 def listed_elements(listing: Listing) -> Elements:
-    """Return the elements of a listing as we write them, except for those that packets add."""
+    """Return a listing's set and map elements in nft syntax, skipping sets with timeouts."""
     found: dict[str, dict[str, str]] = {}
     for item in listing:
         listed = item.get("set") or item.get("map")
@@ -91,7 +96,10 @@ def _is_counter(part: Any) -> bool:
 
 
 def _expected_rules(table: Table) -> int:
-    """Return :func:`_rules` of an intact table. Its copy has no hooks, so it needs no devices."""
+    """Return the hash of a table's rules as the kernel would list them.
+
+    The temporary copy of the table has no hooks, so it needs no devices.
+    """
     key = hash(repr(table))
     with _lock:
         if key not in _remembered:

@@ -1,4 +1,4 @@
-"""Writes nftables tables, remembers them, and restores them when another program has changed them."""
+"""Writes nftables tables, and restores them when another program changes them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ log = structlog.get_logger(component="nftables")
 
 @dataclass(slots=True)
 class _Kept:
-    """A table, with the generation of its namespace's rule set in which it was last found intact."""
+    """A managed table. ``verified`` is the ruleset generation at which it was last intact."""
 
     table: Table
     elements: dict[str, dict[str, str]]
@@ -36,10 +36,11 @@ class _Kept:
 
 
 class TableKeeper:
-    """The tables that should exist, by place. For one thread.
+    """Writes and repairs the agent's nftables tables in all namespaces. Not thread-safe.
 
     Args:
-        run: calls a function with nftables of a place, in its namespace; raises NotFoundError if that is gone.
+        run: calls a function inside a namespace, with its nftables context. Raises NotFoundError if
+            the namespace is gone.
         state_dir: where the rules that users add to a table are saved.
 
     Attributes:
@@ -61,13 +62,13 @@ class TableKeeper:
     def put(
         self, place: Place, table: Table, elements: Elements, replaced: Elements | None = None
     ) -> None:
-        """Write a table in one transaction. If that fails, the earlier one stays wanted.
+        """Write a table in one transaction. On failure, the previous version stays in force.
 
         Args:
-            place: of the table.
-            table: as it should be.
-            elements: all of them, unless ``replaced`` is given.
-            replaced: the only elements that go away, so that a small change of a large table costs little.
+            place: the namespace of the table.
+            table: the wanted chains and sets.
+            elements: all wanted elements, or only the new ones if ``replaced`` is given.
+            replaced: the elements to remove. This makes a small change to a large table cheap.
         """
         kept = self._places.get(place, {}).get(table.name)
         if kept is None:
@@ -103,12 +104,12 @@ class TableKeeper:
                 del kept.elements[name]
 
     def adopt(self, place: Place, table: Table, elements: Elements) -> None:
-        """Keep a table that the kernel already has."""
+        """Start managing a table that already exists in the kernel."""
         copied = {name: dict(items) for name, items in elements.items() if items}
         self._places.setdefault(place, {})[table.name] = _Kept(table, copied)
 
     def remove(self, place: Place, name: str) -> None:
-        """Delete a table if it exists, whoever has written it."""
+        """Delete a table if it exists, even if this keeper did not write it."""
 
         def delete(nft: Nftables) -> None:
             if nft.list_table(*name.split()) is not None:
@@ -119,13 +120,13 @@ class TableKeeper:
         self.problems.pop((place, name), None)
 
     def forget(self, place: Place | None = None) -> None:
-        """Stop keeping the tables of a place, or all; they stay in the kernel."""
+        """Stop managing the tables of one namespace, or of all. They stay in the kernel."""
         for forgotten in list(self._places) if place is None else [place]:
             for name in self._places.pop(forgotten, ()):
                 self.problems.pop((forgotten, name), None)
 
     def check(self, place: Place, *, force: bool = True) -> tuple[int, list[str]]:
-        """Restore the tables of a place; return how many were damaged, and what failed.
+        """Repair a namespace's tables, and return the number of repairs and any errors.
 
         Without ``force``, they are compared only if there has been a transaction in that namespace.
         """
@@ -151,7 +152,7 @@ class TableKeeper:
         return self.repairs.total() - repairs, failures
 
     def restore_guards(self, place: Place) -> None:
-        """Restore only the tables that keep something closed, which is quick."""
+        """Repair only the guard tables, which block traffic. This is faster than a full check."""
         for kept in self._guards(place):
             self._run(place, functools.partial(self._restore, place=place, kept=kept))
 
@@ -159,7 +160,7 @@ class TableKeeper:
         return [kept for kept in self._places.get(place, {}).values() if kept.table.is_guard]
 
     def _restore(self, nft: Nftables, place: Place, kept: _Kept) -> bool:
-        """Write a table again if it differs; return whether it did."""
+        """Rewrite a table if it differs from its wanted state, and return whether it did."""
         table = kept.table
         # A listing is not atomic, so another program's transaction can distort it.
         for _ in range(2):
@@ -172,7 +173,7 @@ class TableKeeper:
         return True
 
     def _replace(self, nft: Nftables, place: Place, table: Table, elements: Elements) -> None:
-        """Write a whole table, and keep what it has recorded if its sets allow that."""
+        """Rewrite a whole table, preserving its counters and recorded flows if possible."""
         guards = [
             command
             for kept in self._guards(place)
@@ -194,7 +195,7 @@ class TableKeeper:
 
 
 def _generation() -> int:
-    """Return the number that the kernel increases with each nftables transaction in this namespace."""
+    """Return this namespace's nftables generation, which every transaction increments."""
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
         answer = netlink.get(Message(_GETGEN, 0, _NFGENMSG)) or b""
     return to_int(attributes(answer, len(_NFGENMSG)).get(_GEN_ID))

@@ -1,4 +1,4 @@
-"""An nftables table as a value, and the commands that lead from one such value to another. Pure."""
+"""Describes nftables tables, and builds the commands that change them. Does no I/O."""
 
 from __future__ import annotations
 
@@ -9,14 +9,17 @@ from typing import Final, NamedTuple
 from swarm.linux.nftables import Listing
 
 Elements = Mapping[str, Mapping[str, str]]
-"""Keys and values by the name of their set or map; in a set the values are empty."""
+"""The elements of a table, as ``{set or map name: {key: value}}``. Sets have empty values."""
 
 CHUNK: Final = 64
-"""Elements per command: nft needs more time for each element if there are many."""
+"""Maximum number of elements per nft command. Larger commands are slower per element."""
 
 
 class Chain(NamedTuple):
-    """Rules in nft syntax. ``hook`` is like ``input priority 0``; without one, other chains jump to this one."""
+    """An nftables chain with its rules in nft syntax.
+
+    ``hook`` has the form ``input priority 0`` for a base chain, and is empty for a regular chain.
+    """
 
     hook: str = ""
     rules: tuple[str, ...] = ()
@@ -25,17 +28,21 @@ class Chain(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Table:
-    """A table without the elements of its sets.
+    """The definition of an nftables table, without the elements of its sets.
 
     Attributes:
         name: family and name.
         owner: the part of the agent under whose name repairs are logged and counted.
         sets: the type of each set and map whose elements the agent writes.
-        logs: the definition of each set whose elements the kernel writes, or expires. They survive every change.
+        logs: the definition of each set whose elements the kernel writes, or expires. They survive
+            every change.
         counters: the named counters, which survive too.
-        user_chain: a chain for the user's own rules. In a table that has one, other additions stay as well.
-        obsolete: in such a table, a pattern for the kind and name of what earlier releases wrote.
-        is_guard: it closes what other tables of its place open, so they never return without it.
+        user_chain: a chain for the user's own rules. In a table that has one, other additions stay
+            as well.
+        obsolete: a regex for the ``KIND NAME`` of objects from earlier releases, which are deleted
+            from a table with a user chain.
+        is_guard: whether the table restricts traffic that other tables in its namespace let in.
+            These are never restored without it.
     """
 
     name: str
@@ -50,7 +57,7 @@ class Table:
 
 
 def with_rules(chains: Mapping[str, Chain], rules: Iterable[str]) -> dict[str, Chain]:
-    """Return chains with further rules, each of which begins with the name of its chain."""
+    """Return a copy of ``chains`` with rules appended. Each rule starts with its chain's name."""
     found = dict(chains)
     for name, _, rule in (line.partition(" ") for line in rules):
         found[name] = found[name]._replace(rules=(*found[name].rules, rule))
@@ -58,7 +65,10 @@ def with_rules(chains: Mapping[str, Chain], rules: Iterable[str]) -> dict[str, C
 
 
 def change_commands(old: Table | None, new: Table, before: Elements, after: Elements) -> list[str]:
-    """Return the commands that change or create a table; only the elements that differ are needed."""
+    """Return the commands that create a table or change it from ``old`` to ``new``.
+
+    ``before`` and ``after`` only need to contain the elements that differ.
+    """
     table, commands = new.name, []
     if old is None:
         old, commands = Table(name=table), [f"add table {table}"]
@@ -75,7 +85,8 @@ def change_commands(old: Table | None, new: Table, before: Elements, after: Elem
             hook, _, kind = new.chains[name]
             base = f" {{ type {kind} hook {hook}; policy accept; }}" if hook else ""
             commands.append(f"add chain {table} {name}{base}")
-    # A table with a user's chain is never deleted, so even a chain that is new to us may have rules.
+    # A table with a user's chain is never deleted, so even a chain that is new to us may have
+    # rules.
     flushed = (name for name in (*changed, *gone) if name in old.chains or new.user_chain)
     commands += (f"flush chain {table} {name}" for name in flushed)
     for name in changed:
@@ -90,10 +101,12 @@ def change_commands(old: Table | None, new: Table, before: Elements, after: Elem
 def replace_commands(
     table: Table, elements: Elements, found: Listing | None = None, listed: Elements | None = None
 ) -> list[str]:
-    """Return the commands that write a whole table. With the listing of the old one, its logs and counters stay.
+    """Return the commands that rewrite a whole table.
 
-    So do the chains that are still wanted and, with its ``listed`` elements, the sets. The kernel runs the rules of a
-    deleted chain until shortly after the transaction, and they would find nothing in their maps.
+    Given the current listing in ``found``, the logs, the counters and the chains that are still
+    wanted are preserved. Given its elements in ``listed``, so are the sets. This matters because
+    the kernel runs a deleted chain's rules until shortly after the transaction, and their lookups
+    would fail.
     """
     # Verdicts would keep their chains from being deleted.
     wanted = {each for each, types in table.sets.items() if not types.endswith("verdict")}
@@ -112,7 +125,10 @@ def replace_commands(
 
 
 def delete_commands(name: str) -> list[str]:
-    """Return the commands that delete a table. Deleting one that does not exist fails; adding one that exists does not."""
+    """Return the commands that delete a table if it exists.
+
+    The table is added first, because deleting a missing table is an error.
+    """
     return [f"add table {name}", f"delete table {name}"]
 
 

@@ -1,4 +1,4 @@
-"""Saves what users add to a table, so that it returns with the table after a flush or a reboot."""
+"""Saves the rules that users add to a table, and restores them after a flush or reboot."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class UserRules:
     def write_table(
         self, nft: Nftables, table: Table, elements: Elements, first: Sequence[str] = ()
     ) -> None:
-        """Write a table, and in the same transaction the user's part if that was lost.
+        """Write a table, restoring any lost user rules in the same transaction.
 
         The transaction begins with the commands ``first``.
 
@@ -60,7 +60,7 @@ class UserRules:
             raise self._unusable(table.name, str(error)) from error
 
     def save(self, nft: Nftables, table: Table) -> None:
-        """Save the user's part of a table, unless another program has just wiped it."""
+        """Save the user's additions to a table, unless another program has just wiped it."""
         path, present = self._path(table.name), _list(nft, table)
         if path is None or _is_wiped(table, present):
             return
@@ -108,7 +108,7 @@ def _script(table: Table, objects: list[_Object]) -> str:
 
 
 def _is_wiped(table: Table, present: list[_Object]) -> bool:
-    """Tell whether the whole table was deleted or flushed, and the user has not refilled it."""
+    """Return whether the whole table was deleted or flushed, and the user has not refilled it."""
     chains = {obj.name for obj in present if obj.kind == "chain"}
     flushed = not chains.isdisjoint(table.chains) and not any(obj.has_rules for obj in present)
     return flushed or table.user_chain not in chains
