@@ -67,12 +67,14 @@ class RemoteEndpoints:
         if self._records.get(key) != record or key in self._stale:
             self.remove(key)
             with self._track(endpoint.ip):
-                self.by_key[key], self._records[key] = endpoint, record
+                self.by_key[key] = endpoint
+                self._records[key] = record
                 keys = self._keys.setdefault(endpoint.ip, [])
                 if keys and self._succeeds(endpoint, self.by_key[keys[0]]):
                     keys.insert(0, key)
                 else:
-                    keys.insert(sum(other not in self._stale for other in keys), key)
+                    first_stale = sum(other not in self._stale for other in keys)
+                    keys.insert(first_stale, key)
 
     def _succeeds(self, new: RemoteEndpoint, old: RemoteEndpoint) -> bool:
         """Return whether our agent has taken over a node's ingress address from Docker.

@@ -88,7 +88,7 @@ class EndpointTable:
 
     def addresses(self) -> list[IPAddress]:
         """Return all local, floating and remote addresses that are in use."""
-        return [*self.local, *self._holders, *(each.ip for each in self.remote)]
+        return [*self.local, *self._holders, *(endpoint.ip for endpoint in self.remote)]
 
     def member(self, address: IPAddress) -> NetworkMember | None:
         """Return the container that owns an address, or None.
@@ -112,7 +112,8 @@ class EndpointTable:
 
     def set_holders(self, holders: Mapping[IPAddress, IPAddress]) -> None:
         """Set the mapping from each floating address to its holder's own address."""
-        before, self._holders = self._holders, holders
+        before = self._holders
+        self._holders = holders
         self._members_changed(*before)
 
     def put(self, key: str, record: EndpointRecord, *, local: bool = False) -> None:
@@ -123,7 +124,8 @@ class EndpointTable:
         Raises:
             WireError: another node's record has an address outside the network.
         """
-        network, ip = self.remote.network, ip_address(record.endpoint_ip)
+        network = self.remote.network
+        ip = ip_address(record.endpoint_ip)
         if not local and network.subnet_of(ip) is None:
             raise WireError(f"{ip} is not in a subnet of the network")
         vip = ip_address(record.virtual_ip) if record.virtual_ip else None
@@ -182,7 +184,9 @@ class EndpointTable:
             changed(key, endpoint)
 
     def _moved(self, key: str, before: RemoteEndpoint | None = None) -> None:
-        self._members_changed(*(each.ip for each in (before, self.remote.by_key.get(key)) if each))
+        after = self.remote.by_key.get(key)
+        addresses = [endpoint.ip for endpoint in (before, after) if endpoint is not None]
+        self._members_changed(*addresses)
         for moved in self._peer_watchers:
             moved(key)
 

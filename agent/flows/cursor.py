@@ -59,13 +59,17 @@ class Cursor:
         for element, count in counts.items():
             old = self.counts.get(element)
             # An element that expired while nothing happened has started again from zero.
-            is_same = old and old.expiry > self.checked and old.connections <= count.connections
-            if added := count.connections - (old.connections if old and is_same else 0):
+            added = count.connections
+            if old and old.expiry > self.checked and old.connections <= count.connections:
+                added -= old.connections
+            if added:
                 new[element] = count._replace(connections=added)
         self.accounted += sum(count.connections for count in new.values())
         lost = max(total - self.accounted, 0)
         self.accounted += lost
-        self.total, self.checked, self.counts = total, now, dict(counts)
+        self.total = total
+        self.checked = now
+        self.counts = dict(counts)
         return new, lost
 
     def forget(self, elements: Iterable[Element]) -> None:

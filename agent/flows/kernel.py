@@ -74,23 +74,21 @@ def read_table(
     }
     if not totals:
         return "", {}
-    found = next((name for name in totals if name.startswith(MARKER)), None)
-    if found is None:
-        found = MARKER + secrets.token_hex(8)
-        nft.run(f"add counter {table} {found}")
+    current_marker = next((name for name in totals if name.startswith(MARKER)), None)
+    if current_marker is None:
+        current_marker = MARKER + secrets.token_hex(8)
+        nft.run(f"add counter {table} {current_marker}")
     readings = {}
     for verdict in totals.keys() & {ALLOWED, AUDITED, REFUSED}:
-        cursor = cursors.get(verdict, Cursor()) if found == marker else Cursor()
+        cursor = cursors.get(verdict, Cursor()) if current_marker == marker else Cursor()
         if totals[verdict] == cursor.total:
             readings[verdict] = Reading(cursor.total)
             continue
-        counts = {
-            **dict(_list(nft, table, f"{verdict}4")),
-            **dict(_list(nft, table, f"{verdict}6")),
-        }
+        counts = dict(_list(nft, table, f"{verdict}4"))
+        counts.update(_list(nft, table, f"{verdict}6"))
         pruned = _prune(nft, table, verdict, counts, cursor) if len(counts) > PRUNE_ABOVE else ()
         readings[verdict] = Reading(totals[verdict], counts, pruned)
-    return found, readings
+    return current_marker, readings
 
 
 def protocol_name(element: Element) -> str:
@@ -125,10 +123,10 @@ def _prune(
         and count.expiry > deadline
     )
     idle = list(islice(unchanged, MAX_PRUNE))
-    commands = [
-        f"delete element {table} {verdict}{6 if ':' in each.server else 4} {{ {_text(each)} }}"
-        for each in idle
-    ]
+    commands = []
+    for element in idle:
+        version = 6 if ":" in element.server else 4
+        commands.append(f"delete element {table} {verdict}{version} {{ {_text(element)} }}")
     if commands:
         nft.run("\n".join(commands))
     return idle

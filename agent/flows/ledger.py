@@ -59,7 +59,8 @@ class Ledger:
         self.losses[network_id] = Loss(old.connections + connections, max(old.last, last))
 
     def _evict(self, key: FlowKey) -> None:
-        flow, client = self._flows.pop(key), (key.client_kind, key.client)
+        flow = self._flows.pop(key)
+        client = (key.client_kind, key.client)
         del self._by_client[client][key]
         if not self._by_client[client]:
             del self._by_client[client]

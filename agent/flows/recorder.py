@@ -107,7 +107,9 @@ class FlowRecorder:
             if flow.last_seen >= start and question.network_id in {"", flow.key.network_id}
         )
         recordings = tuple(
-            each for each in self.recordings() if question.network_id in {"", each.network_id}
+            recording
+            for recording in self.recordings()
+            if question.network_id in {"", recording.network_id}
         )
         return Facts(flows=flows, recordings=recordings)
 
@@ -127,7 +129,7 @@ class FlowRecorder:
 
     def _recorded(self) -> dict[str, str]:
         """Return the names of the networks that have a policy now, by id."""
-        names = {each.id: each.name for each in self._networks.in_use()} | {_HOST: ""}
+        names = {network.id: network.name for network in self._networks.in_use()} | {_HOST: ""}
         return {key: name for key, name in names.items() if self._has_policy(key)}
 
     def _has_policy(self, network_id: str) -> bool:
@@ -153,7 +155,8 @@ class FlowRecorder:
                     place, lambda nft: read_table(nft, name, table.marker, table.cursors)
                 )
             except NotFoundError:  # this node has left the network
-                marker, readings = "", {}
+                marker = ""
+                readings = {}
             except SwarmError as error:
                 if self._errors.get(network_id) != str(error):
                     log.warning("flows.unreadable", network=network_id, reason=str(error))
@@ -186,28 +189,28 @@ class FlowRecorder:
             )
         if lost:
             ledger.lose(network_id, lost, time.time_ns())
-        self.totals[network_id, verdict] += lost + sum(each.connections for each in new.values())
+        self.totals[network_id, verdict] += lost + sum(count.connections for count in new.values())
         self._unsaved = True
 
     def _key(self, network_id: str, verdict: str, element: Element, last: float) -> FlowKey:
         names: list[str] = []
         if network_id:
-            client = self._owner(network_id, element.client)
-            server = self._owner(network_id, element.server)
+            client_kind, client = self._owner(network_id, element.client)
+            server_kind, server = self._owner(network_id, element.server)
         else:
             identity = self._networks.policy.outbound_identity(element.client)
-            client, server = (
-                _named(identity) or (UNKNOWN, element.client),
-                (OUTSIDE, element.server),
-            )
-            address, age = ipaddress.ip_address(element.server), time.time() - last
+            client_kind, client = _named(identity) or (UNKNOWN, element.client)
+            server_kind = OUTSIDE
+            server = element.server
+            address = ipaddress.ip_address(element.server)
+            age = time.time() - last
             names = self._networks.policy.gate.names(element.client, address, age=age)
         return FlowKey(
             network_id=network_id,
-            client_kind=client[0],
-            client=client[1],
-            server_kind=server[0],
-            server=server[1],
+            client_kind=client_kind,
+            client=client,
+            server_kind=server_kind,
+            server=server,
             protocol=protocol_name(element),
             port=element.port,
             verdict=verdict,
@@ -219,16 +222,18 @@ class FlowRecorder:
         ip = ipaddress.ip_address(address)
         identity = self._networks.policy.identity(network_id, ip)
         if identity is not None and not _named(identity):  # its node announces only DNS names
-            records = (
-                each.record
-                for network in self._networks.in_use()
-                if network.id == network_id
-                for each in network.endpoints.rows.values()
-                if each.record.endpoint_ip == address
-            )
-            if record := next(records, None):
-                identity = Identity(service=record.service_name, container=record.name)
+            identity = self._identity_from_dns(network_id, address)
         return _named(identity) or (UNKNOWN, address)
+
+    def _identity_from_dns(self, network_id: str, address: str) -> Identity | None:
+        for network in self._networks.in_use():
+            if network.id != network_id:
+                continue
+            for endpoint in network.endpoints.rows.values():
+                record = endpoint.record
+                if record.endpoint_ip == address:
+                    return Identity(service=record.service_name, container=record.name)
+        return None
 
     def _save(self) -> None:
         if not self._unsaved:
@@ -236,9 +241,9 @@ class FlowRecorder:
         ledger = self._state.ledger
         used = {flow.key.network_id for flow in ledger} | ledger.losses.keys()
         self._state.names = {key: name for key, name in self._state.names.items() if key in used}
-        present = {_HOST, *(each.id for each in self._networks.in_use())}
+        present = {_HOST, *(network.id for network in self._networks.in_use())}
         self._state.tables = {
-            key: each for key, each in self._state.tables.items() if key in present
+            key: table for key, table in self._state.tables.items() if key in present
         }
         try:
             state.save(self._state, self._state_dir)

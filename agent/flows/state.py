@@ -68,12 +68,13 @@ class _Saved:
 
 def save(state: State, directory: Path) -> None:
     """Write the state to the flows file, replacing it. Raises HostError on failure."""
-    flows, tables = codec.dumps(Facts(flows=tuple(state.ledger))), {}
+    flows = codec.dumps(Facts(flows=tuple(state.ledger)))
+    tables = {}
     for network_id, table in state.tables.items():
         saved = tables[network_id] = _SavedTable(table.marker, {})
-        for verdict, each in table.cursors.items():
-            counts = tuple(each.counts.items())
-            saved.cursors[verdict] = each.total, each.accounted, each.checked, counts
+        for verdict, cursor in table.cursors.items():
+            counts = tuple(cursor.counts.items())
+            saved.cursors[verdict] = cursor.total, cursor.accounted, cursor.checked, counts
     content = _Saved(flows, state.ledger.losses, state.names, state.damaged, tables)
     files.write_json(directory / FILE, content, indent=None)
 
@@ -81,7 +82,8 @@ def save(state: State, directory: Path) -> None:
 def load(directory: Path) -> State:
     """Return the saved state; an empty one if the file is missing or damaged."""
     try:
-        if (saved := files.load(_Saved, directory / FILE)) is None:
+        saved = files.load(_Saved, directory / FILE)
+        if saved is None:
             return State()
         state = State(names=saved.names, damaged=saved.damaged)
         for flow in codec.loads(Facts, saved.flows).flows:
@@ -92,6 +94,8 @@ def load(directory: Path) -> State:
     for network_id, loss in saved.losses.items():
         state.ledger.lose(network_id, *loss)
     for network_id, table in saved.tables.items():
-        cursors = {key: Cursor(*each[:3], dict(each[3])) for key, each in table.cursors.items()}
+        cursors = {}
+        for verdict, (total, accounted, checked, counts) in table.cursors.items():
+            cursors[verdict] = Cursor(total, accounted, checked, dict(counts))
         state.tables[network_id] = TableCursors(table.marker, cursors)
     return state

@@ -34,8 +34,11 @@ def read(nft: Nftables, table: Table) -> Listing | None:
     if table.sets or not table.logs:
         return nft.list_table(family, name)
     chains = [item["chain"] for item in nft.query(f"list chains {family}") if "chain" in item]
-    own = (chain["name"] for chain in chains if chain["table"] == name)
-    return [item for each in own for item in nft.query(f"list chain {table.name} {each}")] or None
+    listing: Listing = []
+    for chain in chains:
+        if chain["table"] == name:
+            listing += nft.query(f"list chain {table.name} {chain['name']}")
+    return listing or None
 
 
 def difference(table: Table, listing: Listing | None, elements: Elements | None = None) -> str:
@@ -48,44 +51,53 @@ def difference(table: Table, listing: Listing | None, elements: Elements | None 
     """
     if listing is None or any(item.get("table", {}).get("flags") for item in listing):  # dormant
         return "table"
-    hooks = {
-        chain["name"]: tuple(chain.get(key) for key in ("type", "hook", "prio", "policy"))
-        for item in listing
-        if (chain := item.get("chain")) and (chain["name"] in table.chains or not table.user_chain)
-    }
+    hooks = {}
+    for item in listing:
+        chain = item.get("chain")
+        if chain and (chain["name"] in table.chains or not table.user_chain):
+            hooks[chain["name"]] = tuple(
+                chain.get(key) for key in ("type", "hook", "prio", "policy")
+            )
     if hooks != {name: _hook(chain) for name, chain in table.chains.items()}:
         return "chains"
     if _rules(table, listing) != _expected_rules(table):
         return "rules"
     if elements is not None:
-        found = listed_elements(listing)
+        listed = listed_elements(listing)
         for name in table.sets:
-            if found.get(name) != elements.get(name, {}):
+            if listed.get(name) != elements.get(name, {}):
                 return f"elements of {name}"
     return ""
 
 
 def listed_elements(listing: Listing) -> Elements:
     """Return a listing's set and map elements in nft syntax, skipping sets with timeouts."""
-    found: dict[str, dict[str, str]] = {}
+    elements: dict[str, dict[str, str]] = {}
     for item in listing:
         listed = item.get("set") or item.get("map")
-        if listed is not None and "timeout" not in listed.get("flags", ()):
-            pairs = (each if "map" in item else (each, "") for each in listed.get("elem", ()))
-            found[listed["name"]] = {_text(key): _text(value) for key, value in pairs}
-    return found
+        if listed is None or "timeout" in listed.get("flags", ()):
+            continue
+        entries = listed.get("elem", ())
+        if "map" in item:
+            elements[listed["name"]] = {_text(key): _text(value) for key, value in entries}
+        else:
+            elements[listed["name"]] = {_text(key): "" for key in entries}
+    return elements
 
 
 def _hook(chain: Chain) -> tuple[object, ...]:
-    words = chain.hook.split()
-    return (chain.type, words[0], int(words[-1]), "accept") if words else (None,) * 4
+    if not chain.hook:
+        return (None, None, None, None)
+    hook, *_, priority = chain.hook.split()
+    return (chain.type, hook, int(priority), "accept")
 
 
 def _rules(table: Table, listing: Listing) -> int:
     """Return a hash of the rules in a table's own chains, without the values of their counters."""
     chains: dict[str, list[object]] = {name: [] for name in sorted(table.chains)}
     for item in listing:
-        if (rule := item.get("rule")) and rule["chain"] in chains:
+        rule = item.get("rule")
+        if rule and rule["chain"] in chains:
             parts = ("counter" if _is_counter(part) else part for part in rule["expr"])
             chains[rule["chain"]].append(list(parts))
     return hash(repr(chains))

@@ -20,7 +20,8 @@ from agent.places import Place
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.linux.nftables import Nftables, NftablesError
 
-_GETGEN, _GEN_ID = 10 << 8 | 16, 1  # netfilter/nf_tables.h
+_GETGEN = 10 << 8 | 16  # netfilter/nf_tables.h
+_GEN_ID = 1
 _NFGENMSG: Final = bytes(4)
 
 log = structlog.get_logger(component="nftables")
@@ -76,7 +77,8 @@ class TableKeeper:
             self.adopt(place, table, elements)
             return
         before: dict[str, dict[str, str]] = {}
-        for touched in (kept.elements if replaced is None else replaced, elements):
+        outgoing = kept.elements if replaced is None else replaced
+        for touched in (outgoing, elements):
             for name, keys in touched.items():
                 present = kept.elements.get(name, {})
                 before.setdefault(name, {}).update((k, present[k]) for k in keys if k in present)
@@ -92,7 +94,8 @@ class TableKeeper:
                 else:
                     raise
 
-        if commands := "\n".join(change_commands(kept.table, table, before, elements)):
+        commands = "\n".join(change_commands(kept.table, table, before, elements))
+        if commands:
             self._run(place, change)
         kept.table = table
         for name, keys in before.items():
@@ -121,7 +124,8 @@ class TableKeeper:
 
     def forget(self, place: Place | None = None) -> None:
         """Stop managing the tables of one namespace, or of all. They stay in the kernel."""
-        for forgotten in list(self._places) if place is None else [place]:
+        places = list(self._places) if place is None else [place]
+        for forgotten in places:
             for name in self._places.pop(forgotten, ()):
                 self.problems.pop((forgotten, name), None)
 
@@ -130,7 +134,8 @@ class TableKeeper:
 
         Without ``force``, they are compared only if there has been a transaction in that namespace.
         """
-        repairs, failures = self.repairs.total(), []
+        repairs = self.repairs.total()
+        failures = []
 
         def check(kept: _Kept, nft: Nftables) -> None:
             generation = _generation()
@@ -164,7 +169,8 @@ class TableKeeper:
         table = kept.table
         # A listing is not atomic, so another program's transaction can distort it.
         for _ in range(2):
-            if not (changed := compare.difference(table, compare.read(nft, table), kept.elements)):
+            changed = compare.difference(table, compare.read(nft, table), kept.elements)
+            if not changed:
                 return False
         self._replace(nft, place, table, kept.elements)
         self.repairs[table.owner] += 1
@@ -174,12 +180,10 @@ class TableKeeper:
 
     def _replace(self, nft: Nftables, place: Place, table: Table, elements: Elements) -> None:
         """Rewrite a whole table, preserving its counters and recorded flows if possible."""
-        guards = [
-            command
-            for kept in self._guards(place)
-            if kept.table.name != table.name
-            for command in replace_commands(kept.table, kept.elements)
-        ]
+        guards = []
+        for kept in self._guards(place):
+            if kept.table.name != table.name:
+                guards += replace_commands(kept.table, kept.elements)
         if table.user_chain:
             self._user_rules.write_table(nft, table, elements, guards)
             with contextlib.suppress(HostError):  # the next check tries again, and reports it

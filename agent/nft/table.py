@@ -58,10 +58,12 @@ class Table:
 
 def with_rules(chains: Mapping[str, Chain], rules: Iterable[str]) -> dict[str, Chain]:
     """Return a copy of ``chains`` with rules appended. Each rule starts with its chain's name."""
-    found = dict(chains)
-    for name, _, rule in (line.partition(" ") for line in rules):
-        found[name] = found[name]._replace(rules=(*found[name].rules, rule))
-    return found
+    extended = dict(chains)
+    for line in rules:
+        name, _, rule = line.partition(" ")
+        chain = extended[name]
+        extended[name] = chain._replace(rules=(*chain.rules, rule))
+    return extended
 
 
 def change_commands(old: Table | None, new: Table, before: Elements, after: Elements) -> list[str]:
@@ -69,17 +71,21 @@ def change_commands(old: Table | None, new: Table, before: Elements, after: Elem
 
     ``before`` and ``after`` only need to contain the elements that differ.
     """
-    table, commands = new.name, []
+    table = new.name
+    commands = []
     if old is None:
-        old, commands = Table(name=table), [f"add table {table}"]
-        commands += [f"add chain {table} {new.user_chain}"] if new.user_chain else []
+        old = Table(name=table)
+        commands = [f"add table {table}"]
+        if new.user_chain:
+            commands.append(f"add chain {table} {new.user_chain}")
     changed = [name for name, chain in new.chains.items() if old.chains.get(name) != chain]
     gone = sorted(old.chains.keys() - new.chains.keys())
     commands += (f"add counter {table} {name}" for name in new.counters if name not in old.counters)
     for name, types in {**new.sets, **new.logs}.items():
         if name not in old.sets and name not in old.logs:
             commands.append(set_command(table, name, types))
-            commands += [f"flush {_kind(types)} {table} {name}"] if new.user_chain else []
+            if new.user_chain:
+                commands.append(f"flush {_kind(types)} {table} {name}")
     for name in changed:
         if name not in old.chains:
             hook, _, kind = new.chains[name]
@@ -109,19 +115,37 @@ def replace_commands(
     would fail.
     """
     # Verdicts would keep their chains from being deleted.
-    wanted = {each for each, types in table.sets.items() if not types.endswith("verdict")}
-    kept = {k: v for k, v in (listed or {}).items() if k in wanted and not table.user_chain}
-    name, clear = table.name, [] if table.user_chain else delete_commands(table.name)
+    wanted = {name for name, types in table.sets.items() if not types.endswith("verdict")}
+    kept = {}
+    if listed and not table.user_chain:
+        kept = {name: items for name, items in listed.items() if name in wanted}
     if found is not None:
-        chains = {each["name"]: "hook" in each for item in found if (each := item.get("chain"))}
-        hooked = {each: bool(chain.hook) for each, chain in table.chains.items()}
-        sets = [each["name"] for item in found if (each := item.get("set") or item.get("map"))]
-        clear = [
-            *(f"flush chain {name} {each}" for each in chains),
-            *(f"delete set {name} {each}" for each in sets if each not in {*table.logs, *kept}),
-            *(f"delete chain {name} {each}" for each in chains if chains[each] != hooked.get(each)),
-        ]
+        clear = _clear_commands(table, found, kept)
+    elif table.user_chain:
+        clear = []
+    else:
+        clear = delete_commands(table.name)
     return clear + change_commands(None, table, kept, elements)
+
+
+def _clear_commands(table: Table, listing: Listing, kept: Elements) -> list[str]:
+    """Return the commands that flush all chains, and delete the objects that cannot be reused."""
+    flushes = []
+    set_deletions = []
+    chain_deletions = []
+    for item in listing:
+        listed_set = item.get("set") or item.get("map")
+        if listed_set:
+            name = listed_set["name"]
+            if name not in table.logs and name not in kept:
+                set_deletions.append(f"delete set {table.name} {name}")
+        elif "chain" in item:
+            name = item["chain"]["name"]
+            has_hook = "hook" in item["chain"]
+            flushes.append(f"flush chain {table.name} {name}")
+            if name not in table.chains or has_hook != bool(table.chains[name].hook):
+                chain_deletions.append(f"delete chain {table.name} {name}")
+    return flushes + set_deletions + chain_deletions
 
 
 def delete_commands(name: str) -> list[str]:
@@ -144,12 +168,14 @@ def _kind(types: str) -> str:
 def _element_commands(table: str, before: Elements, after: Elements) -> list[str]:
     commands: dict[str, list[str]] = {"delete": [], "add": []}
     for name in sorted({*before, *after}):
-        old, new = before.get(name, {}), after.get(name, {})
-        changes = {
-            "delete": [key for key, value in old.items() if new.get(key) != value],
-            "add": [f"{key}{v and ' : '}{v}" for key, v in new.items() if old.get(key) != v],
-        }
-        for verb, elements in changes.items():
+        old = before.get(name, {})
+        new = after.get(name, {})
+        deleted = [key for key, value in old.items() if new.get(key) != value]
+        added = []
+        for key, value in new.items():
+            if old.get(key) != value:
+                added.append(f"{key} : {value}" if value else key)
+        for verb, elements in (("delete", deleted), ("add", added)):
             for start in range(0, len(elements), CHUNK):
                 chunk = ", ".join(elements[start : start + CHUNK])
                 commands[verb].append(f"{verb} element {table} {name} {{ {chunk} }}")

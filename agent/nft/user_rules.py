@@ -61,7 +61,8 @@ class UserRules:
 
     def save(self, nft: Nftables, table: Table) -> None:
         """Save the user's additions to a table, unless another program has just wiped it."""
-        path, present = self._path(table.name), _list(nft, table)
+        path = self._path(table.name)
+        present = _list(nft, table)
         if path is None or _is_wiped(table, present):
             return
         script = _script(table, [obj for obj in present if _is_users(table, obj)])
@@ -74,7 +75,10 @@ class UserRules:
             raise HostError(f"cannot save your rules in {path}: {error.strerror}") from error
 
     def _path(self, name: str) -> Path | None:
-        return self._directory and self._directory / f"{name.split()[1]}.nft"
+        if self._directory is None:
+            return None
+        _, table_name = name.split()
+        return self._directory / f"{table_name}.nft"
 
     def _read(self, name: str) -> str:
         path = self._path(name)
@@ -104,7 +108,10 @@ def _list(nft: Nftables, table: Table) -> list[_Object]:
 
 
 def _script(table: Table, objects: list[_Object]) -> str:
-    return f"table {table.name} {{\n{''.join(obj.text for obj in objects)}}}\n" if objects else ""
+    if not objects:
+        return ""
+    body = "".join(obj.text for obj in objects)
+    return f"table {table.name} {{\n{body}}}\n"
 
 
 def _is_wiped(table: Table, present: list[_Object]) -> bool:
