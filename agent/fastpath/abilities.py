@@ -1,4 +1,4 @@
-"""Which shortcuts the running kernel takes correctly."""
+"""Determines which fast path optimisations are safe on the running kernel."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from agent.linux.rtnetlink import Link
 
 
 class Ability(enum.IntFlag):
-    """As in ``cache.h``.
+    """Kernel capabilities that the BPF programs can use. The values must match ``cache.h``.
 
     Attributes:
         DIRECT_FROM_PORT: an interface counts the packets that ``bpf_redirect_peer`` delivers to

@@ -36,8 +36,8 @@ char LICENSE[] SEC("license") = "Apache-2.0";
 
 struct side {
 	struct flow flow;
-	union frame frame; /* of packets to a port */
-	__u32 size;        /* of the largest IP packet that may go to this side; 0 before the first */
+	union frame frame; /* Ethernet header for packets to a port */
+	__u32 size;        /* largest IP packet allowed to this side; 0 until one was seen */
 	bool settled;      /* it has sent since it got ordinary data, so its queue is empty */
 	bool forwards;     /* the connection does not end right behind the port */
 };
@@ -47,18 +47,18 @@ struct slot {
 	__u32 generation;
 	__u64 until;
 	__u16 ticket;
-	bool answered;         /* the far side has got the ticket, too */
-	__u32 far_index;       /* in "far_sides" */
+	bool answered;         /* a packet from the far side has been given the ticket */
+	__u32 far_index;       /* index in "far_sides" */
 	struct side near, far; /* far.flow.place is 0 until a packet has left */
 
-	/* If the far side is a tunnel. */
+	/* The remaining fields are only used if the far side is a tunnel. */
 	__u32 device;
 	__s32 queued;             /* inbound payload on the ordinary path, not to be overtaken */
-	__u32 label[LABEL_WORDS]; /* of inbound packets; zero before the first */
-	union tunnel tunnel;      /* of outbound packets */
+	__u32 label[LABEL_WORDS]; /* VXLAN and inner Ethernet header of inbound packets, or 0 */
+	union tunnel tunnel;      /* headers for outbound packets */
 };
 
-/* By the hash of the near side's flow. */
+/* The cache slots, indexed by the hash of the near side's flow. */
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
 	__uint(max_entries, 1 << SLOTS_LOG2);
@@ -66,8 +66,8 @@ struct {
 	__type(value, struct slot);
 } slots SEC(".maps");
 
-/* By the hash of the far side's flow: that hash, with the number of the slot in its low bits. It is
- * only a hint, so it needs no lock. */
+/* Finds a slot by the hash of the far side's flow. Each value is that hash with the slot number in
+ * its low bits. It is only a hint, so it needs no lock. */
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
 	__uint(max_entries, 1 << FAR_SIDES_LOG2);
@@ -75,8 +75,8 @@ struct {
 	__type(value, __u64);
 } far_sides SEC(".maps");
 
-/* The slot that has last given a ticket to its near side. A packet from a port passes the ordinary
- * path without a queue, so this finds its slot when it leaves with other addresses. */
+/* The slot that last issued a near-side ticket on this CPU. A packet from a port traverses the
+ * ordinary path without being queued, so this finds its slot even after NAT. */
 struct {
 	__uint(type, BPF_MAP_TYPE_PERCPU_ARRAY);
 	__uint(max_entries, 1);
@@ -84,7 +84,7 @@ struct {
 	__type(value, __u32);
 } in_flight SEC(".maps");
 
-/* What this kernel does correctly; see abilities.py. */
+/* Optimisations that are safe on this kernel. See abilities.py. */
 #define DIRECT_FROM_PORT 1
 #define DIRECT_FROM_UNDERLAY 2
 #define CLEARS_TUNNEL_STATE 4
@@ -108,8 +108,8 @@ struct {
 	__type(value, struct state);
 } state SEC(".maps");
 
-/* TCP connections whose last packet on a port was a reset, or data that stays unanswered. Connection tracking has missed
- * too many packets to tell, so the agent lets their entries expire. */
+/* TCP connections whose last packet on a port was a reset or unanswered data. Conntrack has missed
+ * too many packets to detect this, so the agent expires their entries. */
 #define WAS_RESET 0
 #define UNANSWERED 1
 
@@ -121,8 +121,9 @@ struct {
 	__type(value, __u8);
 } resets SEC(".maps");
 
-/* TCP connections whose last packet on the ordinary path had data. The answer may have taken the fast path, but not if
- * that data is repeated after a whole period: every period begins with ordinary packets in both directions. */
+/* TCP connections whose last packet on the ordinary path carried data. The reply may have taken the
+ * fast path. But data that is retransmitted after a whole period was not answered, because every
+ * period begins with ordinary packets in both directions. */
 struct waiting {
 	__u64 since;
 	__be32 sequence;
@@ -194,7 +195,7 @@ static __always_inline bool is_confirmed(const struct slot *slot)
 	return slot->near.size && slot->far.size;
 }
 
-/* Note, under the slot's lock, that the ordinary path has carried a packet to a side. */
+/* Record that the ordinary path has delivered a packet to a side. The caller holds the lock. */
 static __always_inline void accept(struct side *side, const struct packet *packet)
 {
 	__u32 size = packet->size > ALWAYS_FITS ? packet->size : ALWAYS_FITS;
@@ -221,8 +222,8 @@ static __always_inline void index_far_side(struct slot *slot, __u32 number, __u6
 	*hint = (hash & ~(__u64)SLOT_MASK) | number;
 }
 
-/* A packet with a near side's ticket leaves a router, either with a frame or through a tunnel.
- * Return whether the ticket is valid. */
+/* Record the far side when a packet with a near-side ticket leaves the router, through a port
+ * ("frame") or a tunnel. Return whether the ticket is valid. */
 static __always_inline bool reach_far_side(struct __sk_buff *skb, __u32 ticket, __u32 router,
 					   const struct packet *packet, const union frame *frame,
 					   const union tunnel *tunnel)
@@ -255,7 +256,7 @@ static __always_inline bool reach_far_side(struct __sk_buff *skb, __u32 ticket, 
 	return valid;
 }
 
-/* Pass a packet through an uplink; the program at its other end sends it through an interface there. */
+/* Send a packet across an uplink. The program at the other end forwards it to "interface". */
 static __always_inline long hand_over(struct __sk_buff *skb, __u32 uplink, __u32 interface, __u32 how)
 {
 	skb->cb[0] = how;

@@ -1,6 +1,9 @@
-"""Attaches the programs to the underlay and to routers, and empties their cache. For one worker thread.
+"""Attaches the BPF programs to the underlay and to routers, and flushes their cache.
 
-The interfaces keep the programs and their maps in the kernel, so nothing is pinned, and they work without this process.
+Use it from one thread only.
+
+The interfaces keep the programs and their maps in the kernel, so nothing is pinned, and they work
+without this process.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ PROGRAMS: Final = Path(__file__).parent
 """The directory of the compiled programs."""
 
 UPLINK: Final = "fastpath"
-"""The router's end of the veth pair through which cached packets cross between the router and the host."""
+"""Name of the router's end of the veth pair that carries fast path packets to the host."""
 
 KERNEL: Final = (
     "use Linux 5.14 or newer with CONFIG_BPF_SYSCALL, CONFIG_NET_CLS_BPF and CONFIG_NET_SCH_INGRESS"
@@ -50,12 +53,13 @@ def uplink_name(router: str) -> str:
 
 @dataclass(slots=True)
 class _Router:
-    """A router with programs.
+    """A router that has the fast path's BPF programs attached.
 
     Attributes:
         uplink: the indexes of its uplink's ends, in the host and in the router.
-        programs: the ids of the programs on the shared ingress, the shared egress and the host's end.
-        vnis: those that the host's programs know to be this router's.
+        programs: the ids of the programs on the shared ingress, the shared egress and the host's
+            end.
+        vnis: the VNIs that are mapped to this router in the host's BPF map.
     """
 
     uplink: tuple[int, int]
@@ -64,15 +68,15 @@ class _Router:
 
 
 class FastPath:
-    """The fast path of one node.
+    """Manages the fast path's BPF programs on one node.
 
     A method that changes it does not fail: what it cannot set up uses the ordinary path, and :attr:`problem` says why.
     Call the methods about a router in its network namespace, and the others in the host's.
 
     Args:
         port: UDP port of VXLAN.
-        group: interface group of the uplinks' ends in the routers. Those on the host have none, because its group is
-            deleted with the last outbound interface.
+        group: interface group of the uplinks' ends in the routers. Those on the host have none,
+            because its group is deleted with the last outbound interface.
     """
 
     def __init__(self, *, port: int, group: int) -> None:
@@ -97,8 +101,9 @@ class FastPath:
     def start(self, host: int, veto: Problem | None = None) -> None:
         """Load the programs, unless there is a ``veto``, which says why not.
 
-        Those of an earlier agent keep working until :meth:`put_router` and :meth:`put_underlay` replace or remove them.
-        ``host`` is a descriptor of the host's network namespace, which must stay open.
+        Those of an earlier agent keep working until :meth:`put_router` and :meth:`put_underlay`
+        replace or remove them. ``host`` is a descriptor of the host's network namespace, which must
+        stay open.
         """
         self._host = host
         with self._attempt("programs"), RouteSocket() as netlink:
@@ -128,13 +133,16 @@ class FastPath:
         self.empty()
 
     def close(self) -> None:
-        """Release everything; what is attached keeps working."""
+        """Close all descriptors. Attached programs keep running."""
         if self._programs is not None:
             self._programs.close()
             self._programs = None
 
     def empty(self) -> None:
-        """Send the next packets of every connection through the ordinary path. It takes one system call."""
+        """Flush the cache, so that each connection's next packets take the ordinary path.
+
+        This takes one system call.
+        """
         if self._programs is not None:
             self._generation = (self._generation + 1) & 0xFFFF_FFFF
             libbpf.update(self._state, _ONLY, _STATE.pack(self._generation, self._port))
@@ -154,7 +162,7 @@ class FastPath:
     # --- the host ----------------------------------------------------------------------------
 
     def put_underlay(self, link: Link | None) -> None:
-        """Have the programs on the interface that carries the tunnels, as long as a router uses them."""
+        """Attach the programs to the underlay interface, or detach them if no router needs it."""
         self._underlay = link
         if self._programs is None and not self._attached:
             return
@@ -179,7 +187,7 @@ class FastPath:
         return [name for name, link in links.items() if link is None or not link.up]
 
     def received_bytes(self, node: IPAddress) -> int:
-        """Return how much the fast path has received from a node, with the outer IP headers."""
+        """Return the bytes received from a node on the fast path, including outer IP headers."""
         if self._programs is None:
             return 0
         return libbpf.totals(self._programs.map("received"), node.packed, 1)[0]
@@ -189,13 +197,13 @@ class FastPath:
     def put_router(
         self, name: str, vnis: Collection[int], ports: Collection[int], veto: Problem | None = None
     ) -> None:
-        """Give a router the programs, or repair them.
+        """Attach the BPF programs to a router, or repair or remove them.
 
         Args:
-            name: of the router.
-            vnis: of its VXLAN devices; none if its packets must not be cached, which removes the programs.
+            name: the router's name.
+            vnis: the VNIs of its VXLAN devices. If empty, the programs are removed.
             ports: indexes of its containers' ports, and of the routing mesh's link to the host.
-            veto: like no ``vnis``, but with a reason for the operator.
+            veto: if set, the programs are removed, and this reason is reported to the operator.
         """
         with self._attempt(f"router {name}"), RouteSocket() as netlink:
             if vnis and not veto and self._programs is not None:
@@ -275,13 +283,16 @@ class FastPath:
         return near, far
 
     def add_ports(self, name: str, ports: Collection[str]) -> None:
-        """Give new ports of a router its programs. If that fails, the next :meth:`put_router` says why."""
+        """Attach a router's programs to new ports.
+
+        Errors are left for the next :meth:`put_router` to report.
+        """
         if name in self._routers:
             with contextlib.suppress(HostError), RouteSocket() as netlink:
                 netlink.request(*(tc.add_qdisc(netlink.index(each), shared=True) for each in ports))
 
     def forget_router(self, name: str) -> None:
-        """Stop caching a router's connections; call it in any namespace."""
+        """Stop caching a router's connections. May be called from any namespace."""
         self._forget_vnis(name)
         self._reasons.pop(f"router {name}", None)
         if self._routers.pop(name, None) is not None and not self._routers:
@@ -306,7 +317,7 @@ class FastPath:
         return found
 
     def traffic(self, name: str) -> tuple[int, ...]:
-        """Return what the fast path has carried for a router: rx packets, tx packets, rx bytes, tx bytes."""
+        """Return a router's fast path counters: rx packets, tx packets, rx bytes, tx bytes."""
         if name in self._routers:
             with libbpf.maps_of(self._routers[name].programs[0]) as maps:
                 if "traffic" in maps:
@@ -321,9 +332,9 @@ def _attach_router(
     shared: Mapping[str, int],
     earlier: int | None,
 ) -> tuple[int, ...]:
-    """Load a router's programs, which continue the counters of earlier ones, and return their ids.
+    """Load and attach a router's programs, keeping the old counters, and return their ids.
 
-    No descriptor stays open: a node may have more routers than libnftables tolerates descriptors.
+    No descriptor stays open, because many routers would exceed libnftables' descriptor limit.
     """
     with libbpf.maps_of(earlier) as maps:
         kept = {"traffic": maps["traffic"]} if "traffic" in maps else {}

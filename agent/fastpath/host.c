@@ -1,4 +1,5 @@
-/* The programs on the interface that carries the tunnels. They pass on everything that is not a cached connection. */
+/* BPF programs for the underlay interface. Packets that do not belong to a cached connection pass
+ * through unchanged. */
 
 #include "cache.h"
 
@@ -9,7 +10,7 @@
 #define DECAP_L3_IPV6 (1 << 8)
 #define DECAP_L4_UDP (1 << 10)
 
-/* The router of each VNI that may be cached. */
+/* Maps each VNI that may use the fast path to its router. */
 struct {
 	__uint(type, BPF_MAP_TYPE_HASH);
 	__uint(map_flags, BPF_F_NO_PREALLOC);
@@ -18,7 +19,8 @@ struct {
 	__type(value, __u32);
 } routers SEC(".maps");
 
-/* Bytes from each node that the counters of the nftables set "senders" miss. */
+/* Bytes received from each node on the fast path, which bypasses the counters of the nftables set
+ * "senders". */
 struct {
 	__uint(type, BPF_MAP_TYPE_LRU_PERCPU_HASH);
 	__uint(max_entries, MAX_NODES);
@@ -83,8 +85,8 @@ static __always_inline long decapsulate(struct __sk_buff *skb, bool ipv6, bool c
 	if (clear_state) {
 		flags |= DECAP_L4_UDP | (ipv6 ? DECAP_L3_IPV6 : 0);
 	} else if (ipv6) {
-		/* Before Linux 6.3, only this sets the packet's protocol. It makes the outer header
-		 * as long as one of IPv6. */
+		/* Before Linux 6.3, this is the only way to set the packet's protocol. It also
+		 * grows the outer header to the size of an IPv6 header. */
 		if (bpf_skb_change_proto(skb, bpf_htons(ETH_P_IPV6), 0))
 			return TC_ACT_SHOT;
 		room += sizeof(struct ipv6hdr) - sizeof(struct iphdr);

@@ -1,4 +1,4 @@
-"""BPF programs and maps: libbpf through ctypes. Everything raises HostError if the library or the kernel refuses.
+"""ctypes bindings for libbpf. Library and kernel errors are raised as HostError.
 
 Source: ``bpf/libbpf.h``, ``bpf/bpf.h``; Linux ``include/uapi/linux/bpf.h``.
 """
@@ -23,13 +23,13 @@ from swarm.reports.problems import FixableHostError
 LIBRARY: Final = "libbpf.so.1"
 
 _MAX_MAPS: Final = 16
-"""Of one program."""
+"""Maximum number of maps that are listed for one BPF program."""
 _PROGRAM_INFO: Final = struct.Struct("=4xI44xIQ")  # id, nr_map_ids, map_ids
 _PROGRAM_NAME: Final = struct.Struct("=64x16s")
 _ATTACH_OPTIONS: Final = struct.Struct("@NIi")  # sz, flags, replace_prog_fd
 _REPLACE: Final = 1 << 2
 _MAX_TCX: Final = 64
-"""Programs on one hook."""
+"""Maximum number of BPF programs on one tcx hook."""
 _MAP_INFO: Final = struct.Struct("=24x16s")  # name
 
 _SIGNATURES: Final = {
@@ -58,10 +58,12 @@ _SIGNATURES: Final = {
 
 
 class Programs:
-    """The loaded programs and maps of an object file. Those that a filter uses outlive it.
+    """The loaded programs and maps of a BPF object file.
+
+    Attached programs stay loaded after it is closed.
 
     Args:
-        path: of the object file.
+        path: the object file.
         shared: descriptors of existing maps, which replace the file's maps of the same name.
     """
 
@@ -90,28 +92,28 @@ class Programs:
         self._object = None
 
     def program(self, name: str) -> int:
-        """Return a program's descriptor."""
+        """Return the file descriptor of a BPF program."""
         found = self._library.bpf_object__find_program_by_name(self._object, name.encode())
         return _check(self._library.bpf_program__fd(found), f"find the program {name}")
 
     def program_id(self, name: str) -> int:
-        """Return the number by which the kernel lists a program."""
+        """Return the kernel's id for a BPF program."""
         return _program_info(self.program(name))[0]
 
     def bind(self, program: str, name: str) -> None:
-        """List a map among those of a program that does not use it."""
+        """Bind a map to a program that does not use it, so that :func:`maps_of` finds it."""
         result = self._library.bpf_prog_bind_map(self.program(program), self.map(name), None)
         _check(result, f"bind the map {name}")
 
     def map(self, name: str) -> int:
-        """Return a map's descriptor."""
+        """Return the file descriptor of a BPF map."""
         found = self._library.bpf_object__find_map_by_name(self._object, name.encode())
         return _check(self._library.bpf_map__fd(found), f"find the map {name}")
 
 
 @contextlib.contextmanager
 def maps_of(program_id: int | None) -> Iterator[dict[str, int]]:
-    """Open the maps of a loaded program, and yield their descriptors by name; none if it does not exist."""
+    """Yield the descriptors of a program's maps by name, or {} if it is not loaded."""
     library, found = _load(), {}
     with _opened(program_id) as program, contextlib.ExitStack() as stack:
         if program is not None:
@@ -135,7 +137,7 @@ def _opened(program_id: int | None) -> Iterator[int | None]:
 
 
 def tcx_programs(index: int, hook: int) -> dict[str, int] | None:
-    """Return the ids of the programs on an interface's tcx hook, by name; None if the kernel has no tcx."""
+    """Return the program ids on an interface's tcx hook by name, or None without tcx support."""
     ids, count, flags = (c_uint32 * _MAX_TCX)(), c_uint32(_MAX_TCX), c_uint32()
     result = _load().bpf_prog_query(index, hook, 0, ctypes.byref(flags), ids, ctypes.byref(count))
     if result < 0:
@@ -150,7 +152,10 @@ def tcx_programs(index: int, hook: int) -> dict[str, int] | None:
 
 
 def tcx_attach(index: int, hook: int, program: int, replaced_id: int | None) -> None:
-    """Attach a program after the others, or in the place of one. Without a link, it outlives this process."""
+    """Append a program to a tcx hook, or replace ``replaced_id`` with it.
+
+    No BPF link is used, so it outlives this process.
+    """
     with _opened(replaced_id) as old:
         options = _ATTACH_OPTIONS.pack(_ATTACH_OPTIONS.size, _REPLACE if old else 0, old or 0)
         _check(_load().bpf_prog_attach_opts(program, index, hook, options), "attach a BPF program")
@@ -167,12 +172,12 @@ def update(descriptor: int, key: bytes, value: bytes) -> None:
 
 
 def delete(descriptor: int, key: bytes) -> bool:
-    """Delete an entry; return whether it existed."""
+    """Delete an entry from a BPF map, and return whether it existed."""
     return not _load().bpf_map_delete_elem(descriptor, key)
 
 
 def take(descriptor: int, size: int, value_size: int, limit: int) -> dict[bytes, bytes]:
-    """Delete up to ``limit`` entries, and return them."""
+    """Remove up to ``limit`` entries from a BPF map, and return them."""
     keys: list[bytes] = []
     key = ctypes.create_string_buffer(size)
     while len(keys) < limit:
@@ -185,14 +190,14 @@ def take(descriptor: int, size: int, value_size: int, limit: int) -> dict[bytes,
 
 
 def lookup(descriptor: int, key: bytes, size: int) -> bytes:
-    """Return a value; zeros if there is no such entry."""
+    """Return the value for ``key`` in a BPF map, or zero bytes if there is none."""
     value = ctypes.create_string_buffer(size)
     _load().bpf_map_lookup_elem(descriptor, key, value)
     return value.raw
 
 
 def totals(descriptor: int, key: bytes, count: int) -> tuple[int, ...]:
-    """Return a value of ``count`` 64-bit counters in a per-CPU map, added up over all CPUs."""
+    """Return the ``count`` 64-bit counters of a per-CPU map entry, summed over all CPUs."""
     cpus = _check(_load().libbpf_num_possible_cpus(), "count the CPUs")
     numbers = struct.unpack(f"={count * cpus}Q", lookup(descriptor, key, 8 * count * cpus))
     return tuple(sum(numbers[i::count]) for i in range(count))

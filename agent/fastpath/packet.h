@@ -83,7 +83,7 @@ union frame {
 
 struct packet {
 	struct flow flow;
-	__u32 size;    /* of the IP packet; of each segment if it is still to be segmented */
+	__u32 size;    /* length of the IP packet, or of each segment with GSO */
 	__u32 payload; /* bytes */
 	__be32 sequence;
 	__u8 ttl, ecn;
@@ -105,7 +105,8 @@ static __always_inline bool same_flow(const struct flow *a, const struct flow *b
 		 (a->transport ^ b->transport) | (a->place ^ b->place));
 }
 
-/* Like bpf_skb_load_bytes, without the call if the bytes are in the packet's linear part, as headers nearly always are. */
+/* Like bpf_skb_load_bytes, but avoids the helper call if the bytes are in the packet's linear part,
+ * as headers nearly always are. */
 static __always_inline long load(struct __sk_buff *skb, __u32 offset, void *to, const __u32 size)
 {
 	void *from = (void *)(long)skb->data + offset;
@@ -175,8 +176,8 @@ static __always_inline bool parse(struct __sk_buff *skb, __u32 offset, __be16 ty
 		if (load(skb, offset + headers, &l4, sizeof(l4.udp)))
 			return false;
 		packet->control = packet->opening = packet->closing = packet->reset = false;
-		/* Only the outer checksum protects a datagram without its own. And a batch of datagrams stays marked
-		 * as tunnelled after decapsulation, so it could not be segmented. */
+		/* A datagram without a checksum relies on the outer one. A GSO batch of datagrams
+		 * stays marked as tunnelled after decapsulation, so it could not be segmented. */
 		packet->simple &= l4.udp.check && !skb->gso_size;
 		headers += sizeof(l4.udp);
 	} else {
@@ -248,8 +249,8 @@ static __always_inline long forward(struct __sk_buff *skb, __u32 offset, const s
 		ip.hop_limit--;
 		__builtin_memcpy(&ip.saddr, to->remote.words, sizeof(ip.saddr));
 		__builtin_memcpy(&ip.daddr, to->local.words, sizeof(ip.daddr));
-		/* No header checksum makes up for the change, so the network card's sum of the
-		 * packet must follow. */
+		/* IPv6 has no header checksum to cancel out the change, so skb->csum must be
+		 * updated. */
 		if (bpf_skb_store_bytes(skb, offset, &ip, sizeof(ip), BPF_F_RECOMPUTE_CSUM))
 			return -1;
 		offset += sizeof(ip);

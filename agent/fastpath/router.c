@@ -6,7 +6,7 @@
 
 struct uplink {
 	__u32 in_host, in_router; /* interface indexes of its ends */
-	__u64 paused_until;       /* no period begins before that */
+	__u64 paused_until;       /* no new connection is cached before this time */
 };
 
 struct {
@@ -16,7 +16,8 @@ struct {
 	__type(value, struct uplink);
 } uplink SEC(".maps");
 
-/* What the counters of the router's VXLAN devices miss. Like them, it counts the inner IP packets. */
+/* Counters for the traffic that bypasses the router's VXLAN devices. Like their counters, these
+ * measure the inner IP packets. */
 struct traffic {
 	__u64 rx_packets, tx_packets, rx_bytes, tx_bytes;
 };
@@ -28,7 +29,7 @@ struct {
 	__type(value, struct traffic);
 } traffic SEC(".maps");
 
-/* Send a cached packet through a port; a direct one skips the queue at its other end. */
+/* Send a cached packet through a port. With "direct", it skips the peer's receive queue. */
 static __always_inline long deliver(struct __sk_buff *skb, __u32 port, bool direct)
 {
 	if (direct) {
@@ -39,7 +40,7 @@ static __always_inline long deliver(struct __sk_buff *skb, __u32 port, bool dire
 	return bpf_redirect(port, 0);
 }
 
-/* Send on a packet that has crossed the uplink, and drop all others. */
+/* Forward a packet that hand_over() has sent across the uplink. Drop all other packets. */
 static __always_inline long relay(struct __sk_buff *skb, const struct uplink *inbound)
 {
 	struct traffic *counted = only_entry(&traffic);
@@ -58,15 +59,16 @@ static __always_inline long relay(struct __sk_buff *skb, const struct uplink *in
 	return deliver(skb, interface, how == DIRECT);
 }
 
-/* If the agent does not keep up, connection tracking must see whole connections and verify their
- * resets itself. Otherwise its table would fill with dead ones. */
+/* Record a dead connection for the agent. If the map is full, pause the fast path, so that
+ * conntrack sees whole connections and verifies resets itself. Otherwise its table would fill with
+ * dead connections. */
 static __always_inline void note_end(struct uplink *link, const struct flow *flow, __u8 why)
 {
 	if (bpf_map_update_elem(&resets, flow, &why, BPF_ANY))
 		link->paused_until = bpf_ktime_get_coarse_ns() + PAUSE;
 }
 
-/* Note what the agent must tell connection tracking; see tracking.py. */
+/* Detect TCP resets and unanswered data, which the agent applies to conntrack. See tracking.py. */
 static __always_inline void track(struct uplink *link, const struct packet *packet, bool inbound)
 {
 	const struct flow *key = &packet->flow;
@@ -119,7 +121,7 @@ static __always_inline long encapsulate(struct __sk_buff *skb, struct packet *pa
 	return bpf_skb_store_bytes(skb, 0, &tunnel->eth, TUNNEL_SIZE, 0) ? TC_ACT_SHOT : TC_ACT_OK;
 }
 
-/* Give a slot, whose lock is held, to the connection of a packet from a port. */
+/* Assign a slot to the connection of a packet from a port. The caller holds the slot's lock. */
 static __always_inline void begin_period(struct slot *slot, const struct packet *packet,
 					 __u32 generation, __u64 now, __u32 random)
 {

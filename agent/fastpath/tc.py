@@ -1,6 +1,7 @@
-"""The ``clsact`` qdiscs and ``bpf`` filters that run the programs, in the calling thread's network namespace.
+"""Manages ``clsact`` qdiscs and ``bpf`` filters in the calling thread's network namespace.
 
-libbpf's own functions for this cannot share filters between interfaces, which lets a port get them with one request.
+libbpf's own tc functions cannot share filters between interfaces. With shared filters, setting up a
+new port takes a single request.
 
 Source: Linux ``include/uapi/linux/{rtnetlink,pkt_sched,pkt_cls}.h``; tc-bpf(8).
 """
@@ -26,7 +27,7 @@ from agent.linux.netlink import (
 )
 
 PRIORITY: Final = 0xF076
-"""Of our filters. It is late, so that other programs' filters still see every packet."""
+"""Priority of our tc filters. They run late, so that other filters still see every packet."""
 
 _NEWQDISC, _DELQDISC, _GETQDISC, _NEWFILTER, _DELFILTER, _GETFILTER = 36, 37, 38, 44, 45, 46
 _KIND, _OPTIONS, _INGRESS_BLOCK, _EGRESS_BLOCK = 1, 2, 13, 14
@@ -39,7 +40,7 @@ _TCMSG: Final = struct.Struct("=4xIIII")  # interface, handle, parent, info
 
 
 class Hook(NamedTuple):
-    """A list of filters."""
+    """An attachment point for tc filters: an interface's ingress or egress, or a shared block."""
 
     ifindex: int
     parent: int
@@ -47,7 +48,7 @@ class Hook(NamedTuple):
 
 SHARED_INGRESS: Final = Hook(_BLOCK, 1)
 SHARED_EGRESS: Final = Hook(_BLOCK, 2)
-"""Filters that all interfaces with a shared qdisc have in common. They exist as long as one of these does."""
+"""The egress filter block that a router's ports share. It exists while any port uses it."""
 
 
 def ingress(index: int) -> Hook:
@@ -59,7 +60,7 @@ def egress(index: int) -> Hook:
 
 
 def add_qdisc(index: int, *, shared: bool = False) -> Message:
-    """Give an interface hooks, unless it has a qdisc for that."""
+    """Build a request that adds a ``clsact`` qdisc to an interface, unless it has one."""
     body = _TCMSG.pack(index, _CLSACT_HANDLE, _CLSACT, 0) + attribute(_KIND, "clsact")
     if shared:
         body += attribute(_INGRESS_BLOCK, SHARED_INGRESS.parent)
@@ -73,7 +74,7 @@ def delete_qdisc(index: int) -> Message:
 
 
 def qdiscs(netlink: NetlinkSocket) -> dict[int, str]:
-    """Return the kind of qdisc in the place of ``clsact``, by the index of each interface that has one."""
+    """Return the kind of each interface's ``clsact`` or ``ingress`` qdisc, by index."""
     found = {}
     for body in netlink.dump(Message(_GETQDISC, 0, _TCMSG.pack(0, 0, 0, 0))):
         index, _, parent, _ = _TCMSG.unpack_from(body)
@@ -83,7 +84,7 @@ def qdiscs(netlink: NetlinkSocket) -> dict[int, str]:
 
 
 def put_filter(hook: Hook, program: int) -> Message:
-    """Attach a program by its descriptor; every packet passes either it or the one that it replaces."""
+    """Build a request that attaches a BPF program, atomically replacing our previous one."""
     options = nested(
         _OPTIONS,
         attribute(_BPF_FD, program),
@@ -94,7 +95,7 @@ def put_filter(hook: Hook, program: int) -> Message:
 
 
 def delete_filter(hook: Hook) -> Message:
-    """Remove our filter, if the hook and the filter exist."""
+    """Build a request that removes our filter from a hook, if it exists."""
     return Message(_DELFILTER, 0, _filter(hook), accepted=NOT_FOUND | {errno.EINVAL})
 
 
@@ -103,7 +104,7 @@ def _filter(hook: Hook) -> bytes:
 
 
 def filters(netlink: NetlinkSocket, hook: Hook) -> list[bytes]:
-    """Return the filters of all programs, encoded."""
+    """Return all filters on a hook as raw netlink messages, including other programs' filters."""
     return netlink.dump(Message(_GETFILTER, 0, _TCMSG.pack(hook.ifindex, 0, hook.parent, 0)))
 
 

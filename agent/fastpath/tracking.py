@@ -1,9 +1,12 @@
-"""Makes up for the packets that a router's connection tracking misses. Runs in the router's network namespace.
+"""Compensates for the packets that bypass a router's connection tracking.
 
-Its sequence numbers are out of date after the first packets on the fast path. So it may take an idle connection for one
-with unacknowledged data, which it would forget after five minutes, and it believes no reset. Sysctls keep it from
-shortening any entry's life. Instead, the programs note resets and data that really stays unanswered, and the agent gives
-these entries the timeouts that the kernel would have given them.
+Runs in the router's network namespace.
+
+Conntrack's sequence numbers become outdated once packets take the fast path. It may then treat an
+idle connection as having unacknowledged data and drop it after five minutes, and it considers every
+reset invalid. Sysctls therefore stop it from shortening any timeout. Instead, the BPF programs
+record resets and unanswered data, and the agent gives these entries the timeouts that the kernel
+would have used.
 
 Source: Linux ``net/netfilter/nf_conntrack_proto_tcp.c``, ``nf_conntrack_tcp_packet``.
 """
@@ -24,13 +27,16 @@ from agent.linux.sysctl import IpSysctls
 from swarm.util.ip import IPAddress
 
 MAX_RESETS: Final = 65536
-"""That the programs remember until the agent takes them, as in ``cache.h``."""
+"""Capacity of the BPF map of TCP resets. It must match ``cache.h``."""
 RESETS_PER_STEP: Final = 2048
-"""That the agent takes at once, and at least every second. Outside clients can cause many."""
+"""Maximum number of TCP resets processed in one batch.
+
+A batch runs at least every second. The limit is needed because external clients can cause many.
+"""
 
 _ESTABLISHED: Final = str(5 * 24 * 3600)
 UNANSWERED_TIMEOUT: Final = 300
-"""Seconds; the kernel's default for both ``_TIMEOUTS``."""
+"""Conntrack timeout in seconds for unanswered data, the kernel's default for ``_TIMEOUTS``."""
 _TIMEOUTS: Final = (
     "net/netfilter/nf_conntrack_tcp_timeout_unacknowledged",
     "net/netfilter/nf_conntrack_tcp_timeout_max_retrans",
@@ -44,7 +50,11 @@ _GETROUTE, _RTA_DST = 26, 1
 
 
 class Reset(NamedTuple):
-    """A TCP connection as it appears at a port, with the indexes of the router's uplink and of the port, and its remaining seconds."""
+    """A TCP connection that was reset or left unanswered, as seen on a router's port.
+
+    ``router`` and ``port`` are the interface indexes of the uplink and the port. ``timeout`` is the
+    remaining lifetime for its conntrack entry, in seconds.
+    """
 
     local: IPAddress
     local_port: int
@@ -56,7 +66,7 @@ class Reset(NamedTuple):
 
 
 def tolerate_gaps() -> None:
-    """Set the sysctls; raises HostError before Linux 5.14."""
+    """Configure conntrack to tolerate missed packets. Raises HostError before Linux 5.14."""
     with IpSysctls() as sysctls:
         for path, value in _SYSCTLS.items():
             if sysctls.read(path) != value:
@@ -64,15 +74,15 @@ def tolerate_gaps() -> None:
 
 
 def restore_timeouts() -> None:
-    """Leave the timeouts to the kernel again, in a router that has lost the programs."""
-    conntrack.forget_unacknowledged()  # what it believes is out of date
+    """Restore the default conntrack timeouts after a router's fast path has been removed."""
+    conntrack.forget_unacknowledged()  # these flags are outdated
     with IpSysctls() as sysctls:
         for path in _TIMEOUTS:
             sysctls.write(path, str(UNANSWERED_TIMEOUT))
 
 
 def take(resets: int) -> list[Reset]:
-    """Remove a batch from the map with this descriptor, and return it; in any namespace."""
+    """Remove and return a batch of entries from the BPF map of resets. Works in any namespace."""
     found = []
     for key, (unanswered,) in libbpf.take(resets, _RESET.size, 1, RESETS_PER_STEP).items():
         local, local_port, peer_port, version, peer, router, port = _RESET.unpack(key)
@@ -84,7 +94,7 @@ def take(resets: int) -> list[Reset]:
 
 
 def expire(resets: Collection[Reset]) -> None:
-    """Let the entries of these connections expire, except where a container has forged its address."""
+    """Shorten the conntrack timeouts of ``resets``, ignoring any with a forged address."""
     ports = {}
     with rtnetlink.RouteSocket() as netlink:
         for ip in {each.local for each in resets}:

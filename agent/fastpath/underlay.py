@@ -1,8 +1,9 @@
-"""Attaches the host's programs to the interface that carries the tunnels, which belongs to the administrator.
+"""Attaches BPF programs to the underlay interface without disturbing its tc configuration.
 
-tcx (Linux 6.6) needs no qdisc, and so leaves its place free. But it runs before all filters, so a cached packet would get
-past the administrator's shaping. Therefore a program is a late filter wherever the interface has a qdisc for that. Without
-tcx, we add a ``clsact`` qdisc.
+tcx (Linux 6.6) needs no qdisc, which leaves the administrator free to add one. But it runs before
+all filters, so cached packets would bypass traffic shaping. If the interface has a suitable qdisc,
+the programs are therefore attached as late filters instead. Without tcx, a ``clsact`` qdisc is
+added.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from swarm.reports.problems import FixableHostError
 
 
 class Place(NamedTuple):
-    """A program's name, its tcx hook, and its filter's hook with the qdiscs that have one."""
+    """The ways to attach a BPF program: a tcx hook, or a tc hook on one of ``qdiscs``."""
 
     program: str
     tcx: int
@@ -38,7 +39,7 @@ def has_tcx() -> bool:
 
 
 def find(netlink: RouteSocket) -> tuple[int, int | None]:
-    """Return the index of the interface with the programs, and the id of its ingress program."""
+    """Find the interface with our programs, and return its index and ingress program id."""
     qdiscs = tc.qdiscs(netlink)
 
     def program_id(index: int, place: Place) -> int | None:
@@ -52,7 +53,7 @@ def find(netlink: RouteSocket) -> tuple[int, int | None]:
 
 
 def check(netlink: RouteSocket, link: Link) -> None:
-    """Raise HostError if an interface cannot have the programs."""
+    """Raise HostError if the BPF programs cannot be attached to an interface."""
     if len(link.mac) != len("00:00:00:00:00:00"):
         raise HostError(f"{link.name} is not an Ethernet interface")
     if not has_tcx() and tc.qdiscs(netlink).get(link.index, "clsact") != "clsact":
@@ -64,7 +65,7 @@ def check(netlink: RouteSocket, link: Link) -> None:
 
 
 def attach(netlink: RouteSocket, index: int, programs: libbpf.Programs) -> None:
-    """Attach the programs, or replace or move those that an interface has. No packet passes neither."""
+    """Attach, replace or move an interface's BPF programs, without a gap in between."""
     if not has_tcx():
         netlink.request(tc.add_qdisc(index))
     qdisc = tc.qdiscs(netlink).get(index)
