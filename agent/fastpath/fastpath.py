@@ -80,7 +80,8 @@ class FastPath:
     """
 
     def __init__(self, *, port: int, group: int) -> None:
-        self._port, self._group = port, group
+        self._port = port
+        self._group = group
         self._host = -1
         self._programs: libbpf.Programs | None = None
         self._state = -1
@@ -122,7 +123,7 @@ class FastPath:
             )
         with libbpf.maps_of(earlier) as maps:
             # The generation also governs the earlier programs, as long as routers have them.
-            kept = {name: each for name, each in maps.items() if name in _KEPT}
+            kept = {name: descriptor for name, descriptor in maps.items() if name in _KEPT}
             try:
                 self._programs = libbpf.Programs(PROGRAMS / "host.o", kept)
             except HostError as error:
@@ -242,7 +243,8 @@ class FastPath:
                 tc.program_id(netlink, tc.SHARED_EGRESS),
                 tc.program_id(host, tc.ingress(far.index)),
             )
-            uplink, router = (far.index, near.index), self._routers.get(name)
+            uplink = (far.index, near.index)
+            router = self._routers.get(name)
             if router is None or (router.uplink, router.programs) != (uplink, attached):
                 self._forget_vnis(name)
                 shared = {map_name: programs.map(map_name) for map_name in _SHARED}
@@ -267,7 +269,8 @@ class FastPath:
     def _uplink(self, netlink: RouteSocket, host: RouteSocket, name: str) -> tuple[Link, Link]:
         """Return the router's and the host's end of an uplink, which is created if necessary."""
         peer = uplink_name(name)
-        near, far = netlink.link(UPLINK), host.link(peer)
+        near = netlink.link(UPLINK)
+        far = host.link(peer)
         if near is None or far is None or near.peer != far.index:
             if far is not None and far.kind == "veth":  # of an earlier router with this name
                 host.request(rtnetlink.delete_link(peer))
@@ -277,7 +280,8 @@ class FastPath:
                     UPLINK, peer=peer, peer_netns=self._host, mtu=1500, group=self._group
                 ),
             )
-            near, far = netlink.link(UPLINK), host.link(peer)
+            near = netlink.link(UPLINK)
+            far = host.link(peer)
         if near is None or far is None:
             raise HostError(f"another program has removed {peer}")
         return near, far
@@ -289,7 +293,7 @@ class FastPath:
         """
         if name in self._routers:
             with contextlib.suppress(HostError), RouteSocket() as netlink:
-                netlink.request(*(tc.add_qdisc(netlink.index(each), shared=True) for each in ports))
+                netlink.request(*(tc.add_qdisc(netlink.index(port), shared=True) for port in ports))
 
     def forget_router(self, name: str) -> None:
         """Stop caching a router's connections. May be called from any namespace."""
@@ -308,13 +312,15 @@ class FastPath:
 
     def take_resets(self) -> dict[str, list[tracking.Reset]]:
         """Return a batch of the connections that have been reset or left unanswered, by router."""
-        found: dict[str, list[tracking.Reset]] = {}
-        if self._programs is not None and (resets := tracking.take(self._programs.map("resets"))):
+        if self._programs is None:
+            return {}
+        by_router: dict[str, list[tracking.Reset]] = {}
+        if resets := tracking.take(self._programs.map("resets")):
             names = {router.uplink[0]: name for name, router in self._routers.items()}
             for reset in resets:
                 if reset.router in names:
-                    found.setdefault(names[reset.router], []).append(reset)
-        return found
+                    by_router.setdefault(names[reset.router], []).append(reset)
+        return by_router
 
     def traffic(self, name: str) -> tuple[int, ...]:
         """Return a router's fast path counters: rx packets, tx packets, rx bytes, tx bytes."""

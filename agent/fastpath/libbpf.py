@@ -74,8 +74,8 @@ class Programs:
             raise HostError(f"libbpf cannot read {path}: {os.strerror(ctypes.get_errno())}")
         try:
             for name, descriptor in shared.items():
-                if found := library.bpf_object__find_map_by_name(self._object, name.encode()):
-                    _check(library.bpf_map__reuse_fd(found, descriptor), f"share the map {name}")
+                if handle := library.bpf_object__find_map_by_name(self._object, name.encode()):
+                    _check(library.bpf_map__reuse_fd(handle, descriptor), f"share the map {name}")
             _check(library.bpf_object__load(self._object), "load the BPF programs")
         except HostError:
             self.close()
@@ -93,12 +93,13 @@ class Programs:
 
     def program(self, name: str) -> int:
         """Return the file descriptor of a BPF program."""
-        found = self._library.bpf_object__find_program_by_name(self._object, name.encode())
-        return _check(self._library.bpf_program__fd(found), f"find the program {name}")
+        handle = self._library.bpf_object__find_program_by_name(self._object, name.encode())
+        return _check(self._library.bpf_program__fd(handle), f"find the program {name}")
 
     def program_id(self, name: str) -> int:
         """Return the kernel's id for a BPF program."""
-        return _program_info(self.program(name))[0]
+        program_id, _ = _program_info(self.program(name))
+        return program_id
 
     def bind(self, program: str, name: str) -> None:
         """Bind a map to a program that does not use it, so that :func:`maps_of` finds it."""
@@ -107,22 +108,24 @@ class Programs:
 
     def map(self, name: str) -> int:
         """Return the file descriptor of a BPF map."""
-        found = self._library.bpf_object__find_map_by_name(self._object, name.encode())
-        return _check(self._library.bpf_map__fd(found), f"find the map {name}")
+        handle = self._library.bpf_object__find_map_by_name(self._object, name.encode())
+        return _check(self._library.bpf_map__fd(handle), f"find the map {name}")
 
 
 @contextlib.contextmanager
 def maps_of(program_id: int | None) -> Iterator[dict[str, int]]:
     """Yield the descriptors of a program's maps by name, or {} if it is not loaded."""
-    library, found = _load(), {}
+    library = _load()
+    maps = {}
     with _opened(program_id) as program, contextlib.ExitStack() as stack:
         if program is not None:
-            for map_id in _program_info(program)[1]:
+            _, map_ids = _program_info(program)
+            for map_id in map_ids:
                 descriptor = _check(library.bpf_map_get_fd_by_id(map_id), "open a BPF map")
                 stack.callback(os.close, descriptor)
                 (name,) = _MAP_INFO.unpack(_info(descriptor, bytes(_MAP_INFO.size)))
-                found[name.rstrip(b"\0").decode()] = descriptor
-        yield found
+                maps[name.rstrip(b"\0").decode()] = descriptor
+        yield maps
 
 
 @contextlib.contextmanager
@@ -138,17 +141,19 @@ def _opened(program_id: int | None) -> Iterator[int | None]:
 
 def tcx_programs(index: int, hook: int) -> dict[str, int] | None:
     """Return the program ids on an interface's tcx hook by name, or None without tcx support."""
-    ids, count, flags = (c_uint32 * _MAX_TCX)(), c_uint32(_MAX_TCX), c_uint32()
+    ids = (c_uint32 * _MAX_TCX)()
+    count = c_uint32(_MAX_TCX)
+    flags = c_uint32()
     result = _load().bpf_prog_query(index, hook, 0, ctypes.byref(flags), ids, ctypes.byref(count))
     if result < 0:
         return {} if -result in {errno.ENOENT, errno.ENODEV} else None
-    found = {}
+    programs = {}
     for program_id in ids[: count.value]:
         with _opened(program_id) as program:
             if program is not None:
                 (name,) = _PROGRAM_NAME.unpack(_info(program, bytes(_PROGRAM_NAME.size)))
-                found[name.rstrip(b"\0").decode()] = program_id
-    return found
+                programs[name.rstrip(b"\0").decode()] = program_id
+    return programs
 
 
 def tcx_attach(index: int, hook: int, program: int, replaced_id: int | None) -> None:
@@ -185,8 +190,12 @@ def take(descriptor: int, size: int, value_size: int, limit: int) -> dict[bytes,
         if _load().bpf_map_get_next_key(descriptor, keys[-1] if keys else None, key):
             break
         keys.append(key.raw)
-    entries = ((each, lookup(descriptor, each, value_size)) for each in dict.fromkeys(keys))
-    return {each: value for each, value in entries if delete(descriptor, each)}
+    entries = {}
+    for raw_key in dict.fromkeys(keys):
+        value = lookup(descriptor, raw_key, value_size)
+        if delete(descriptor, raw_key):
+            entries[raw_key] = value
+    return entries
 
 
 def lookup(descriptor: int, key: bytes, size: int) -> bytes:
@@ -212,7 +221,8 @@ def _program_info(descriptor: int) -> tuple[int, list[int]]:
 
 
 def _info(descriptor: int, request: bytes) -> bytes:
-    info, size = ctypes.create_string_buffer(request, len(request)), c_uint32(len(request))
+    info = ctypes.create_string_buffer(request, len(request))
+    size = c_uint32(len(request))
     result = _load().bpf_obj_get_info_by_fd(descriptor, info, ctypes.byref(size))
     _check(result, "inspect a BPF object")
     return info.raw
@@ -232,6 +242,7 @@ def _load() -> ctypes.CDLL:
         raise FixableHostError(f"{LIBRARY} is missing", how_to_install(LIBRARY)) from error
     for name, (result, *arguments) in _SIGNATURES.items():
         function = getattr(library, name)
-        function.restype, function.argtypes = result, arguments
+        function.restype = result
+        function.argtypes = arguments
     library.libbpf_set_print(None)  # it would write into the daemon's log
     return library

@@ -29,10 +29,25 @@ from agent.linux.netlink import (
 PRIORITY: Final = 0xF076
 """Priority of our tc filters. They run late, so that other filters still see every packet."""
 
-_NEWQDISC, _DELQDISC, _GETQDISC, _NEWFILTER, _DELFILTER, _GETFILTER = 36, 37, 38, 44, 45, 46
-_KIND, _OPTIONS, _INGRESS_BLOCK, _EGRESS_BLOCK = 1, 2, 13, 14
-_BPF_FD, _BPF_NAME, _BPF_FLAGS, _BPF_ID, _DIRECT_ACTION = 6, 7, 8, 11, 1
-_CLSACT, _CLSACT_HANDLE, _INGRESS, _EGRESS = 0xFFFF_FFF1, 0xFFFF_0000, 0xFFFF_FFF2, 0xFFFF_FFF3
+_NEWQDISC = 36
+_DELQDISC = 37
+_GETQDISC = 38
+_NEWFILTER = 44
+_DELFILTER = 45
+_GETFILTER = 46
+_KIND = 1
+_OPTIONS = 2
+_INGRESS_BLOCK = 13
+_EGRESS_BLOCK = 14
+_BPF_FD = 6
+_BPF_NAME = 7
+_BPF_FLAGS = 8
+_BPF_ID = 11
+_DIRECT_ACTION = 1
+_CLSACT = 0xFFFF_FFF1
+_CLSACT_HANDLE = 0xFFFF_0000
+_INGRESS = 0xFFFF_FFF2
+_EGRESS = 0xFFFF_FFF3
 _BLOCK: Final = 0xFFFF_FFFF  # TCM_IFINDEX_MAGIC_BLOCK
 _HANDLE: Final = 0x6F76
 _INFO: Final = PRIORITY << 16 | socket.htons(3)  # ETH_P_ALL
@@ -75,12 +90,12 @@ def delete_qdisc(index: int) -> Message:
 
 def qdiscs(netlink: NetlinkSocket) -> dict[int, str]:
     """Return the kind of each interface's ``clsact`` or ``ingress`` qdisc, by index."""
-    found = {}
+    kinds = {}
     for body in netlink.dump(Message(_GETQDISC, 0, _TCMSG.pack(0, 0, 0, 0))):
         index, _, parent, _ = _TCMSG.unpack_from(body)
         if parent == _CLSACT:
-            found[index] = to_text(attributes(body, _TCMSG.size).get(_KIND))
-    return found
+            kinds[index] = to_text(attributes(body, _TCMSG.size).get(_KIND))
+    return kinds
 
 
 def put_filter(hook: Hook, program: int) -> Message:

@@ -46,7 +46,8 @@ _SYSCTLS: Final = {
     **dict.fromkeys(_TIMEOUTS, _ESTABLISHED),
 }
 _RESET: Final = struct.Struct("=16sHH2xH16sII")
-_GETROUTE, _RTA_DST = 26, 1
+_GETROUTE = 26
+_RTA_DST = 1
 
 
 class Reset(NamedTuple):
@@ -83,25 +84,34 @@ def restore_timeouts() -> None:
 
 def take(resets: int) -> list[Reset]:
     """Remove and return a batch of entries from the BPF map of resets. Works in any namespace."""
-    found = []
+    batch = []
     for key, (unanswered,) in libbpf.take(resets, _RESET.size, 1, RESETS_PER_STEP).items():
         local, local_port, peer_port, version, peer, router, port = _RESET.unpack(key)
-        near, far = (ip_address(each[:4] if version == 4 else each) for each in (local, peer))
-        ends = near, socket.ntohs(local_port), far, socket.ntohs(peer_port)
-        timeout = UNANSWERED_TIMEOUT if unanswered else conntrack.RESET_TIMEOUT
-        found.append(Reset(*ends, router, port, timeout))
-    return found
+        size = 4 if version == 4 else 16
+        reset = Reset(
+            local=ip_address(local[:size]),
+            local_port=socket.ntohs(local_port),
+            peer=ip_address(peer[:size]),
+            peer_port=socket.ntohs(peer_port),
+            router=router,
+            port=port,
+            timeout=UNANSWERED_TIMEOUT if unanswered else conntrack.RESET_TIMEOUT,
+        )
+        batch.append(reset)
+    return batch
 
 
 def expire(resets: Collection[Reset]) -> None:
     """Shorten the conntrack timeouts of ``resets``, ignoring any with a forged address."""
     ports = {}
     with rtnetlink.RouteSocket() as netlink:
-        for ip in {each.local for each in resets}:
+        for ip in {reset.local for reset in resets}:
             header = struct.pack("=BB10x", rtnetlink.FAMILY[ip.version], ip.max_prefixlen)
             with contextlib.suppress(NetlinkError):  # it is unreachable
                 if body := netlink.get(Message(_GETROUTE, 0, header + attribute(_RTA_DST, ip))):
                     ports[ip] = rtnetlink.parse_route(body).ifindex
+    genuine = [reset for reset in resets if ports.get(reset.local) == reset.port]
     conntrack.expire_tcp(
-        (*each[:4], each.timeout) for each in resets if ports.get(each.local) == each.port
+        (reset.local, reset.local_port, reset.peer, reset.peer_port, reset.timeout)
+        for reset in genuine
     )

@@ -43,10 +43,12 @@ def find(netlink: RouteSocket) -> tuple[int, int | None]:
     qdiscs = tc.qdiscs(netlink)
 
     def program_id(index: int, place: Place) -> int | None:
-        is_filter = qdiscs.get(index) in place.qdiscs
-        return (is_filter and tc.program_id(netlink, place.hook(index))) or _tcx_id(index, place)
+        if qdiscs.get(index) in place.qdiscs:
+            return tc.program_id(netlink, place.hook(index)) or _tcx_id(index, place)
+        return _tcx_id(index, place)
 
-    for index in (index for index, _ in socket.if_nameindex()) if has_tcx() else qdiscs:
+    candidates = dict(socket.if_nameindex()) if has_tcx() else qdiscs
+    for index in candidates:
         if program_id(index, EGRESS):
             return index, program_id(index, INGRESS)
     return 0, None
@@ -70,7 +72,8 @@ def attach(netlink: RouteSocket, index: int, programs: libbpf.Programs) -> None:
         netlink.request(tc.add_qdisc(index))
     qdisc = tc.qdiscs(netlink).get(index)
     for place in (EGRESS, INGRESS):  # in this order, because the next agent looks for the first
-        program, wanted = programs.program(place.program), programs.program_id(place.program)
+        program = programs.program(place.program)
+        wanted = programs.program_id(place.program)
         in_tcx = _tcx_id(index, place)
         if qdisc in place.qdiscs:
             if tc.program_id(netlink, place.hook(index)) != wanted:
@@ -95,4 +98,7 @@ def detach(netlink: RouteSocket, index: int) -> None:
 
 
 def _tcx_id(index: int, place: Place) -> int | None:
-    return (libbpf.tcx_programs(index, place.tcx) or {}).get(place.program) if has_tcx() else None
+    if not has_tcx():
+        return None
+    programs = libbpf.tcx_programs(index, place.tcx) or {}
+    return programs.get(place.program)
