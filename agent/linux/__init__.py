@@ -1,10 +1,13 @@
 """Linux interfaces that only the agent uses; :mod:`swarm.linux` has the shared ones.
 
-- :mod:`~agent.linux.netlink`: sockets and messages; :mod:`~agent.linux.rtnetlink` for links, addresses, routes
-  and neighbours, :mod:`~agent.linux.conntrack` for tracked connections, :mod:`~agent.linux.subscription` for
-  notifications, and :mod:`~agent.linux.addresses` for those about addresses.
-- :mod:`~agent.linux.sysctl`: sysctls of a network namespace; :mod:`~agent.linux.ethtool`: checksum offload.
-- :mod:`~agent.linux.descriptors`: file descriptor limits and numbers; :mod:`~agent.linux.sockets`: listening sockets.
+- :mod:`~agent.linux.netlink`: netlink sockets and messages. Start reading here.
+- :mod:`~agent.linux.rtnetlink`: links, addresses, routes and neighbours.
+- :mod:`~agent.linux.conntrack`: tracked connections.
+- :mod:`~agent.linux.subscription` and :mod:`~agent.linux.addresses`: change notifications.
+- :mod:`~agent.linux.sysctl` and :mod:`~agent.linux.ethtool`: sysctls and checksum offload.
+- :mod:`~agent.linux.descriptors`: file descriptor limits.
+- :mod:`~agent.linux.sockets`: listening sockets.
+- :mod:`~agent.linux.hangup`: sending SIGHUP to a process tree.
 
-Everything except the address monitor is synchronous and belongs in worker threads.
+Everything except ``AddressMonitor`` and ``hang_up`` is synchronous and belongs in worker threads.
 """

@@ -1,4 +1,4 @@
-"""Notices when the kernel adds or removes an IP address."""
+"""Watches for IP addresses being added to or removed from interfaces."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from swarm.util.ip import IPAddress
 
 
 class AddressEvents:
-    """The notifications of the calling thread's network namespace. Raises HostError if the kernel refuses."""
+    """Receives address notifications from the calling thread's network namespace.
+
+    Raises HostError if the subscription fails.
+    """
 
     def __init__(self) -> None:
         try:
@@ -23,7 +26,10 @@ class AddressEvents:
             raise HostError(f"cannot watch the addresses: {error.strerror}") from error
 
     def read(self) -> Iterator[tuple[bool, int, IPAddress | None]]:
-        """Yield (whether it was added, interface index, address) for each change; no address if some were lost."""
+        """Yield (was added, interface index, address) for each change.
+
+        The address is None if notifications were lost.
+        """
         for data, _ in subscription.receive(self.socket):
             if data is None:
                 yield False, 0, None
@@ -33,7 +39,10 @@ class AddressEvents:
 
 
 class InterfaceWatch(AddressEvents):
-    """The addresses of an interface in another namespace, which the socket keeps alive. Use it in a worker thread."""
+    """Watches the addresses of an interface in another network namespace.
+
+    The socket keeps that namespace alive. Use it in a worker thread.
+    """
 
     def __init__(self, netns: str, interface: str) -> None:
         self.place = netns, interface
@@ -41,7 +50,7 @@ class InterfaceWatch(AddressEvents):
             super().__init__()
 
     def addresses(self) -> tuple[set[IPAddress], set[IPAddress]]:
-        """Return the interface's addresses, and those that were configured since the last call."""
+        """Return the interface's current addresses, and the ones added since the last call."""
         changes, (netns, interface) = list(self.read()), self.place
         with in_netns(netns), RouteSocket() as netlink:
             index, present = netlink.index(interface), netlink.addresses()
@@ -50,7 +59,7 @@ class InterfaceWatch(AddressEvents):
 
 
 class AddressMonitor(AddressEvents):
-    """Calls ``changed`` some seconds after a change of an address that ``matters``, until it is closed."""
+    """Calls ``changed`` after a delay when an address accepted by ``matters`` changes."""
 
     def __init__(
         self, changed: Callable[[], None], seconds: float, matters: Callable[[IPAddress], bool]

@@ -1,4 +1,4 @@
-"""Connection tracking of the calling thread's network namespace: count connections, delete entries.
+"""Reads, updates and deletes conntrack entries in the calling thread's network namespace.
 
 The functions raise HostError if the kernel rejects a request.
 
@@ -38,9 +38,9 @@ _TIMEOUT: Final = 7
 _TCP: Final = 6
 _TCP_ESTABLISHED, _TCP_CLOSE = 3, 8
 RESET_TIMEOUT: Final = 10
-"""Seconds; ``nf_conntrack_tcp_timeout_close``."""
+"""Lifetime of an entry after a TCP reset, in seconds (``nf_conntrack_tcp_timeout_close``)."""
 _TCP_CLOSED: Final = frozenset({0, 7, 8})
-"""TCP_CONNTRACK_NONE, _TIME_WAIT and _CLOSE."""
+"""The states of an ended TCP connection: TCP_CONNTRACK_NONE, _TIME_WAIT and _CLOSE."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,7 +70,7 @@ class Connection:
 
     @property
     def open(self) -> bool:
-        """Whether it is a TCP connection that has not ended; other protocols have no end."""
+        """Whether this is an open TCP connection. Always False for other protocols."""
         return self.protocol == _TCP and self.tcp_state not in _TCP_CLOSED
 
     @property
@@ -79,7 +79,7 @@ class Connection:
 
     @property
     def redirected(self) -> bool:
-        """Whether its destination is translated."""
+        """Whether destination NAT applies to the connection."""
         return bool(self.status & _DST_NAT)
 
     @property
@@ -94,7 +94,7 @@ def count_open(backends: Collection[IPAddress]) -> int:
 
 
 def any_redirected_to(backends: Collection[IPAddress]) -> bool:
-    """Tell whether a connection that has not ended was translated to one of these addresses."""
+    """Return whether any live connection was DNATed to one of ``backends``."""
     return any(
         entry.redirected and entry.backend in backends and (entry.open or entry.protocol != _TCP)
         for entry in _find({ip.packed for ip in backends})
@@ -113,9 +113,10 @@ def delete_marked(marks: Collection[int]) -> int:
 
 
 def delete_if(is_stale: Callable[[Connection], bool], hints: Collection[bytes]) -> int:
-    """Delete some entries; return how many there were.
+    """Delete the conntrack entries for which ``is_stale`` is true, and return their number.
 
-    Each of them contains one of the ``hints``, such as a packed address. Other entries need not be decoded.
+    Every such entry must contain one of the byte strings in ``hints``, such as a packed address.
+    This avoids decoding the other entries.
     """
     messages = [
         Message(
@@ -132,10 +133,10 @@ def delete_if(is_stale: Callable[[Connection], bool], hints: Collection[bytes]) 
 
 
 def expire_tcp(connections: Iterable[tuple[IPAddress, int, IPAddress, int, int]]) -> None:
-    """Let entries expire, unless another packet arrives.
+    """Set the remaining lifetime of TCP conntrack entries. A later packet renews it.
 
-    Each is given by the source and the destination, with their ports, of its packets in either direction, and by
-    its remaining seconds.
+    Each connection is (source, source port, destination, destination port, seconds), in either
+    direction.
     """
     messages = []
     for source, source_port, target, port, seconds in connections:
@@ -155,7 +156,7 @@ def expire_tcp(connections: Iterable[tuple[IPAddress, int, IPAddress, int, int]]
 
 
 def forget_unacknowledged() -> None:
-    """Have all open TCP connections count as acknowledged in both directions."""
+    """Clear the "unacknowledged data" flag of all open TCP connections, in both directions."""
     cleared = (attribute(kind, bytes([0, _UNACKNOWLEDGED])) for kind in _TCP_FLAGS)  # flags, mask
     change = nested(_PROTOINFO, nested(_PROTOINFO_TCP, *cleared))
     messages = [
@@ -173,7 +174,7 @@ def forget_unacknowledged() -> None:
 
 
 def _find(hints: Collection[bytes]) -> Iterator[Connection]:
-    """Return at least the entries that contain one of the hints."""
+    """Return the conntrack entries whose encoding contains a hint, and possibly others."""
     if not hints:
         return iter(())
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
@@ -184,7 +185,7 @@ def _find(hints: Collection[bytes]) -> Iterator[Connection]:
 
 
 def parse(body: bytes) -> Connection | None:
-    """Decode an entry; None if it has no address."""
+    """Decode a conntrack entry, or return None if it has no address."""
     found = attributes(body, _NFGENMSG.size)
     reply = attributes(found.get(_TUPLE_REPLY, b""))
     address = attributes(reply.get(_TUPLE_IP, b""))
@@ -200,8 +201,8 @@ def parse(body: bytes) -> Connection | None:
     port = attributes(original.get(_TUPLE_PROTO, b"")).get(_DST_PORT, b"")
     tcp = attributes(attributes(found.get(_PROTOINFO, b"")).get(_PROTOINFO_TCP, b""))
     state = int.from_bytes(tcp.get(_TCP_STATE, b""), "big") if protocol == _TCP else 0
-    # A reset that the kernel cannot verify, because it has missed packets, only shortens the entry's life;
-    # see expire_tcp.
+    # A reset that the kernel cannot verify, because it has missed packets, only shortens the
+    # entry's life; see expire_tcp.
     if (
         state == _TCP_ESTABLISHED
         and int.from_bytes(found.get(_TIMEOUT, b"\xff"), "big") <= RESET_TIMEOUT

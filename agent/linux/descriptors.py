@@ -10,16 +10,16 @@ import socket
 from typing import Final
 
 FIRST_HIGH: Final = 1024
-"""FD_SETSIZE: what select(2) cannot wait for begins here."""
+"""The lowest file descriptor that select(2) cannot handle (FD_SETSIZE)."""
 
 MOST_FILES: Final = 1 << 20
-"""What the unit file of the service allows, too."""
+"""Upper bound for the open file limit. The systemd unit sets the same value."""
 
 
 def allow_many() -> int:
-    """Let this process and those it starts open as many files as they may, 1048576 at most; returns how many.
+    """Raise the open file limit as far as allowed, up to :data:`MOST_FILES`, and return it.
 
-    A shell usually begins with 1024; a node needs two for each container, and others.
+    The usual default of 1024 is too low, because each container needs at least two descriptors.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = MOST_FILES if hard == resource.RLIM_INFINITY else min(hard, MOST_FILES)
@@ -30,13 +30,13 @@ def allow_many() -> int:
 
 
 def lifted(sock: socket.socket) -> socket.socket:
-    """Return a socket under a number select(2) cannot use, in the place of the one given.
+    """Move a socket to a descriptor of 1024 or above, and return the new socket.
 
-    For sockets of which a process has thousands: the low numbers stay free for who needs them. Where the
-    limit of open files allows no such number, the socket is returned as it is.
+    The original is closed. This keeps low descriptors free for libraries that use select(2). If the
+    open file limit is too low, the socket is returned unchanged.
 
     Raises:
-        OSError: too many files are open; the socket is still good.
+        OSError: too many files are open. The original socket is still usable.
     """
     if sock.fileno() >= FIRST_HIGH:
         return sock
@@ -53,7 +53,10 @@ def lifted(sock: socket.socket) -> socket.socket:
 
 
 def lifted_if_plenty(descriptor: int) -> int | None:
-    """Return a duplicate that select(2) cannot use; None if half of the process's descriptors are in use."""
+    """Duplicate a descriptor to a number of 1024 or above.
+
+    Return None if half of the process's descriptors are already in use.
+    """
     try:
         number = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, FIRST_HIGH)
     except OSError:

@@ -17,7 +17,7 @@ _VALUE = struct.Struct("=II")
 
 
 def checksum_offload(ifname: str) -> bool:
-    """Tell whether a device gets packets whose checksums are still missing; True if it does not exist."""
+    """Return whether transmit checksum offload is on for a device, or True if it is missing."""
     try:
         return _request(ifname, _ETHTOOL_GTXCSUM, 0) != 0
     except OSError:
@@ -25,7 +25,7 @@ def checksum_offload(ifname: str) -> bool:
 
 
 def set_checksum_offload(ifname: str, *, on: bool) -> None:
-    """Set whether a device gets packets whose checksums are still missing.
+    """Enable or disable transmit checksum offload for a device.
 
     Raises:
         OSError: the kernel refused.

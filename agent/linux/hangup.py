@@ -1,9 +1,9 @@
 """Sends SIGHUP to a process and its descendants, without leaving orphans.
 
-An orphan passes to the container's first process. If that is PostgreSQL, it takes the orphan's
-death by a signal for the crash of a backend. So a process gets its signal only after it has
-reaped its children. But by then a shell would be running its next command, such as the ``mv``
-after an incomplete dump. Therefore the processes are held with ptrace(2), and each parent
+An orphan is reparented to the container's first process. If that is PostgreSQL, it mistakes the
+orphan's death by a signal for the crash of a backend. A process is therefore only signalled after
+it has reaped its children. But by then a shell would be running its next command, such as the
+``mv`` after an incomplete dump. So the processes are stopped with ptrace(2), and each parent
 advances one system call at a time until its children are gone.
 
 If the host forbids ptrace, only a command without children gets the signal. A daemon in a container
@@ -27,10 +27,13 @@ import structlog
 from swarm.linux import libc
 
 EXIT_TIMEOUT: Final = 30.0
-"""Seconds for all processes to end. Then those whose children still run are left running."""
+"""Timeout in seconds for a process tree to exit.
+
+After it, parents with live children are left running.
+"""
 
 REAP_TIMEOUT: Final = 2.0
-"""Seconds for a parent to reap its dead children. Some never do."""
+"""Time allowed for a parent to reap its dead children, in seconds. Some never do."""
 
 _MIN_PAUSE, _MAX_PAUSE = 0.0005, 0.05
 _DETACH, _SYSCALL, _SEIZE, _INTERRUPT = 17, 24, 0x4206, 0x4207
@@ -41,7 +44,7 @@ log = structlog.get_logger(component="tasks")
 
 
 async def hang_up(pid: int) -> None:
-    """Hang up a process tree, unless one of its processes ignores SIGHUP, as under ``nohup``.
+    """Send SIGHUP to a process tree, unless one of its processes ignores it (``nohup``).
 
     The work continues if the caller is cancelled.
     """
@@ -63,7 +66,7 @@ def children(pid: int) -> list[int]:
 
 
 def local_pid(process: Path) -> int:
-    """Return our id for a process in another PID namespace's ``/proc``. Raises OSError."""
+    """Translate a ``/proc`` entry of another PID namespace into our PID. Raises OSError."""
 
     def identity(directory: Path) -> tuple[Path, list[str]]:
         return (directory / "ns/pid").readlink(), _status(directory, "NSpid").split()[-1:]
@@ -80,7 +83,7 @@ def local_pid(process: Path) -> int:
 class _Tracee:
     is_stopped: bool = False
     pending_signal: int = 0
-    """The signal that it stopped for, to be delivered when it continues."""
+    """The signal that stopped the process, to be delivered when it resumes."""
     reap_by: float = float("inf")
 
 
@@ -110,7 +113,10 @@ class _Tree:
                 os.kill(self._root, signal.SIGHUP)
 
     def _hold(self, top: int) -> None:
-        """Stop a process and its descendants. The id of a stopped parent's child is not reused."""
+        """Stop a process and its descendants with ptrace.
+
+        A child's PID cannot be reused while its parent is stopped.
+        """
         waiting = [top]
         while waiting:
             pid = waiting.pop()

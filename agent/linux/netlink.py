@@ -3,8 +3,8 @@
 Messages: :mod:`agent.linux.rtnetlink` (links, addresses, routes, neighbours),
 :mod:`agent.linux.conntrack` and :mod:`agent.dataplane.drivers.xfrm` (IPsec).
 
-The agent does not use pyroute2, which has no IPsec API and builds a Python object for every attribute
-(``docs/decisions/0007-own-netlink.md``).
+The agent does not use pyroute2, which has no IPsec API and builds a Python object for every
+attribute (``docs/decisions/0007-own-netlink.md``).
 
 Source: Linux ``include/uapi/linux/netlink.h``. Integers are in host byte order.
 """
@@ -39,12 +39,16 @@ CREATE: Final = NLM_F_CREATE | NLM_F_EXCL
 CREATE_OR_REPLACE: Final = NLM_F_CREATE | NLM_F_REPLACE
 
 DATAGRAM: Final = 1 << 16
-"""Bytes to read at once; the kernel never sends more."""
+"""Size of a netlink read in bytes. The kernel never sends a larger datagram."""
 
 OWN_PORTS: Final = 0x6F760000
-"""The upper half of our sockets' port ids. Notifications carry the port id of the request that caused them."""
+"""The upper 16 bits of our netlink port ids, which identify our changes in notifications."""
 OWN_FDB_STATE: Final = 0x82
-"""Marks our forwarding entries, whose notifications have no port id: NUD_PERMANENT, and NUD_REACHABLE to no effect."""
+"""The state that identifies our VXLAN forwarding entries in notifications.
+
+These notifications have no port id. The value is NUD_PERMANENT plus NUD_REACHABLE, which has no
+effect.
+"""
 
 _NLMSG_ERROR, _NLMSG_DONE = 2, 3
 _NLA_F_NESTED: Final = 0x8000
@@ -54,14 +58,17 @@ _SOL_NETLINK, _NETLINK_CAP_ACK, _NETLINK_EXT_ACK = 270, 10, 11
 _SO_RCVBUFFORCE: Final = 33
 
 _BATCH: Final = 256
-"""Requests sent at once: if all were rejected, the answers would still fit the receive buffer."""
+"""Maximum number of requests per send, chosen so that all errors fit the receive buffer."""
 _RECEIVE_BUFFER: Final = 4 << 20
 _TIMEOUT: Final = 10.0
-"""Seconds. The kernel answers in the calling thread, so this only ends a wait caused by a bug."""
+"""Socket timeout in seconds. The kernel replies synchronously, so it only guards against bugs."""
 DUMP_ATTEMPTS: Final = 10
-"""Dumps that concurrent changes may interrupt before the request fails."""
+"""Maximum number of attempts at a netlink dump that concurrent changes keep interrupting."""
 _DUMP_PAUSE: Final = 0.001
-"""Seconds after the first interrupted dump; doubled each time, so that a burst of changes can end."""
+"""Initial delay before retrying an interrupted dump, in seconds.
+
+It doubles each time, so that a burst of changes can end.
+"""
 
 _HEADER = struct.Struct("=IHHII")
 _ATTRIBUTE = struct.Struct("=HH")
@@ -70,11 +77,11 @@ _U32 = struct.Struct("=I")
 NOT_FOUND: Final = frozenset(
     {errno.ENOENT, errno.ESRCH, errno.ENODEV, errno.EADDRNOTAVAIL, errno.ENXIO}
 )
-"""What the kernel answers when the object of a request does not exist."""
+"""The errno values that mean that the object of a request does not exist."""
 
 
 class Message(NamedTuple):
-    """A request.
+    """A netlink request.
 
     Attributes:
         kind: message type.
@@ -107,7 +114,10 @@ class NetlinkError(HostError):
 
 
 def attribute(kind: int, value: bytes | int | str | IPv4Address | IPv6Address) -> bytes:
-    """Encode one attribute: an int as 32 bits, a str with its final NUL, an address in 4 or 16 bytes."""
+    """Encode a netlink attribute.
+
+    An int takes 32 bits, a str is NUL-terminated, and an address takes 4 or 16 bytes.
+    """
     if isinstance(value, bytes):
         payload = value
     elif isinstance(value, int):
@@ -121,12 +131,12 @@ def attribute(kind: int, value: bytes | int | str | IPv4Address | IPv6Address) -
 
 
 def nested(kind: int, *attributes: bytes) -> bytes:
-    """Encode an attribute that consists of others."""
+    """Encode a netlink attribute that contains other attributes."""
     return attribute(kind | _NLA_F_NESTED, b"".join(attributes))
 
 
 def attributes(data: bytes, offset: int = 0) -> dict[int, bytes]:
-    """Decode the attributes in ``data`` from ``offset`` on; of each kind the last one counts.
+    """Decode the netlink attributes starting at ``offset``. The last of each type wins.
 
     Raises:
         WireError: one is longer than the data.
@@ -182,7 +192,8 @@ def _error(kind: int, flags: int, body: bytes) -> tuple[int, str]:
     if number == 0:
         return 0, ""
     text = os.strerror(number)
-    # NLMSG_ERROR has the request's header (alone, because of NETLINK_CAP_ACK) between errno and attributes.
+    # NLMSG_ERROR has the request's header (alone, because of NETLINK_CAP_ACK) between errno and
+    # attributes.
     offset = 20 if kind == _NLMSG_ERROR else 4
     found = attributes(body, offset) if flags & _NLM_F_ACK_TLVS else {}
     if explanation := to_text(found.get(_NLMSGERR_ATTR_MSG)):
@@ -260,7 +271,7 @@ class NetlinkSocket:
         return results
 
     def get(self, message: Message) -> bytes | None:
-        """Return the body of the answer to a request for one object, None if it does not exist.
+        """Request one object, and return the reply's body, or None if it does not exist.
 
         Raises:
             NetlinkError: the kernel rejected the request.
@@ -283,7 +294,8 @@ class NetlinkSocket:
         A dump that the kernel marks as inconsistent, because of a concurrent change, is repeated.
 
         Raises:
-            NetlinkError: the kernel rejected the request, or interrupted it :data:`DUMP_ATTEMPTS` times.
+            NetlinkError: the kernel rejected the request, or interrupted it :data:`DUMP_ATTEMPTS`
+                times.
         """
         for attempt in range(DUMP_ATTEMPTS):
             if attempt:

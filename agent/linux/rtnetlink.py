@@ -107,7 +107,7 @@ def create_veth(
     peer_mac: str = "",
     group: int = 0,
 ) -> Message:
-    """Create a veth pair: ``name`` here and ``peer`` in the namespace of a descriptor, both down."""
+    """Create a veth pair with ``peer`` in the namespace ``peer_netns``. Both ends start down."""
     other = [_ifinfo(), attribute(_IFLA_IFNAME, peer), attribute(_IFLA_MTU, mtu)]
     other.append(attribute(_IFLA_NET_NS_FD, peer_netns))
     if peer_mac:
@@ -129,10 +129,10 @@ def create_vxlan(
     dont_fragment: bool = False,
     checksum: bool = True,
 ) -> Message:
-    """Create a VXLAN device in the namespace of a descriptor; its UDP socket stays in this one.
+    """Create a VXLAN device in the namespace ``netns``. Its UDP socket stays in this one.
 
-    With ``dont_fragment``, routers drop packets that are too large for them instead of fragmenting them.
-    Without ``checksum``, IPv4 packets have no UDP checksum.
+    With ``dont_fragment``, routers drop packets that are too large for them instead of fragmenting
+    them. Without ``checksum``, IPv4 packets have no UDP checksum.
     """
     data = [
         attribute(_IFLA_VXLAN_ID, vni),
@@ -179,7 +179,7 @@ def set_link(
     alias: str | None = None,
     link_local: bool = True,
 ) -> Message:
-    """Change a link.
+    """Build a request that changes a link's settings.
 
     Without ``link_local`` it gets no IPv6 link-local address when it comes up.
     """
@@ -226,7 +226,7 @@ def delete_link_group(group: int) -> Message:
 
 
 def set_arp_retries(index: int, *, interval: int, attempts: int) -> Message:
-    """Set how often a link asks for an unknown IPv4 address, ``interval`` in milliseconds."""
+    """Set the number of ARP attempts on a link, and their ``interval`` in milliseconds."""
     parameters = (
         attribute(_NDTPA_IFINDEX, index),
         attribute(_NDTPA_RETRANS_TIME, struct.pack("=Q", interval)),
@@ -248,7 +248,7 @@ def put_address(index: int, address: IPInterface, *, prefix_route: bool = True) 
     if not prefix_route:
         flags |= _IFA_F_NOPREFIXROUTE
     body = _address(index, address) + attribute(_IFA_FLAGS, flags)
-    if address.version == 4 and address.network.prefixlen < 31:  # programs ask the interface for it
+    if address.version == 4 and address.network.prefixlen < 31:  # some programs read this address
         body += attribute(_IFA_BROADCAST, address.network.broadcast_address)
     return Message(_NEWADDR, CREATE_OR_REPLACE, body)
 
@@ -274,9 +274,10 @@ def put_route(
     onlink: bool = False,
     metric: int = 0,
 ) -> Message:
-    """Add a route, or replace the one with the same target and metric; local routes are always in the local table.
+    """Add a route, or replace the one with the same target and metric.
 
-    ``protocol`` tells whose route it is. With ``onlink`` the next hop needs no route.
+    Local routes always go into the local table. ``protocol`` identifies the route's owner. With
+    ``onlink``, the next hop needs no route.
     """
     scope = _SCOPE_UNIVERSE
     if kind == RTN_LOCAL:
@@ -314,12 +315,14 @@ def delete_route(
 
 
 def append_loopback_route(index: int, *, protocol: int) -> Message:
-    """Accept packets to ``::1`` that were translated to it after they arrived on a link.
+    """Add a local route that accepts packets from a link after DNAT to ``::1``.
 
-    The kernel looks for a local route on the device that the packet came from. Packets that are addressed
-    to ``::1`` on the wire are dropped earlier. The route stays behind that of ``lo``, and goes with its link.
+    The kernel looks for a local route on the device that the packet came from. Packets that are
+    addressed to ``::1`` on the wire are dropped earlier. The route stays behind that of ``lo``, and
+    goes with its link.
 
-    Source: Linux ``net/ipv6/route.c`` (``ip6_route_input_lookup``, ``rt6_need_strict``), ``ip6_input.c``.
+    Source: Linux ``net/ipv6/route.c`` (``ip6_route_input_lookup``, ``rt6_need_strict``),
+    ``ip6_input.c``.
     """
     target = ipaddress.ip_network("::1/128")
     route = put_route(target, protocol=protocol, index=index, kind=RTN_LOCAL)
@@ -328,9 +331,10 @@ def append_loopback_route(index: int, *, protocol: int) -> Message:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rule:
-    """A routing rule: packets with a mark (the bits in ``mask``), or from an address, use another table.
+    """A policy routing rule that selects a table by packet mark or source address.
 
-    With ``min_length``, routes with a shorter prefix do not count.
+    Only the bits in ``mask`` are compared. Routes with a prefix shorter than ``min_length`` are
+    ignored.
     """
 
     version: int
@@ -377,12 +381,12 @@ def delete_neighbour(index: int, ip: IPAddress) -> Message:
 
 
 def put_fdb_entry(index: int, mac: str, vtep: IPAddress) -> Message:
-    """Have a VXLAN device send frames for a MAC address to a tunnel endpoint."""
+    """Set the tunnel endpoint to which a VXLAN device sends frames for a MAC address."""
     return Message(_NEWNEIGH, CREATE_OR_REPLACE, _fdb_entry(index, mac, vtep))
 
 
 def append_fdb_entry(index: int, mac: str, vtep: IPAddress) -> Message:
-    """Have a VXLAN device send frames for a group's MAC address to one more tunnel endpoint."""
+    """Add a tunnel endpoint to a VXLAN device's flood list for a multicast MAC address."""
     return Message(_NEWNEIGH, NLM_F_CREATE | NLM_F_APPEND, _fdb_entry(index, mac, vtep))
 
 
@@ -400,7 +404,7 @@ def _fdb_entry(index: int, mac: str, vtep: IPAddress) -> bytes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Link:
-    """A link as the kernel shows it.
+    """A network interface as reported by the kernel.
 
     Attributes:
         group: its interface group.
@@ -428,7 +432,7 @@ class Link:
 
 
 class RouteEntry(NamedTuple):
-    """A route as the kernel shows it.
+    """A route as reported by the kernel.
 
     Attributes:
         ifindex: 0 without a link; of the first next hop if there are several.
@@ -460,12 +464,15 @@ class RouteSocket(NetlinkSocket):
         super().__init__(NETLINK_ROUTE)
 
     def link(self, name: str) -> Link | None:
-        """Return a link, None if it does not exist."""
+        """Return the link called ``name``, or None if it does not exist."""
         body = self._link(name)
         return None if body is None else parse_link(body)
 
     def find_index(self, name: str) -> int:
-        """Return the index of a link, 0 if it does not exist. That is much faster than decoding the whole link."""
+        """Return the index of a link, 0 if it does not exist.
+
+        That is much faster than decoding the whole link.
+        """
         body = self._link(name)
         return 0 if body is None else int(_IFINFO.unpack_from(body)[2])
 
@@ -484,7 +491,10 @@ class RouteSocket(NetlinkSocket):
         return index
 
     def links(self, indexes: Container[int] | None = None) -> list[Link]:
-        """Return all links, or those with these indexes. Decoding takes most of the time, and each container adds a link."""
+        """Return all links, or only the ones in ``indexes``.
+
+        Filtering saves decoding, which is slow with many containers.
+        """
         body = _ifinfo() + attribute(_IFLA_EXT_MASK, _RTEXT_FILTER_SKIP_STATS)
         return [
             parse_link(found)
@@ -493,7 +503,7 @@ class RouteSocket(NetlinkSocket):
         ]
 
     def find_address(self, ip: IPAddress) -> int:
-        """Return the index of the first link that has an address, 0 if there is none."""
+        """Return the index of the first link that has the address ``ip``, or 0."""
         request = Message(_GETADDR, 0, _IFADDR.pack(FAMILY[ip.version], 0, 0, 0, 0))
         found = (parse_address(body) for body in self._dump_family(request) if ip.packed in body)
         return next((index for index, address in found if address.ip == ip), 0)
@@ -511,7 +521,7 @@ class RouteSocket(NetlinkSocket):
         return [link for link in links if link.mac == mac]
 
     def routes(self, version: int, kind: int | None = None) -> list[RouteEntry]:
-        """Return the routes of all tables, without those that the kernel has cached after a redirect or a smaller MTU.
+        """Return the routes of all tables, except for cached redirect and path MTU entries.
 
         With a ``kind``, such as :data:`RTN_UNICAST`, the others are left out.
         """
@@ -594,7 +604,7 @@ def parse_address(body: bytes) -> tuple[int, IPInterface]:
 
 @functools.lru_cache(maxsize=256)
 def parse_route(body: bytes) -> RouteEntry:
-    """Decode an RTM_NEWROUTE body. The same ones recur in each dump and in each container."""
+    """Decode an RTM_NEWROUTE body. Results are cached, because the same routes recur often."""
     family, length, _, _, table, protocol, _, kind, _ = _RTMSG.unpack_from(body)
     found = attributes(body, _RTMSG.size)
     raw = found.get(_RTA_DST, bytes(4 if family == FAMILY[4] else 16))

@@ -1,4 +1,4 @@
-"""Sockets that accept connections or datagrams, as the kernel lists them.
+"""Lists the listening TCP, UDP and SCTP sockets of a network namespace.
 
 Source: sock_diag(7), and proc(5) for ``/proc/PID/net/tcp`` and others.
 """
@@ -44,7 +44,10 @@ def listeners() -> Iterator[Listener]:
 
 
 def _ask_for_tcp() -> Iterator[Listener]:
-    """Ask for listeners alone. For ``/proc``, the kernel searches the whole host's table of connections, for milliseconds."""
+    """Yield the TCP listeners using sock_diag.
+
+    Reading ``/proc`` instead scans the whole host's connection table, which takes milliseconds.
+    """
     with NetlinkSocket(_NETLINK_SOCK_DIAG) as netlink:
         for family, size in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
             request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << int(_LISTEN, 16))
@@ -65,7 +68,7 @@ def _read_tables(protocol: str, state: str) -> Iterator[Listener]:
 
 
 def _read_sctp_endpoints() -> Iterator[Listener]:
-    """Yield a listener for each address of each endpoint (``net/sctp/proc.c``)."""
+    """Yield a listener for each address of each SCTP endpoint (``net/sctp/proc.c``)."""
     try:
         table = Path("/proc/thread-self/net/sctp/eps").read_text("ascii", "replace")
     except OSError:
@@ -78,7 +81,7 @@ def _read_sctp_endpoints() -> Iterator[Listener]:
 
 
 def parse(table: Iterable[str], protocol: str, state: str = _LISTEN) -> Iterator[Listener]:
-    """Yield the sockets of a table that are in a state."""
+    """Parse a ``/proc/net`` socket table, and yield the sockets in the given state."""
     for line in table:
         row = line.split()
         if len(row) > 9 and row[3] == state:

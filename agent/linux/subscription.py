@@ -21,7 +21,7 @@ NEWNEIGH, DELNEIGH, DELRULE, NEWNETCONF, DELNSID = 28, 29, 33, 80, 89
 NEWQDISC, DELQDISC, DELTFILTER = 36, 37, 45
 
 ROUTE_GROUPS: Final = (1, 3, 5, 7, 8, 9, 11, 19)
-"""RTNLGRP_LINK and _NEIGH, and _IFADDR, _ROUTE and _RULE of both IP versions."""
+"""The rtnetlink multicast groups for links, neighbours, addresses, routes and rules."""
 ADDRESS_GROUPS: Final = (5, 9)
 NETCONF_GROUPS: Final = (24, 25)
 TC_GROUP: Final = 4
@@ -29,7 +29,7 @@ NSID_GROUP: Final = 28
 NFTABLES_GROUP: Final = 7
 
 MAX_DATAGRAMS: Final = 10_000
-"""Read from one socket at a time, so that a flood of notifications cannot block the reader."""
+"""Maximum number of datagrams read in one call, so that a flood cannot block the reader."""
 
 _RECEIVE_BUFFER: Final = 1 << 20
 _SO_ATTACH_FILTER, _SO_RCVBUFFORCE = 26, 33
@@ -40,7 +40,10 @@ _NSID: Final = struct.Struct("=i")
 
 
 class Field(NamedTuple):
-    """Tests the bits ``mask`` of an integer in a datagram; ``layout`` is its format for :mod:`struct`."""
+    """A filter condition that compares a masked integer in a datagram with ``value``.
+
+    ``layout`` is the integer's :mod:`struct` format.
+    """
 
     offset: int
     layout: str
@@ -49,7 +52,7 @@ class Field(NamedTuple):
 
 
 class Clause(NamedTuple):
-    """Decides about a datagram whose first message has all these fields."""
+    """A filter rule that accepts or drops a datagram if its first message matches all fields."""
 
     accept: bool
     fields: Sequence[Field] = ()
@@ -66,7 +69,11 @@ def accept(*kinds: int) -> list[Clause]:
 _NEIGHBOUR, _OF_BRIDGE = kind_is(NEWNEIGH), Field(16, "B", AF_BRIDGE)
 
 IGNORE_OWN: Final = Clause(accept=False, fields=[Field(12, "I", OWN_PORTS, 0xFFFF0000)])
-"""Adding 1000 remote endpoints causes 3000 notifications. Not all kinds of notification name their cause."""
+"""A filter clause that drops notifications caused by our own requests.
+
+Adding 1000 remote endpoints would cause 3000. Not every kind of notification identifies its sender,
+so some still pass.
+"""
 
 OVERWRITES: Final = (
     Clause(accept=True, fields=[kind_is(NEWROUTE), Field(6, "H", NLM_F_REPLACE, NLM_F_REPLACE)]),
@@ -77,7 +84,7 @@ OVERWRITES: Final = (
     Clause(accept=False, fields=[_NEIGHBOUR, Field(12, "I", 0)]),  # ARP and neighbour discovery
     Clause(accept=True, fields=[_NEIGHBOUR]),
 )
-"""Replaced routes, and the neighbour and forwarding entries that a program sets."""
+"""Filter clauses that accept replaced routes and manually set neighbour and FDB entries."""
 
 
 def attach_filter(sock: socket.socket, program: Sequence[bytes]) -> None:
@@ -99,7 +106,8 @@ def subscribe(
     Args:
         protocol: the netlink family.
         groups: its multicast groups.
-        clauses: the first that matches decides, and other datagrams are discarded. Empty: accept all.
+        clauses: the first that matches decides, and other datagrams are discarded. Empty: accept
+            all.
         peers: also receive the notifications of namespaces that have an id (nsid) in this one.
 
     Raises:
@@ -121,7 +129,7 @@ def subscribe(
 
 
 def receive(sock: socket.socket) -> Iterator[tuple[bytes | None, int | None]]:
-    """Yield the waiting datagrams, each with the nsid of its namespace if that is a peer.
+    """Yield the pending datagrams, each with the nsid of its namespace, or None for our own.
 
     None in place of a datagram means that the kernel has discarded some.
     """
@@ -137,7 +145,7 @@ def receive(sock: socket.socket) -> Iterator[tuple[bytes | None, int | None]]:
 
 
 def _compile(clauses: Sequence[Clause]) -> list[bytes]:
-    """Return the instructions of a classic BPF program."""
+    """Compile filter clauses into classic BPF instructions."""
     program: list[tuple[int, int, int, int]] = []
     for clause in (*clauses, Clause(accept=False)):
         for position, (offset, layout, value, mask) in enumerate(clause.fields, 1):
@@ -152,6 +160,6 @@ def _compile(clauses: Sequence[Clause]) -> list[bytes]:
 
 
 def _as_loaded(layout: str, value: int) -> int:
-    """BPF loads integers in network byte order, but netlink uses the host's."""
+    """Return a host-order integer as BPF sees it when loading in network byte order."""
     bits = 8 * struct.calcsize(layout)
     return int.from_bytes(struct.pack(layout, value % (1 << bits)), "big")

@@ -14,10 +14,11 @@ _IPV6: Final = "net/ipv6/"
 
 
 class IpSysctls:
-    """The sysctls below ``net``, for several accesses in one namespace.
+    """A context manager for efficient access to the ``net`` sysctls of one namespace.
 
-    It keeps directories such as ``net/ipv4`` open, because the kernel finds them by searching those of all namespaces: with
-    2000 containers that takes up to 2 ms (``proc_sys_compare`` in Linux ``fs/proc/proc_sysctl.c``).
+    It keeps directories such as ``net/ipv4`` open, because the kernel finds them by searching those
+    of all namespaces: with 2000 containers that takes up to 2 ms (``proc_sys_compare`` in Linux
+    ``fs/proc/proc_sysctl.c``).
     """
 
     def __init__(self) -> None:
@@ -31,7 +32,7 @@ class IpSysctls:
             os.close(self._directories.popitem()[1])
 
     def read(self, path: str) -> str | None:
-        """Return a value, None if there is no such sysctl."""
+        """Return a sysctl's value, or None if it does not exist."""
         try:
             with os.fdopen(self.open(path, os.O_RDONLY), encoding="ascii") as file:
                 return file.read().strip()
@@ -41,7 +42,7 @@ class IpSysctls:
             return None
 
     def write(self, path: str, value: str) -> None:
-        """Set a value.
+        """Set a sysctl's value.
 
         Raises:
             HostError: the kernel rejected it.
