@@ -51,9 +51,11 @@ class InterfaceWatch(AddressEvents):
 
     def addresses(self) -> tuple[set[IPAddress], set[IPAddress]]:
         """Return the interface's current addresses, and the ones added since the last call."""
-        changes, (netns, interface) = list(self.read()), self.place
+        changes = list(self.read())
+        netns, interface = self.place
         with in_netns(netns), RouteSocket() as netlink:
-            index, present = netlink.index(interface), netlink.addresses()
+            index = netlink.index(interface)
+            present = netlink.addresses()
         added = {ip for is_new, link, ip in changes if is_new and link == index and ip is not None}
         return {address.ip for link, address in present if link == index}, added
 
@@ -65,7 +67,9 @@ class AddressMonitor(AddressEvents):
         self, changed: Callable[[], None], seconds: float, matters: Callable[[IPAddress], bool]
     ) -> None:
         super().__init__()
-        self._changed, self._seconds, self._matters = changed, seconds, matters
+        self._changed = changed
+        self._seconds = seconds
+        self._matters = matters
         self._timer: asyncio.TimerHandle | None = None
         asyncio.get_running_loop().add_reader(self.socket, self._receive)
 

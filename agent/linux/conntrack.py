@@ -25,18 +25,40 @@ from agent.linux.netlink import (
 from swarm.errors import WireError
 from swarm.util.ip import IPAddress
 
-_NEW, _GET, _DELETE = 1 << 8, 1 << 8 | 1, 1 << 8 | 2  # NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_*
-_TUPLE_ORIG, _TUPLE_REPLY, _STATUS, _PROTOINFO, _MARK, _ID, _ZONE = 1, 2, 3, 4, 8, 12, 18
-_TUPLE_IP, _TUPLE_PROTO, _PROTO_NUM, _IP_V4_SRC, _IP_V6_SRC = 1, 2, 1, 1, 3
-_IP_V4_DST, _IP_V6_DST, _SRC_PORT, _DST_PORT = 2, 4, 2, 3
-_SEEN_REPLY, _SRC_NAT, _DST_NAT = 1 << 1, 1 << 4, 1 << 5
+# NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_*
+_NEW = 1 << 8
+_GET = 1 << 8 | 1
+_DELETE = 1 << 8 | 2
+_TUPLE_ORIG = 1
+_TUPLE_REPLY = 2
+_STATUS = 3
+_PROTOINFO = 4
+_MARK = 8
+_ID = 12
+_ZONE = 18
+_TUPLE_IP = 1
+_TUPLE_PROTO = 2
+_PROTO_NUM = 1
+_IP_V4_SRC = 1
+_IP_V6_SRC = 3
+_IP_V4_DST = 2
+_IP_V6_DST = 4
+_SRC_PORT = 2
+_DST_PORT = 3
+_SEEN_REPLY = 1 << 1
+_SRC_NAT = 1 << 4
+_DST_NAT = 1 << 5
 _MAX_HINTS: Final = 32
-_PROTOINFO_TCP, _TCP_STATE, _TCP_FLAGS, _UNACKNOWLEDGED = 1, 1, (4, 5), 0x10
+_PROTOINFO_TCP = 1
+_TCP_STATE = 1
+_TCP_FLAGS = (4, 5)
+_UNACKNOWLEDGED = 0x10
 _NFGENMSG = struct.Struct("=BBH")
 _FAMILIES: Final = {4: 2, 6: 10}
 _TIMEOUT: Final = 7
 _TCP: Final = 6
-_TCP_ESTABLISHED, _TCP_CLOSE = 3, 8
+_TCP_ESTABLISHED = 3
+_TCP_CLOSE = 8
 RESET_TIMEOUT: Final = 10
 """Lifetime of an entry after a TCP reset, in seconds (``nf_conntrack_tcp_timeout_close``)."""
 _TCP_CLOSED: Final = frozenset({0, 7, 8})
@@ -89,8 +111,8 @@ class Connection:
 
 def count_open(backends: Collection[IPAddress]) -> int:
     """Count the open TCP connections to these addresses."""
-    found = _find({ip.packed for ip in backends})
-    return sum(each.open and each.backend in backends for each in found)
+    entries = _find({ip.packed for ip in backends})
+    return sum(entry.open and entry.backend in backends for entry in entries)
 
 
 def any_redirected_to(backends: Collection[IPAddress]) -> bool:
@@ -104,12 +126,12 @@ def any_redirected_to(backends: Collection[IPAddress]) -> bool:
 def delete_to(backends: Collection[IPAddress]) -> int:
     """Delete the entries of all connections to these addresses; return how many there were."""
     wanted = frozenset(backends)
-    return delete_if(lambda found: found.backend in wanted, {ip.packed for ip in wanted})
+    return delete_if(lambda entry: entry.backend in wanted, {ip.packed for ip in wanted})
 
 
 def delete_marked(marks: Collection[int]) -> int:
     """Delete the entries of all connections with one of these marks; return how many there were."""
-    return delete_if(lambda found: found.mark in marks, {mark.to_bytes(4, "big") for mark in marks})
+    return delete_if(lambda entry: entry.mark in marks, {mark.to_bytes(4, "big") for mark in marks})
 
 
 def delete_if(is_stale: Callable[[Connection], bool], hints: Collection[bytes]) -> int:
@@ -118,15 +140,12 @@ def delete_if(is_stale: Callable[[Connection], bool], hints: Collection[bytes]) 
     Every such entry must contain one of the byte strings in ``hints``, such as a packed address.
     This avoids decoding the other entries.
     """
-    messages = [
-        Message(
-            _DELETE,
-            0,
-            _NFGENMSG.pack(_FAMILIES[found.backend.version], 0, 0) + found.identity,
-            accepted=NOT_FOUND,  # it may have ended in the meantime
-        )
-        for found in filter(is_stale, _find(hints))
-    ]
+    messages = []
+    for entry in _find(hints):
+        if is_stale(entry):
+            header = _NFGENMSG.pack(_FAMILIES[entry.backend.version], 0, 0)
+            # The connection may have ended in the meantime.
+            messages.append(Message(_DELETE, 0, header + entry.identity, accepted=NOT_FOUND))
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
         netlink.request(*messages)
     return len(messages)
@@ -159,16 +178,11 @@ def forget_unacknowledged() -> None:
     """Clear the "unacknowledged data" flag of all open TCP connections, in both directions."""
     cleared = (attribute(kind, bytes([0, _UNACKNOWLEDGED])) for kind in _TCP_FLAGS)  # flags, mask
     change = nested(_PROTOINFO, nested(_PROTOINFO_TCP, *cleared))
-    messages = [
-        Message(
-            _NEW,
-            0,
-            _NFGENMSG.pack(_FAMILIES[found.backend.version], 0, 0) + found.identity + change,
-            accepted=NOT_FOUND,
-        )
-        for found in _find([bytes([_TCP])])
-        if found.open
-    ]
+    messages = []
+    for entry in _find([bytes([_TCP])]):
+        if entry.open:
+            header = _NFGENMSG.pack(_FAMILIES[entry.backend.version], 0, 0)
+            messages.append(Message(_NEW, 0, header + entry.identity + change, accepted=NOT_FOUND))
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
         netlink.request(*messages)
 
@@ -186,8 +200,8 @@ def _find(hints: Collection[bytes]) -> Iterator[Connection]:
 
 def parse(body: bytes) -> Connection | None:
     """Decode a conntrack entry, or return None if it has no address."""
-    found = attributes(body, _NFGENMSG.size)
-    reply = attributes(found.get(_TUPLE_REPLY, b""))
+    attrs = attributes(body, _NFGENMSG.size)
+    reply = attributes(attrs.get(_TUPLE_REPLY, b""))
     address = attributes(reply.get(_TUPLE_IP, b""))
     source = address.get(_IP_V4_SRC) or address.get(_IP_V6_SRC)
     if not source:
@@ -196,29 +210,29 @@ def parse(body: bytes) -> Connection | None:
         raise WireError("a tracked connection has a malformed address")
     ports = attributes(reply.get(_TUPLE_PROTO, b""))
     protocol = int.from_bytes(ports.get(_PROTO_NUM, b""), "big")
-    original = attributes(found.get(_TUPLE_ORIG, b""))
+    original = attributes(attrs.get(_TUPLE_ORIG, b""))
     ends = attributes(original.get(_TUPLE_IP, b""))
     port = attributes(original.get(_TUPLE_PROTO, b"")).get(_DST_PORT, b"")
-    tcp = attributes(attributes(found.get(_PROTOINFO, b"")).get(_PROTOINFO_TCP, b""))
+    tcp = attributes(attributes(attrs.get(_PROTOINFO, b"")).get(_PROTOINFO_TCP, b""))
     state = int.from_bytes(tcp.get(_TCP_STATE, b""), "big") if protocol == _TCP else 0
     # A reset that the kernel cannot verify, because it has missed packets, only shortens the
     # entry's life; see expire_tcp.
     if (
         state == _TCP_ESTABLISHED
-        and int.from_bytes(found.get(_TIMEOUT, b"\xff"), "big") <= RESET_TIMEOUT
+        and int.from_bytes(attrs.get(_TIMEOUT, b"\xff"), "big") <= RESET_TIMEOUT
     ):
         state = _TCP_CLOSE
-    identity = nested(_TUPLE_ORIG, found.get(_TUPLE_ORIG, b""))
-    identity += b"".join(attribute(kind, found[kind]) for kind in (_ID, _ZONE) if kind in found)
+    identity = nested(_TUPLE_ORIG, attrs.get(_TUPLE_ORIG, b""))
+    identity += b"".join(attribute(kind, attrs[kind]) for kind in (_ID, _ZONE) if kind in attrs)
     return Connection(
         source=ends.get(_IP_V4_SRC) or ends.get(_IP_V6_SRC, b""),
         destination=ends.get(_IP_V4_DST) or ends.get(_IP_V6_DST, b""),
         port=int.from_bytes(port, "big"),
         backend=ipaddress.ip_address(source),
         backend_port=int.from_bytes(ports.get(_SRC_PORT, b""), "big"),
-        status=int.from_bytes(found.get(_STATUS, b""), "big"),
+        status=int.from_bytes(attrs.get(_STATUS, b""), "big"),
         protocol=protocol,
         tcp_state=state,
-        mark=int.from_bytes(found.get(_MARK, b""), "big"),
+        mark=int.from_bytes(attrs.get(_MARK, b""), "big"),
         identity=identity,
     )

@@ -11,7 +11,8 @@ import socket
 import struct
 
 _SIOCETHTOOL = 0x8946
-_ETHTOOL_GTXCSUM, _ETHTOOL_STXCSUM = 0x16, 0x17
+_ETHTOOL_GTXCSUM = 0x16
+_ETHTOOL_STXCSUM = 0x17
 _IFREQ = struct.Struct("=16sQ16x")
 _VALUE = struct.Struct("=II")
 

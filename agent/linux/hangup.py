@@ -35,8 +35,12 @@ After it, parents with live children are left running.
 REAP_TIMEOUT: Final = 2.0
 """Time allowed for a parent to reap its dead children, in seconds. Some never do."""
 
-_MIN_PAUSE, _MAX_PAUSE = 0.0005, 0.05
-_DETACH, _SYSCALL, _SEIZE, _INTERRUPT = 17, 24, 0x4206, 0x4207
+_MIN_PAUSE = 0.0005
+_MAX_PAUSE = 0.05
+_DETACH = 17
+_SYSCALL = 24
+_SEIZE = 0x4206
+_INTERRUPT = 0x4207
 _TRACESYSGOOD: Final = 1
 _SYSCALL_STOP: Final = signal.SIGTRAP | 0x80
 
@@ -98,7 +102,8 @@ class _Tree:
             self._hold(self._root)
             if any(map(_ignores_hangup, self._held)):
                 return
-            deadline, pause = time.monotonic() + EXIT_TIMEOUT, _MIN_PAUSE
+            deadline = time.monotonic() + EXIT_TIMEOUT
+            pause = _MIN_PAUSE
             while self._held and time.monotonic() < deadline:
                 time.sleep(pause)
                 pause = min(2 * pause, _MAX_PAUSE)
@@ -144,7 +149,8 @@ class _Tree:
             tracee.is_stopped = True
             tracee.pending_signal = os.WSTOPSIG(status) if is_signal else 0
         unreaped = children(pid)
-        if living := [child for child in unreaped if child in self._held or _is_alive(child)]:
+        living = [child for child in unreaped if child in self._held or _is_alive(child)]
+        if living:
             for child in living:
                 self._hold(child)
             return False

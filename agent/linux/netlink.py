@@ -27,14 +27,14 @@ NETLINK_ROUTE: Final = 0
 NETLINK_XFRM: Final = 6
 NETLINK_NETFILTER: Final = 12
 
-NLM_F_REQUEST, NLM_F_ACK, NLM_F_DUMP_INTR = 0x1, 0x4, 0x10
-NLM_F_REPLACE, NLM_F_EXCL, NLM_F_CREATE, NLM_F_APPEND, NLM_F_DUMP = (
-    0x100,
-    0x200,
-    0x400,
-    0x800,
-    0x300,
-)
+NLM_F_REQUEST = 0x1
+NLM_F_ACK = 0x4
+NLM_F_DUMP_INTR = 0x10
+NLM_F_REPLACE = 0x100
+NLM_F_EXCL = 0x200
+NLM_F_CREATE = 0x400
+NLM_F_APPEND = 0x800
+NLM_F_DUMP = 0x300
 CREATE: Final = NLM_F_CREATE | NLM_F_EXCL
 CREATE_OR_REPLACE: Final = NLM_F_CREATE | NLM_F_REPLACE
 
@@ -50,11 +50,14 @@ These notifications have no port id. The value is NUD_PERMANENT plus NUD_REACHAB
 effect.
 """
 
-_NLMSG_ERROR, _NLMSG_DONE = 2, 3
+_NLMSG_ERROR = 2
+_NLMSG_DONE = 3
 _NLA_F_NESTED: Final = 0x8000
 _NLMSGERR_ATTR_MSG: Final = 1
 _NLM_F_ACK_TLVS: Final = 0x200
-_SOL_NETLINK, _NETLINK_CAP_ACK, _NETLINK_EXT_ACK = 270, 10, 11
+_SOL_NETLINK = 270
+_NETLINK_CAP_ACK = 10
+_NETLINK_EXT_ACK = 11
 _SO_RCVBUFFORCE: Final = 33
 
 _BATCH: Final = 256
@@ -141,15 +144,15 @@ def attributes(data: bytes, offset: int = 0) -> dict[int, bytes]:
     Raises:
         WireError: one is longer than the data.
     """
-    found: dict[int, bytes] = {}
+    attrs: dict[int, bytes] = {}
     size = len(data)
     while offset + 4 <= size:
         length, kind = _ATTRIBUTE.unpack_from(data, offset)
         if length < 4 or offset + length > size:
             raise WireError("netlink attribute longer than its message")
-        found[kind & 0x3FFF] = data[offset + 4 : offset + length]
+        attrs[kind & 0x3FFF] = data[offset + 4 : offset + length]
         offset += (length + 3) & ~3
-    return found
+    return attrs
 
 
 def to_int(raw: bytes | None) -> int:
@@ -195,8 +198,8 @@ def _error(kind: int, flags: int, body: bytes) -> tuple[int, str]:
     # NLMSG_ERROR has the request's header (alone, because of NETLINK_CAP_ACK) between errno and
     # attributes.
     offset = 20 if kind == _NLMSG_ERROR else 4
-    found = attributes(body, offset) if flags & _NLM_F_ACK_TLVS else {}
-    if explanation := to_text(found.get(_NLMSGERR_ATTR_MSG)):
+    attrs = attributes(body, offset) if flags & _NLM_F_ACK_TLVS else {}
+    if explanation := to_text(attrs.get(_NLMSGERR_ATTR_MSG)):
         text += f": {explanation}"
     return number, text
 

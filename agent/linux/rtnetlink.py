@@ -42,38 +42,96 @@ AF_BRIDGE: Final = 7
 FAMILY: Final = {4: 2, 6: 10}
 """AF_INET and AF_INET6 by IP version."""
 
-RTN_UNICAST, RTN_LOCAL, RTN_UNREACHABLE = 1, 2, 7
-RT_TABLE_MAIN, RT_TABLE_LOCAL = 254, 255
-NUD_NOARP, NUD_PERMANENT = 0x40, 0x80
-NTF_SELF, NTF_EXT_LEARNED = 0x02, 0x10
+RTN_UNICAST = 1
+RTN_LOCAL = 2
+RTN_UNREACHABLE = 7
+RT_TABLE_MAIN = 254
+RT_TABLE_LOCAL = 255
+NUD_NOARP = 0x40
+NUD_PERMANENT = 0x80
+NTF_SELF = 0x02
+NTF_EXT_LEARNED = 0x10
 
-_NEWLINK, _DELLINK, _GETLINK, _SETLINK = 16, 17, 18, 19
-_NEWADDR, _DELADDR, _GETADDR = 20, 21, 22
-_NEWROUTE, _DELROUTE, _GETROUTE = 24, 25, 26
-_NEWNEIGH, _DELNEIGH, _GETNEIGH = 28, 29, 30
-_NEWRULE, _DELRULE, _GETRULE, _SETNEIGHTBL = 32, 33, 34, 67
+_NEWLINK = 16
+_DELLINK = 17
+_GETLINK = 18
+_SETLINK = 19
+_NEWADDR = 20
+_DELADDR = 21
+_GETADDR = 22
+_NEWROUTE = 24
+_DELROUTE = 25
+_GETROUTE = 26
+_NEWNEIGH = 28
+_DELNEIGH = 29
+_GETNEIGH = 30
+_NEWRULE = 32
+_DELRULE = 33
+_GETRULE = 34
+_SETNEIGHTBL = 67
 
 _IFF_UP: Final = 1
-_IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINK, _IFLA_LINKINFO = 1, 3, 4, 5, 18
-_IFLA_IFALIAS, _IFLA_STATS64, _IFLA_AF_SPEC, _IFLA_GROUP, _IFLA_NET_NS_FD = 20, 23, 26, 27, 28
-_IFLA_EXT_MASK, _RTEXT_FILTER_SKIP_STATS = 29, 8
-_NEWLINKPROP, _IFLA_PROP_LIST, _IFLA_ALT_IFNAME = 108, 52, 53
-_IFLA_INFO_KIND, _IFLA_INFO_DATA, _VETH_INFO_PEER = 1, 2, 1
-_IFLA_VXLAN_ID, _IFLA_VXLAN_LOCAL, _IFLA_VXLAN_LEARNING, _IFLA_VXLAN_UDP_CSUM = 1, 4, 7, 18
-_IFLA_VXLAN_PORT_RANGE, _IFLA_VXLAN_PORT, _IFLA_VXLAN_LOCAL6, _IFLA_VXLAN_DF = 10, 15, 17, 29
-_IFLA_INET6_CONF, _DEVCONF_DISABLE_IPV6, _IFLA_INET6_ADDR_GEN_MODE = 2, 26, 8
+_IFLA_ADDRESS = 1
+_IFLA_IFNAME = 3
+_IFLA_MTU = 4
+_IFLA_LINK = 5
+_IFLA_LINKINFO = 18
+_IFLA_IFALIAS = 20
+_IFLA_STATS64 = 23
+_IFLA_AF_SPEC = 26
+_IFLA_GROUP = 27
+_IFLA_NET_NS_FD = 28
+_IFLA_EXT_MASK = 29
+_RTEXT_FILTER_SKIP_STATS = 8
+_NEWLINKPROP = 108
+_IFLA_PROP_LIST = 52
+_IFLA_ALT_IFNAME = 53
+_IFLA_INFO_KIND = 1
+_IFLA_INFO_DATA = 2
+_VETH_INFO_PEER = 1
+_IFLA_VXLAN_ID = 1
+_IFLA_VXLAN_LOCAL = 4
+_IFLA_VXLAN_LEARNING = 7
+_IFLA_VXLAN_UDP_CSUM = 18
+_IFLA_VXLAN_PORT_RANGE = 10
+_IFLA_VXLAN_PORT = 15
+_IFLA_VXLAN_LOCAL6 = 17
+_IFLA_VXLAN_DF = 29
+_IFLA_INET6_CONF = 2
+_DEVCONF_DISABLE_IPV6 = 26
+_IFLA_INET6_ADDR_GEN_MODE = 8
 _NO_ADDRESSES = b"\1"  # IN6_ADDR_GEN_MODE_NONE
-_IFA_ADDRESS, _IFA_LOCAL, _IFA_BROADCAST, _IFA_FLAGS = 1, 2, 4, 8
-_IFA_F_NODAD, _IFA_F_NOPREFIXROUTE = 0x02, 0x200
-_RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_MULTIPATH, _RTA_TABLE, _RTA_VIA = 1, 4, 5, 9, 15, 18
+_IFA_ADDRESS = 1
+_IFA_LOCAL = 2
+_IFA_BROADCAST = 4
+_IFA_FLAGS = 8
+_IFA_F_NODAD = 0x02
+_IFA_F_NOPREFIXROUTE = 0x200
+_RTA_DST = 1
+_RTA_OIF = 4
+_RTA_GATEWAY = 5
+_RTA_MULTIPATH = 9
+_RTA_TABLE = 15
+_RTA_VIA = 18
 _RTA_PRIORITY: Final = 6
 _RTNH_F_ONLINK: Final = 4
 _RTM_F_CLONED: Final = 0x200
-_SCOPE_UNIVERSE, _SCOPE_LINK, _SCOPE_HOST = 0, 253, 254
-_NDA_DST, _NDA_LLADDR = 1, 2
-_NDTA_NAME, _NDTA_PARMS = 1, 6
-_NDTPA_IFINDEX, _NDTPA_RETRANS_TIME, _NDTPA_MCAST_PROBES = 1, 5, 11
-_FRA_SRC, _FRA_PRIORITY, _FRA_FWMARK, _FRA_TABLE, _FRA_FWMASK, _FR_ACT_TO_TBL = 2, 6, 10, 15, 16, 1
+_SCOPE_UNIVERSE = 0
+_SCOPE_LINK = 253
+_SCOPE_HOST = 254
+_NDA_DST = 1
+_NDA_LLADDR = 2
+_NDTA_NAME = 1
+_NDTA_PARMS = 6
+_NDTPA_IFINDEX = 1
+_NDTPA_RETRANS_TIME = 5
+_NDTPA_MCAST_PROBES = 11
+_FRA_SRC = 2
+_FRA_PRIORITY = 6
+_FRA_FWMARK = 10
+_FRA_TABLE = 15
+_FRA_FWMASK = 16
+_FR_ACT_TO_TBL = 1
 _FRA_SUPPRESS_PREFIXLEN = 14
 
 _EXISTS: Final = frozenset({errno.EEXIST})
@@ -258,7 +316,8 @@ def delete_address(index: int, address: IPInterface) -> Message:
 
 
 def _address(index: int, address: IPInterface) -> bytes:
-    family, length = FAMILY[address.version], address.network.prefixlen
+    family = FAMILY[address.version]
+    length = address.network.prefixlen
     header = _IFADDR.pack(family, length, 0, _SCOPE_UNIVERSE, index)
     return header + attribute(_IFA_LOCAL, address.ip) + attribute(_IFA_ADDRESS, address.ip)
 
@@ -281,10 +340,12 @@ def put_route(
     """
     scope = _SCOPE_UNIVERSE
     if kind == RTN_LOCAL:
-        scope, table = _SCOPE_HOST, RT_TABLE_LOCAL
+        scope = _SCOPE_HOST
+        table = RT_TABLE_LOCAL
     elif index is not None and via is None:
         scope = _SCOPE_LINK
-    family, short_table = FAMILY[target.version], table if table < 256 else 0
+    family = FAMILY[target.version]
+    short_table = table if table < 256 else 0
     flags = _RTNH_F_ONLINK if onlink else 0
     body = _RTMSG.pack(
         family, target.prefixlen, 0, 0, short_table, protocol, scope, kind, flags
@@ -497,16 +558,18 @@ class RouteSocket(NetlinkSocket):
         """
         body = _ifinfo() + attribute(_IFLA_EXT_MASK, _RTEXT_FILTER_SKIP_STATS)
         return [
-            parse_link(found)
-            for found in self.dump(Message(_GETLINK, 0, body))
-            if indexes is None or _IFINFO.unpack_from(found)[2] in indexes
+            parse_link(reply)
+            for reply in self.dump(Message(_GETLINK, 0, body))
+            if indexes is None or _IFINFO.unpack_from(reply)[2] in indexes
         ]
 
     def find_address(self, ip: IPAddress) -> int:
         """Return the index of the first link that has the address ``ip``, or 0."""
         request = Message(_GETADDR, 0, _IFADDR.pack(FAMILY[ip.version], 0, 0, 0, 0))
-        found = (parse_address(body) for body in self._dump_family(request) if ip.packed in body)
-        return next((index for index, address in found if address.ip == ip), 0)
+        candidates = (
+            parse_address(body) for body in self._dump_family(request) if ip.packed in body
+        )
+        return next((index for index, address in candidates if address.ip == ip), 0)
 
     def addresses(self) -> list[tuple[int, IPInterface]]:
         """Return all addresses, each with the index of its link."""
@@ -565,24 +628,24 @@ def link_name(body: bytes) -> str:
 def parse_link(body: bytes) -> Link:
     """Decode an RTM_NEWLINK body."""
     _, _, index, flags, _ = _IFINFO.unpack_from(body)
-    found = attributes(body, _IFINFO.size)
-    info = attributes(found.get(_IFLA_LINKINFO, b""))
+    attrs = attributes(body, _IFINFO.size)
+    info = attributes(attrs.get(_IFLA_LINKINFO, b""))
     kind = to_text(info.get(_IFLA_INFO_KIND))
     vxlan = attributes(info.get(_IFLA_INFO_DATA, b"")) if kind == "vxlan" else {}
     local = vxlan.get(_IFLA_VXLAN_LOCAL) or vxlan.get(_IFLA_VXLAN_LOCAL6)
-    stats = found.get(_IFLA_STATS64, b"")
-    inet6 = attributes(attributes(found.get(_IFLA_AF_SPEC, b"")).get(FAMILY[6], b""))
+    stats = attrs.get(_IFLA_STATS64, b"")
+    inet6 = attributes(attributes(attrs.get(_IFLA_AF_SPEC, b"")).get(FAMILY[6], b""))
     disabled = inet6.get(_IFLA_INET6_CONF, b"")[4 * _DEVCONF_DISABLE_IPV6 :][:4]
     return Link(
         index=index,
-        name=to_text(found.get(_IFLA_IFNAME)),
+        name=to_text(attrs.get(_IFLA_IFNAME)),
         up=bool(flags & _IFF_UP),
-        mtu=to_int(found.get(_IFLA_MTU)),
-        mac=found.get(_IFLA_ADDRESS, b"").hex(":"),
-        alias=to_text(found.get(_IFLA_IFALIAS)),
+        mtu=to_int(attrs.get(_IFLA_MTU)),
+        mac=attrs.get(_IFLA_ADDRESS, b"").hex(":"),
+        alias=to_text(attrs.get(_IFLA_IFALIAS)),
         kind=kind,
-        group=to_int(found.get(_IFLA_GROUP)),
-        peer=to_int(found.get(_IFLA_LINK)),
+        group=to_int(attrs.get(_IFLA_GROUP)),
+        peer=to_int(attrs.get(_IFLA_LINK)),
         vni=to_int(vxlan.get(_IFLA_VXLAN_ID)),
         port=int.from_bytes(vxlan.get(_IFLA_VXLAN_PORT, b""), "big"),
         local=ipaddress.ip_address(local) if local else None,
@@ -597,8 +660,8 @@ def parse_link(body: bytes) -> Link:
 def parse_address(body: bytes) -> tuple[int, IPInterface]:
     """Decode an RTM_NEWADDR body: index of the link, address."""
     _, length, _, _, index = _IFADDR.unpack_from(body)
-    found = attributes(body, _IFADDR.size)
-    raw = found.get(_IFA_LOCAL) or found[_IFA_ADDRESS]
+    attrs = attributes(body, _IFADDR.size)
+    raw = attrs.get(_IFA_LOCAL) or attrs[_IFA_ADDRESS]
     return index, ipaddress.ip_interface((raw, length))
 
 
@@ -606,41 +669,42 @@ def parse_address(body: bytes) -> tuple[int, IPInterface]:
 def parse_route(body: bytes) -> RouteEntry:
     """Decode an RTM_NEWROUTE body. Results are cached, because the same routes recur often."""
     family, length, _, _, table, protocol, _, kind, _ = _RTMSG.unpack_from(body)
-    found = attributes(body, _RTMSG.size)
-    raw = found.get(_RTA_DST, bytes(4 if family == FAMILY[4] else 16))
-    via = found.get(_RTA_GATEWAY)
-    index = to_int(found.get(_RTA_OIF))
+    attrs = attributes(body, _RTMSG.size)
+    raw = attrs.get(_RTA_DST, bytes(4 if family == FAMILY[4] else 16))
+    via = attrs.get(_RTA_GATEWAY)
+    index = to_int(attrs.get(_RTA_OIF))
     return RouteEntry(
         target=ipaddress.ip_network((raw, length)),
-        ifindex=index or to_int(found.get(_RTA_MULTIPATH, b"")[4:]),  # struct rtnexthop
+        ifindex=index or to_int(attrs.get(_RTA_MULTIPATH, b"")[4:]),  # struct rtnexthop
         via=ipaddress.ip_address(via) if via else None,
         kind=kind,
         protocol=protocol,
-        table=to_int(found.get(_RTA_TABLE)) or table,
-        direct=bool(index) and not via and _RTA_VIA not in found,
+        table=to_int(attrs.get(_RTA_TABLE)) or table,
+        direct=bool(index) and not via and _RTA_VIA not in attrs,
     )
 
 
 def parse_rule(body: bytes) -> Rule:
     """Decode an RTM_NEWRULE body."""
     family, _, _, _, table, *_ = _RTMSG.unpack_from(body)
-    found = attributes(body, _RTMSG.size)
-    source, mark = found.get(_FRA_SRC), to_int(found.get(_FRA_FWMARK))
+    attrs = attributes(body, _RTMSG.size)
+    source = attrs.get(_FRA_SRC)
+    mark = to_int(attrs.get(_FRA_FWMARK))
     return Rule(
         version=4 if family == FAMILY[4] else 6,
-        table=to_int(found.get(_FRA_TABLE)) or table,
-        priority=to_int(found.get(_FRA_PRIORITY)),
+        table=to_int(attrs.get(_FRA_TABLE)) or table,
+        priority=to_int(attrs.get(_FRA_PRIORITY)),
         mark=mark,
-        mask=to_int(found.get(_FRA_FWMASK)) if mark else 0,
+        mask=to_int(attrs.get(_FRA_FWMASK)) if mark else 0,
         source=ipaddress.ip_address(source) if source else None,
-        min_length=(to_int(found.get(_FRA_SUPPRESS_PREFIXLEN, b"\xff" * 4)) + 1) % (1 << 32),
+        min_length=(to_int(attrs.get(_FRA_SUPPRESS_PREFIXLEN, b"\xff" * 4)) + 1) % (1 << 32),
     )
 
 
 def parse_neighbour(body: bytes) -> NeighbourEntry:
     """Decode an RTM_NEWNEIGH body."""
     _, index, state, _, _ = _NDMSG.unpack_from(body)
-    found = attributes(body, _NDMSG.size)
-    raw = found.get(_NDA_DST)
-    mac = found.get(_NDA_LLADDR, b"").hex(":")
+    attrs = attributes(body, _NDMSG.size)
+    raw = attrs.get(_NDA_DST)
+    mac = attrs.get(_NDA_LLADDR, b"").hex(":")
     return NeighbourEntry(index, state, mac, ipaddress.ip_address(raw) if raw else None)

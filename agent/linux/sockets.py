@@ -18,7 +18,8 @@ from agent.linux.netlink import Message, NetlinkError, NetlinkSocket
 
 _LISTEN: Final = "0A"  # TCP_LISTEN, net/tcp_states.h
 _UNCONNECTED: Final = "07"  # TCP_CLOSE: a UDP socket without a peer
-_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
+_NETLINK_SOCK_DIAG = 4
+_SOCK_DIAG_BY_FAMILY = 20
 _REQUEST: Final = struct.Struct("=BB2xI48x")  # inet_diag_req_v2: family, protocol, states
 _ANSWER: Final = struct.Struct("=4x2s2x16s44xI")  # inet_diag_msg: port, address, inode
 

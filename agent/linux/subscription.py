@@ -16,9 +16,20 @@ from agent.linux.descriptors import lifted
 from agent.linux.netlink import DATAGRAM, NLM_F_REPLACE, OWN_FDB_STATE, OWN_PORTS
 from agent.linux.rtnetlink import AF_BRIDGE, NTF_SELF, NUD_PERMANENT
 
-NEWLINK, DELLINK, NEWADDR, DELADDR, NEWROUTE, DELROUTE = 16, 17, 20, 21, 24, 25
-NEWNEIGH, DELNEIGH, DELRULE, NEWNETCONF, DELNSID = 28, 29, 33, 80, 89
-NEWQDISC, DELQDISC, DELTFILTER = 36, 37, 45
+NEWLINK = 16
+DELLINK = 17
+NEWADDR = 20
+DELADDR = 21
+NEWROUTE = 24
+DELROUTE = 25
+NEWNEIGH = 28
+DELNEIGH = 29
+DELRULE = 33
+NEWNETCONF = 80
+DELNSID = 89
+NEWQDISC = 36
+DELQDISC = 37
+DELTFILTER = 45
 
 ROUTE_GROUPS: Final = (1, 3, 5, 7, 8, 9, 11, 19)
 """The rtnetlink multicast groups for links, neighbours, addresses, routes and rules."""
@@ -32,10 +43,14 @@ MAX_DATAGRAMS: Final = 10_000
 """Maximum number of datagrams read in one call, so that a flood cannot block the reader."""
 
 _RECEIVE_BUFFER: Final = 1 << 20
-_SO_ATTACH_FILTER, _SO_RCVBUFFORCE = 26, 33
-_SOL_NETLINK, _NETLINK_LISTEN_ALL_NSID = 270, 8
+_SO_ATTACH_FILTER = 26
+_SO_RCVBUFFORCE = 33
+_SOL_NETLINK = 270
+_NETLINK_LISTEN_ALL_NSID = 8
 _LOAD: Final = {"I": 0x20, "H": 0x28, "B": 0x30}
-_AND, _JUMP_IF_EQUAL, _RETURN = 0x54, 0x15, 0x06
+_AND = 0x54
+_JUMP_IF_EQUAL = 0x15
+_RETURN = 0x06
 _NSID: Final = struct.Struct("=i")
 
 
@@ -63,10 +78,11 @@ def kind_is(kind: int) -> Field:
 
 
 def accept(*kinds: int) -> list[Clause]:
-    return [Clause(accept=True, fields=[kind_is(each)]) for each in kinds]
+    return [Clause(accept=True, fields=[kind_is(kind)]) for kind in kinds]
 
 
-_NEIGHBOUR, _OF_BRIDGE = kind_is(NEWNEIGH), Field(16, "B", AF_BRIDGE)
+_NEIGHBOUR = kind_is(NEWNEIGH)
+_OF_BRIDGE = Field(16, "B", AF_BRIDGE)
 
 IGNORE_OWN: Final = Clause(accept=False, fields=[Field(12, "I", OWN_PORTS, 0xFFFF0000)])
 """A filter clause that drops notifications caused by our own requests.
@@ -141,7 +157,11 @@ def receive(sock: socket.socket) -> Iterator[tuple[bytes | None, int | None]]:
         except OSError:  # ENOBUFS
             yield None, None
         else:
-            yield data, _NSID.unpack(controls[0][2])[0] if controls else None
+            nsid = None
+            if controls:
+                _, _, payload = controls[0]
+                (nsid,) = _NSID.unpack(payload)
+            yield data, nsid
 
 
 def _compile(clauses: Sequence[Clause]) -> list[bytes]:
@@ -156,7 +176,7 @@ def _compile(clauses: Sequence[Clause]) -> list[bytes]:
                 (_JUMP_IF_EQUAL, 0, rest, _as_loaded(layout, value)),
             ]
         program.append((_RETURN, 0, 0, DATAGRAM if clause.accept else 0))
-    return [struct.pack("HBBI", *each) for each in program]
+    return [struct.pack("HBBI", *instruction) for instruction in program]
 
 
 def _as_loaded(layout: str, value: int) -> int:
