@@ -52,7 +52,7 @@ class Options:
 
     @property
     def node_name(self) -> str:
-        """The option ``hostname``, or else the name that the host has now."""
+        """The ``hostname`` option if it is set, or else the host's current name."""
         return self.hostname or socket.gethostname()
 
 
@@ -159,7 +159,7 @@ def load(flags: argparse.Namespace) -> Options:
 
 
 def read_file(path: Path) -> dict[str, Any]:
-    """Return the checked options in a file, by key. Raises as :func:`load`."""
+    """Read and validate a configuration file. Raises the same errors as :func:`load`."""
     text = _read_text(path)
     try:
         content = tomllib.loads(text)
@@ -191,12 +191,12 @@ def _read_text(path: Path) -> str:
         line = data.count(b"\n", 0, error.start) + 1
         raise InvalidArgumentError(f"{path}, line {line}: save the file as UTF-8") from error
     text = re.sub(r"\r\n?", "\n", text)
-    # Text that is copied from a web page has no-break spaces; only those in strings are meant.
+    # Text copied from a web page may contain no-break spaces. Replace them, except in strings.
     return re.sub(r"""("(?:\\.|[^"\\\n])*"|'[^'\n]*')|\xa0""", lambda found: found[1] or " ", text)
 
 
 def _check(key: str, value: object) -> None:
-    """Check what only a file can get wrong: the key, the type of its value, and relative paths."""
+    """Validate a configuration file entry: its key, its type, and that paths are absolute."""
     if key not in KEYS:
         if isinstance(value, dict):
             raise InvalidArgumentError(f"unknown table {key!r}: all keys belong at the top level")

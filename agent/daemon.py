@@ -1,7 +1,7 @@
-"""The daemon process: starts every part of the agent and stops with them.
+"""The daemon's entry point, which starts and stops all components of the agent.
 
-If a part fails permanently, the daemon exits with one clear error and its service manager starts it again.
-Containers, networks and their traffic go on without it.
+If a part fails permanently, the daemon exits with one clear error and its service manager starts it
+again. Containers, networks and their traffic go on without it.
 """
 
 from __future__ import annotations
@@ -86,9 +86,10 @@ def main(arguments: list[str] | None = None) -> int:
 async def serve(
     options: config.Options, withdrawal: asyncio.Event, stop: Callable[[], None]
 ) -> None:
-    """Run every part until cancelled or until one fails, which raises its error in an exception group.
+    """Run all components until cancelled, or until one fails with an exception group.
 
-    ``withdrawal`` removes the containers and the networks from this host, and then calls ``stop``.
+    When ``withdrawal`` is set, the containers and networks are removed from this host, and then
+    ``stop`` is called.
     """
     run_dir, state_dir = options.run_dir.absolute(), options.state_dir.absolute()
     redirect = Redirect(options.engine or DOCKER, run_dir / DOCKER_SOCKET)
@@ -150,7 +151,7 @@ async def serve(
 
 
 def _has_only_podman(options: config.Options, redirect: Redirect) -> bool:
-    """Return whether waiting for Docker's socket would hide the engine that this host does have."""
+    """Return whether the host has Podman but no Docker, so there is no socket to replace."""
     if options.engine or DOCKER.exists() or redirect.engine.exists() or not PODMAN.exists():
         return False
     log.warning("docker_socket.not_replaced", reason=f"this host has Podman, and no {DOCKER}")

@@ -1,4 +1,6 @@
-"""The keeper's entry point, and its DNS server: ``dns_standby RUN_DIR DAEMON_PID PARKED CONTROL``.
+"""The keeper process's entry point, which answers DNS queries while no daemon runs.
+
+Usage: ``dns_standby RUN_DIR DAEMON_PID PARKED CONTROL``.
 
 After an upgrade or downgrade, a keeper of another release runs this: keep the command stable.
 The names are those that the daemon has saved. Most of the agent is imported with the first query.
@@ -44,7 +46,7 @@ async def stand_by(run_dir: Path, daemon: int, entries: list[Held], control: soc
 
 
 def _servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[Held], Server]:
-    """Read the names, and return what makes the server of a container."""
+    """Load the saved DNS names, and return a factory for the containers' DNS servers."""
     from agent.dns.forwarder import Forwarder, parse_upstreams
     from agent.dns.server import Server
     from agent.networks.saved_names import saved_names

@@ -1,6 +1,9 @@
-"""Prometheus metrics of this node, served only if an address is given. ``docs/reference/metrics.md`` explains them.
+"""Prometheus metrics of this node, served only if an address is given.
 
-prometheus_client serves HTTP in its own threads. Each scrape has the event loop read all metrics at once.
+``docs/reference/metrics.md`` explains them.
+
+prometheus_client serves HTTP in its own threads. Each scrape has the event loop read all metrics at
+once.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ log = structlog.get_logger(component="metrics")
 
 
 class Metrics(Collector):
-    """Serves the metrics of a member.
+    """Serves this node's Prometheus metrics over HTTP.
 
     Args:
         member: this node.
@@ -63,7 +66,8 @@ class Metrics(Collector):
         PlatformCollector(registry=registry)
         GCCollector(registry=registry)
         try:
-            # In another thread, because the server looks up the name of its address, which may take 10 s.
+            # In another thread, because the server looks up the name of its address, which may take
+            # 10 s.
             server, _ = await asyncio.to_thread(serve, self.port, self._host, registry)
         except OSError as error:
             raise HostError(
@@ -92,7 +96,7 @@ class Metrics(Collector):
             return ()
 
     def describe(self) -> Iterable[Metric]:
-        """Return nothing, or the registration would call :meth:`collect`."""
+        """Return no descriptions, which stops the registry from calling :meth:`collect` early."""
         return ()
 
     async def _read(self) -> list[Metric]:
@@ -126,7 +130,7 @@ def _family(
     values: float | Mapping[Any, float],
     *labels: str,
 ) -> Metric:
-    """Return a metric with one value, or with one for each label value or tuple of label values."""
+    """Build a metric family from a single value, or from a mapping of labels to values."""
     family = kind(f"overswarm_{name}", text, labels=labels)
     for key, value in values.items() if isinstance(values, Mapping) else [((), values)]:
         family.add_metric((key,) if isinstance(key, str) else key, value)
@@ -231,7 +235,10 @@ def _gossip(gossip: Gossip) -> Iterator[Metric]:
 
 
 def _flows(flows: FlowRecorder) -> Iterator[Metric]:
-    """Yield zeros too: without them, ``increase()`` would miss the first refusal."""
+    """Yield the policy metrics.
+
+    Zero counts are included, or ``increase()`` would miss the first refusal.
+    """
     recordings = flows.recordings()
     connections = {
         (each.network_id, each.network, verdict): flows.totals[each.network_id, verdict]

@@ -16,5 +16,5 @@ class ContainerNetns(NamedTuple):
 
 HOST: Final = Host.HOST
 RouterOrHost: TypeAlias = str | Host
-"""A string is always the id of a network, and stands for its router."""
+"""The host's namespace, or a router's namespace identified by its network's id."""
 Place: TypeAlias = RouterOrHost | ContainerNetns

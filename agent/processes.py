@@ -1,4 +1,7 @@
-"""Runs other programs. Helper processes outlive the agent; the next agent finds them through their pid files."""
+"""Starts and tracks subprocesses.
+
+Helper processes outlive the agent, and the next agent finds them through their pid files.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +29,10 @@ STOP_TIMEOUT: Final = 10.0
 UNPROTECTED: Final = (
     "sh", "-c", 'umask 022; echo 0 2>/dev/null >/proc/self/oom_score_adj; exec "$@"', "sh",
 )  # fmt: skip
-"""Precedes a container runtime, which must inherit neither the daemon's umask nor its protection
-from the OOM killer."""
+"""Command prefix that resets the umask and the OOM score for a container runtime.
+
+Containers must not inherit the daemon's umask or its protection from the OOM killer.
+"""
 
 log = structlog.get_logger(component="processes")
 
@@ -39,11 +44,14 @@ class Process:
     pid: int
     fd: int
     child: subprocess.Popen[bytes] | None
-    """None if an earlier agent started it."""
+    """The Popen object, or None if a previous agent started the process."""
 
 
 async def adopt(pid_path: Path) -> Process | None:
-    """Return the process that an earlier agent started, if it still runs. One of another version is stopped."""
+    """Return the process that a previous agent started, if it is still running.
+
+    A process of a different version is stopped instead.
+    """
     try:
         known = json.loads(pid_path.read_bytes())  # noqa: ASYNC240  # in memory
         pid, started = int(known["pid"]), str(known["started"])
@@ -113,13 +121,13 @@ def start(
 
 
 async def run_api(command: Sequence[str], pid_path: Path, sockets: Collection[int]) -> int | None:
-    """Run the API process, which ends with this one; see :func:`start` and :func:`wait`."""
+    """Run the API process, which exits with the agent. See :func:`start` and :func:`wait`."""
     env = os.environ | {"SWARM_API_PARENT": str(os.getpid())}
     return await wait(start(command, pid_path, env=env, descriptors=sockets), pid_path)
 
 
 async def wait(process: Process, pid_path: Path) -> int | None:
-    """Return the exit code of a process when it ends, None if an earlier agent started it.
+    """Wait for a process, and return its exit code, or None if a previous agent started it.
 
     If this is cancelled, the process is stopped first.
     """
@@ -136,10 +144,10 @@ async def wait(process: Process, pid_path: Path) -> int | None:
 
 
 async def output(name: str, *command: str, env: Mapping[str, str], within: float) -> str:
-    """Run a command to its end, and return what it has printed; errors call it ``name``.
+    """Run a command and return its standard output. ``name`` is used in error messages.
 
     Raises:
-        HostError: it cannot be run, or has failed; then the text is its own.
+        HostError: the command cannot be started or fails. The message includes its stderr.
         DeadlineError: it takes more than ``within`` seconds.
     """
     pipe, null = subprocess.PIPE, subprocess.DEVNULL
@@ -177,7 +185,7 @@ async def _stop(fd: int) -> None:
 
 
 async def readable(*fds: int, within: float | None = None) -> bool:
-    """Wait until one of the descriptors is readable, at most ``within`` seconds; return whether it is.
+    """Wait up to ``within`` seconds for a descriptor to become readable, and return if one did.
 
     A pidfd is readable when its process has ended, and a listening socket when a client connects.
     """
@@ -200,7 +208,10 @@ async def readable(*fds: int, within: float | None = None) -> bool:
 
 
 def start_time(pid: int) -> str:
-    """Return when a process started, in clock ticks since boot; with the pid it identifies the process."""
+    """Return a process's start time in clock ticks since boot, or "" if it does not exist.
+
+    Together with the PID, it identifies the process uniquely.
+    """
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="ascii", errors="replace")
     except OSError:
@@ -209,11 +220,14 @@ def start_time(pid: int) -> str:
 
 
 def start_keeper(standby: Sequence[str], descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
-    """Start a shell that holds descriptors open, and becomes ``standby`` when its input closes, as it does when the agent ends."""
+    """Start a shell that holds descriptors open, and execs ``standby`` when the agent exits.
+
+    The shell detects the exit by the end of its standard input.
+    """
     return subprocess.Popen(
         ["/bin/sh", "-c", 'read -r _; exec "$@"', "swarm-keeper", *standby],
         stdin=subprocess.PIPE,
-        # Whoever reads the daemon's output must see its end.
+        # Do not hold the daemon's output open, or its readers would never see EOF.
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
         pass_fds=descriptors,

@@ -1,4 +1,4 @@
-"""Runs parts of the agent: again after a failure, or until another one ends."""
+"""Helpers that restart, retry and cancel the agent's asyncio tasks."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ async def supervise(
     backoff: Backoff,
     retry: asyncio.Event | None = None,
 ) -> None:
-    """Run a part until cancelled, and again after each SwarmError, with growing pauses.
+    """Run a component until cancelled, restarting it with backoff after each SwarmError.
 
     Args:
-        run: runs the part once.
-        failed: is told each error, and raises it if it is final.
-        backoff: the pauses.
+        run: runs the component once.
+        failed: called with each error. It raises the error if that is fatal.
+        backoff: provides the delays between attempts.
         retry: ends a pause, if it has been set since the last attempt began.
     """
     retry = retry or asyncio.Event()
@@ -48,10 +48,10 @@ async def supervise(
 
 
 class RetryLoop(asyncio.Event):
-    """Does some work whenever it is set, and again after a failure, which it logs and reports.
+    """An event that runs a work function whenever it is set, and retries after failures.
 
     Args:
-        subject: what does not work after a failure, for the user.
+        subject: the name of the affected feature, for error messages.
         event: the failure's name in the log.
         pause: seconds until the retry.
         eager: new work ends the pause.
@@ -67,7 +67,7 @@ class RetryLoop(asyncio.Event):
         self.error = ""
 
     async def run(self, work: Callable[[], Awaitable[float | None]]) -> None:
-        """Run until cancelled. ``work`` may return the seconds until its next round."""
+        """Run until cancelled. ``work`` may return a delay in seconds until its next run."""
         while True:
             self.clear()
             self._has_failed, due = False, None
@@ -90,14 +90,17 @@ class RetryLoop(asyncio.Event):
 
 
 async def cancel(task: asyncio.Task[None] | None) -> None:
-    """Cancel a task, if there is one, and wait for its end."""
+    """Cancel a task, if there is one, and wait for it to finish."""
     if task is not None:
         task.cancel()
         await asyncio.wait({task})
 
 
 async def first_of(*work: Awaitable[object]) -> int:
-    """Run these until one ends, and cancel the others; return its index, or raise its error."""
+    """Run awaitables until the first one finishes, and cancel the rest.
+
+    Return the index of the one that finished, or raise its exception.
+    """
     tasks = [asyncio.ensure_future(each) for each in work]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -21,16 +21,16 @@ async def wait_for(event: asyncio.Event, seconds: float | None) -> None:
 
 
 async def next_poll(interval: float) -> None:
-    """Sleep until the clock reaches the next multiple of ``interval``, for what sends no notifications.
+    """Sleep until the clock reaches the next multiple of ``interval``.
 
-    Waking up takes more CPU time than most polls do. This way, they share their wake-ups.
+    This aligns polling loops so that they share wake-ups, which cost more than most polls do.
     """
     now = asyncio.get_running_loop().time()
     await asyncio.sleep(interval + _EARLY - (now + _EARLY) % interval)
 
 
 class Changes:
-    """Announces that some state has changed. Its owner calls :meth:`notify` after each change."""
+    """Lets tasks wait for a state change. The owner calls :meth:`notify` after each change."""
 
     def __init__(self) -> None:
         self._event = asyncio.Event()
@@ -54,7 +54,10 @@ class Changes:
         return bool(condition())
 
     async def values(self, read: Callable[[], V]) -> AsyncIterator[V]:
-        """Yield a part of the state now, and whenever it differs; a slow reader gets only the latest."""
+        """Yield the result of ``read`` now and whenever it changes.
+
+        A slow consumer only gets the latest value.
+        """
         while True:
             yield (seen := read())
             while read() == seen:
@@ -62,16 +65,16 @@ class Changes:
 
 
 class Wakeup(asyncio.Event):
-    """Tells the one task that does some work that there is more of it."""
+    """An event that signals new work to a single consumer task."""
 
     async def take(self, seconds: float | None = None) -> None:
-        """Wait until it is set, but no longer than ``seconds``, and clear it."""
+        """Wait up to ``seconds`` for the event to be set, and then clear it."""
         await wait_for(self, seconds)
         self.clear()
 
 
 class Watched(Changes, Generic[T]):
-    """A value; iterating yields it now and after each change."""
+    """An observable value. Async iteration yields it now and after each change."""
 
     def __init__(self, value: T) -> None:
         super().__init__()
