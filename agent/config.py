@@ -57,7 +57,7 @@ class Options:
 
 
 _DEFAULTS: Final = {
-    each.name.replace("_", "-"): each.default for each in dataclasses.fields(Options)
+    field.name.replace("_", "-"): field.default for field in dataclasses.fields(Options)
 }
 KEYS: Final = tuple(_DEFAULTS)
 
@@ -150,7 +150,8 @@ def load(flags: argparse.Namespace) -> Options:
     path = flags.config or Path(os.environ.get(SWARM_CONFIG) or DAEMON_CONFIG)
     values = read_file(path) if flags.config or os.path.lexists(path) else {}
     for key in KEYS:
-        if (given := getattr(flags, key.replace("-", "_"))) is not None:
+        given = getattr(flags, key.replace("-", "_"))
+        if given is not None:
             try:
                 values[key] = _convert(key, given)
             except InvalidArgumentError as error:
@@ -192,7 +193,7 @@ def _read_text(path: Path) -> str:
         raise InvalidArgumentError(f"{path}, line {line}: save the file as UTF-8") from error
     text = re.sub(r"\r\n?", "\n", text)
     # Text copied from a web page may contain no-break spaces. Replace them, except in strings.
-    return re.sub(r"""("(?:\\.|[^"\\\n])*"|'[^'\n]*')|\xa0""", lambda found: found[1] or " ", text)
+    return re.sub(r"""("(?:\\.|[^"\\\n])*"|'[^'\n]*')|\xa0""", lambda match: match[1] or " ", text)
 
 
 def _check(key: str, value: object) -> None:
@@ -208,12 +209,14 @@ def _check(key: str, value: object) -> None:
             raise InvalidArgumentError(f"{key} must be true or false, without quotes")
         return
     is_list = _DEFAULTS[key] == ()
-    for text in value if is_list and isinstance(value, list) else [value]:
+    items = value if is_list and isinstance(value, list) else [value]
+    prefixes = ("/", "unix:///") if key == "engine" else ("/",)
+    for text in items:
         if not isinstance(text, str) or re.search(r"[\x00-\x1f]", text):
             raise InvalidArgumentError(
                 f"{key} must be {'a list of strings' if is_list else 'a string'} on one line"
             )
-        if key in _PATHS and not text.startswith(("/", "unix:///") if key == "engine" else "/"):
+        if key in _PATHS and not text.startswith(prefixes):
             raise InvalidArgumentError(f"{key} must be an absolute path, not {text!r}")
 
 

@@ -91,7 +91,8 @@ async def serve(
     When ``withdrawal`` is set, the containers and networks are removed from this host, and then
     ``stop`` is called.
     """
-    run_dir, state_dir = options.run_dir.absolute(), options.state_dir.absolute()
+    run_dir = options.run_dir.absolute()
+    state_dir = options.state_dir.absolute()
     redirect = Redirect(options.engine or DOCKER, run_dir / DOCKER_SOCKET)
     replacing = options.replace_docker_socket and not _has_only_podman(options, redirect)
     engine = redirect.engine if replacing else options.engine
@@ -191,10 +192,14 @@ async def _until_signalled(options: config.Options) -> None:
             task.cancel()
 
     withdrawal = asyncio.Event()
+
+    def stop_unless_withdrawing() -> None:
+        if not withdrawal.is_set():  # a withdrawal stops the daemon when it is complete
+            stop()
+
     loop.add_signal_handler(signal.SIGQUIT, withdrawal.set)
     for number in (signal.SIGTERM, signal.SIGINT):
-        # A withdrawal is completed first.
-        loop.add_signal_handler(number, lambda: None if withdrawal.is_set() else stop())
+        loop.add_signal_handler(number, stop_unless_withdrawing)
     try:
         await serve(options, withdrawal, stop)
     except asyncio.CancelledError:
@@ -220,7 +225,8 @@ def _locked(run_dir: Path) -> Iterator[None]:
         except OSError as error:
             holder = os.read(fd, 32).decode("ascii", "replace").strip() or "unknown"
             raise PreconditionError(
-                f"another daemon (process {holder}) uses {run_dir}: stop it, or choose another --run-dir"
+                f"another daemon (process {holder}) uses {run_dir}: "
+                "stop it, or choose another --run-dir"
             ) from error
         os.ftruncate(fd, 0)
         os.write(fd, str(os.getpid()).encode())

@@ -39,7 +39,8 @@ async def stand_by(run_dir: Path, daemon: int, entries: list[Held], control: soc
         await first_of(standby.serve_api(held, daemon), legacy.offer(held))
 
     async with asyncio.TaskGroup() as group:
-        standby, servers = Standby(run_dir), functools.cache(lambda: _servers(run_dir, group))
+        standby = Standby(run_dir)
+        servers = functools.cache(lambda: _servers(run_dir, group))
         await standby.run(
             entries, control, {DNS: serve_dns, API: serve_api, GUARD: guard.restore_table}
         )
@@ -51,19 +52,26 @@ def _servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[Held], Server
     from agent.dns.server import Server
     from agent.networks.saved_names import saved_names
 
-    (names, gate, interfaces), rng = saved_names(run_dir), random.SystemRandom()
+    names, gate, interfaces = saved_names(run_dir)
+    rng = random.SystemRandom()
     forwarder = Forwarder(rng=rng)
-    return lambda held: Server(
-        names=names,
-        networks=tuple(held.settings[0]),
-        upstreams=parse_upstreams(held.settings[1], held.path),
-        forwarder=forwarder,
-        rng=rng,
-        group=group,
-        admit=functools.partial(gate.admit, interfaces[held.key])
-        if held.key in interfaces
-        else None,
-    )
+
+    def create_server(held: Held) -> Server:
+        networks, upstreams, *_ = held.settings
+        admit = None
+        if held.key in interfaces:
+            admit = functools.partial(gate.admit, interfaces[held.key])
+        return Server(
+            names=names,
+            networks=tuple(networks),
+            upstreams=parse_upstreams(upstreams, held.path),
+            forwarder=forwarder,
+            rng=rng,
+            group=group,
+            admit=admit,
+        )
+
+    return create_server
 
 
 if __name__ == "__main__":

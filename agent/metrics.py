@@ -101,21 +101,23 @@ class Metrics(Collector):
 
     async def _read(self) -> list[Metric]:
         now = self._member.lifecycle
-        states = {each.value: each is now for each in type(now)}
-        found = [_gauge("node_lifecycle", "1 for the current state of the node.", states, "state")]
+        states = {state.value: state is now for state in type(now)}
+        metrics = [
+            _gauge("node_lifecycle", "1 for the current state of the node.", states, "state")
+        ]
         running = self._member.running
         if running is not None:
-            found += _session(running)
+            metrics += _session(running)
             if running.gossip is not None:
-                found += _gossip(running.gossip)
+                metrics += _gossip(running.gossip)
             if running.dataplane is not None:
-                found += await _dataplane(running, running.dataplane)
+                metrics += await _dataplane(running, running.dataplane)
             if running.flows is not None:
-                found += _flows(running.flows)
+                metrics += _flows(running.flows)
         status = await self._member.cluster_status()
         if status is not None:
-            found += _cluster(status)
-        return found
+            metrics += _cluster(status)
+        return metrics
 
 
 def _close(server: Any) -> None:
@@ -132,7 +134,8 @@ def _family(
 ) -> Metric:
     """Build a metric family from a single value, or from a mapping of labels to values."""
     family = kind(f"overswarm_{name}", text, labels=labels)
-    for key, value in values.items() if isinstance(values, Mapping) else [((), values)]:
+    samples = values if isinstance(values, Mapping) else {(): values}
+    for key, value in samples.items():
         family.add_metric((key,) if isinstance(key, str) else key, value)
     return family
 
@@ -176,7 +179,9 @@ def _session(running: RunningMember) -> Iterator[Metric]:
 
 
 def _gossip(gossip: Gossip) -> Iterator[Metric]:
-    stats, members, networks = gossip.stats(), gossip.members(), gossip.networks()
+    stats = gossip.stats()
+    members = gossip.members()
+    networks = gossip.networks()
     states = Counter(member.state for member in members)
     by_state = {state.name.lower(): states[state] for state in MemberState}
     yield _gauge("gossip_members", "Known nodes, including this one.", by_state, "state")
@@ -189,7 +194,9 @@ def _gossip(gossip: Gossip) -> Iterator[Metric]:
         ("stream_bytes", "Bytes in stream messages.", ("sent", "received")),
         ("streams", "Streams.", ("dialled", "served")),
     ):
-        traffic = {each: stats.traffic.get(f"{name}_{each}", 0) for each in directions}
+        traffic = {
+            direction: stats.traffic.get(f"{name}_{direction}", 0) for direction in directions
+        }
         yield _counter(f"gossip_{name}", text, traffic, "direction")
     yield _counter("gossip_dropped_events", "Events dropped from full queues.", stats.dropped)
     yield _counter("gossip_stalled_seconds", "Time without CPU for this process.", stats.stalled)
@@ -203,34 +210,29 @@ def _gossip(gossip: Gossip) -> Iterator[Metric]:
     keys = dict.fromkeys(zip(_KEY_ROLES, stats.keys, strict=True), 1.0)
     yield _gauge("gossip_key_info", "1 for each key in use.", keys, "role", "fingerprint")
 
-    peers = {each.id: each.peers for each in networks}
+    peers = {network.id: network.peers for network in networks}
     yield _gauge("gossip_network_peers", "Other active nodes of a network.", peers, "network")
-    in_sync = {each.id: each.in_sync for each in networks}
+    in_sync = {network.id: network.in_sync for network in networks}
     yield _gauge("gossip_network_in_sync", "Whether the first syncs are done.", in_sync, "network")
-    syncs = {each.id: each.syncs for each in networks}
+    syncs = {network.id: network.syncs for network in networks}
     yield _counter("gossip_network_syncs", "Answered bulk syncs.", syncs, "network")
-    queues = {
-        (each.id, queue): count
-        for each in networks
-        for queue, count in (("own", each.own_queue), ("relayed", each.relay_queue))
-    }
+    queues = {}
+    for network in networks:
+        queues[network.id, "own"] = network.own_queue
+        queues[network.id, "relayed"] = network.relay_queue
     yield _gauge("gossip_network_queue_messages", "Waiting events.", queues, "network", "queue")
-    entries = {
-        (each.network, each.table, kind): count
-        for each in gossip.tables()
-        for kind, count in (
-            ("own", each.own),
-            ("other", each.visible - each.own),
-            ("tombstone", each.tombstones),
-            ("hidden", each.hidden),
-        )
-    }
+    entries = {}
+    for counts in gossip.tables():
+        entries[counts.network, counts.table, "own"] = counts.own
+        entries[counts.network, counts.table, "other"] = counts.visible - counts.own
+        entries[counts.network, counts.table, "tombstone"] = counts.tombstones
+        entries[counts.network, counts.table, "hidden"] = counts.hidden
     yield _gauge("gossip_table_entries", "Table entries.", entries, "network", "table", "kind")
 
     # The last comparison of this node's entries with those of each member.
-    ages = {each.name: each.compared for each in members if each.compared is not None}
+    ages = {member.name: member.compared for member in members if member.compared is not None}
     yield _gauge("gossip_peer_compared_seconds", "Time since the comparison.", ages, "peer")
-    lacking = {each.name: each.lacking for each in members if each.compared is not None}
+    lacking = {member.name: member.lacking for member in members if member.compared is not None}
     yield _gauge("gossip_peer_lacking_entries", "Entries missing at the peer.", lacking, "peer")
 
 
@@ -240,18 +242,18 @@ def _flows(flows: FlowRecorder) -> Iterator[Metric]:
     Zero counts are included, or ``increase()`` would miss the first refusal.
     """
     recordings = flows.recordings()
-    connections = {
-        (each.network_id, each.network, verdict): flows.totals[each.network_id, verdict]
-        for each in recordings
-        if each.network_id
-        for verdict in (ALLOWED, AUDITED, REFUSED)
-    }
+    connections = {}
+    for recording in recordings:
+        if recording.network_id:
+            for verdict in (ALLOWED, AUDITED, REFUSED):
+                total = flows.totals[recording.network_id, verdict]
+                connections[recording.network_id, recording.network, verdict] = total
     labels = ("network", "network_name", "verdict")
     yield _counter("policy_connections", "Connections on a network.", connections, *labels)
     outbound = {verdict: flows.totals["", verdict] for verdict in (ALLOWED, REFUSED)}
     yield _counter("policy_outbound_connections", "Outbound connections.", outbound, "verdict")
     yield _gauge("policy_flows", "Recorded flows.", flows.size)
-    lost = sum(each.lost for each in recordings)
+    lost = sum(recording.lost for recording in recordings)
     yield _counter("policy_unrecorded_connections", "Connections beyond the limits.", lost)
 
 
@@ -269,7 +271,7 @@ def _encryption(peers: list[PeerFacts]) -> Iterator[Metric]:
 
 async def _dataplane(running: RunningMember, dataplane: Dataplane) -> list[Metric]:
     stats = dataplane.stats()
-    found = [
+    metrics = [
         _gauge("dataplane_networks", "Networks on this node.", stats.networks),
         _gauge("dataplane_endpoints", "Endpoints on this node.", stats.endpoints),
         _gauge("dataplane_peers", "Endpoints on other nodes.", stats.peers),
@@ -280,18 +282,19 @@ async def _dataplane(running: RunningMember, dataplane: Dataplane) -> list[Metri
         _gauge("dataplane_attach_seconds", "Duration of the latest attach.", stats.attach_seconds),
     ]
     peers = await dataplane.peers()
-    silent = {each.vtep: each.silent for each in peers}
-    received = {each.vtep: each.received_bytes for each in peers}
-    found += [
+    silent = {peer.vtep: peer.silent for peer in peers}
+    received = {peer.vtep: peer.received_bytes for peer in peers}
+    metrics += [
         _gauge("peer_silent", "Whether another node does not answer probes.", silent, "peer"),
         _counter("peer_received_bytes", "Bytes in VXLAN from another node.", received, "peer"),
         *_encryption([peer for peer in peers if peer.encryption]),
     ]
     networks = running.networks
     if networks is None:
-        return found
-    repairs, text = dataplane.table_repairs, "Tables restored after foreign changes."
-    found += [
+        return metrics
+    repairs = dataplane.table_repairs
+    text = "Tables restored after foreign changes."
+    metrics += [
         _counter("balancer_drift", text, repairs["balancer"]),
         _counter("policy_drift", text, repairs["policy"]),
         _counter("dns_drift", text, repairs["dns"]),
@@ -299,7 +302,7 @@ async def _dataplane(running: RunningMember, dataplane: Dataplane) -> list[Metri
     packets: dict[tuple[str, ...], float] = {}
     octets: dict[tuple[str, ...], float] = {}
     dropped: dict[tuple[str, ...], float] = {}
-    for network in [each.id for each in networks.local.in_use()]:
+    for network in [local.id for local in networks.local.in_use()]:
         try:
             traffic = await dataplane.counters(network)
         except NotFoundError:
@@ -311,8 +314,8 @@ async def _dataplane(running: RunningMember, dataplane: Dataplane) -> list[Metri
         octets |= {(network, "received"): traffic.rx_bytes, (network, "sent"): traffic.tx_bytes}
         dropped[network,] = traffic.multicast_dropped
     labels = ("network", "direction")
-    found.append(_counter("dataplane_vxlan_packets", "Packets in VXLAN.", packets, *labels))
-    found.append(_counter("dataplane_vxlan_bytes", "Bytes in VXLAN.", octets, *labels))
+    metrics.append(_counter("dataplane_vxlan_packets", "Packets in VXLAN.", packets, *labels))
+    metrics.append(_counter("dataplane_vxlan_bytes", "Bytes in VXLAN.", octets, *labels))
     text = "Multicast and broadcast packets over the rate limit."
-    found.append(_counter("dataplane_multicast_dropped_packets", text, dropped, "network"))
-    return found
+    metrics.append(_counter("dataplane_multicast_dropped_packets", text, dropped, "network"))
+    return metrics

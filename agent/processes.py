@@ -54,7 +54,8 @@ async def adopt(pid_path: Path) -> Process | None:
     """
     try:
         known = json.loads(pid_path.read_bytes())  # noqa: ASYNC240  # in memory
-        pid, started = int(known["pid"]), str(known["started"])
+        pid = int(known["pid"])
+        started = str(known["started"])
         fd = libc.pidfd_open(pid)
     except (OSError, ValueError, KeyError, TypeError):
         return None
@@ -74,7 +75,8 @@ async def adopt(pid_path: Path) -> Process | None:
 
 async def stop(pid_path: Path) -> None:
     """Stop the process that an earlier agent started, if it still runs."""
-    if (process := await adopt(pid_path)) is not None:
+    process = await adopt(pid_path)
+    if process is not None:
         try:
             await _stop(process.fd)
         finally:
@@ -150,7 +152,8 @@ async def output(name: str, *command: str, env: Mapping[str, str], within: float
         HostError: the command cannot be started or fails. The message includes its stderr.
         DeadlineError: it takes more than ``within`` seconds.
     """
-    pipe, null = subprocess.PIPE, subprocess.DEVNULL
+    pipe = subprocess.PIPE
+    null = subprocess.DEVNULL
     try:
         process = await asyncio.create_subprocess_exec(
             *command, env=env, stdin=null, stdout=pipe, stderr=pipe, start_new_session=True

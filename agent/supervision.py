@@ -39,7 +39,8 @@ async def supervise(
         except* SwarmError as errors:
             error = first_error(errors) or SwarmError(str(errors))
         # In Python 3.11, a task group that is cancelled raises the errors of its tasks instead.
-        if (task := asyncio.current_task()) is not None and task.cancelling():
+        task = asyncio.current_task()
+        if task is not None and task.cancelling():
             raise asyncio.CancelledError
         if error is not None:
             failed(error)
@@ -62,7 +63,10 @@ class RetryLoop(asyncio.Event):
 
     def __init__(self, subject: str, event: str, pause: float, *, eager: bool = False) -> None:
         super().__init__()
-        self._subject, self._event, self._pause, self._eager = subject, event, pause, eager
+        self._subject = subject
+        self._event = event
+        self._pause = pause
+        self._eager = eager
         self._has_failed = False
         self.error = ""
 
@@ -70,23 +74,27 @@ class RetryLoop(asyncio.Event):
         """Run until cancelled. ``work`` may return a delay in seconds until its next run."""
         while True:
             self.clear()
-            self._has_failed, due = False, None
+            self._has_failed = False
+            due = None
             try:
                 due = await work()
             except SwarmError as error:
                 self.failed(error)
-            if self._has_failed:
-                await (wait_for(self, self._pause) if self._eager else asyncio.sleep(self._pause))
-            else:
+            if not self._has_failed:
                 self.error = ""
                 await wait_for(self, due)
+            elif self._eager:
+                await wait_for(self, self._pause)
+            else:
+                await asyncio.sleep(self._pause)
 
     def failed(self, reason: object, **context: object) -> None:
         """Record a failure and schedule the retry, even if the work was done outside the loop."""
         log.warning(self._event, component="networks", reason=str(reason), **context)
         if not self.error:
             self.set()
-        self._has_failed, self.error = True, f"{self._subject}: {reason}"
+        self._has_failed = True
+        self.error = f"{self._subject}: {reason}"
 
 
 async def cancel(task: asyncio.Task[None] | None) -> None:
@@ -101,7 +109,7 @@ async def first_of(*work: Awaitable[object]) -> int:
 
     Return the index of the one that finished, or raise its exception.
     """
-    tasks = [asyncio.ensure_future(each) for each in work]
+    tasks = [asyncio.ensure_future(awaitable) for awaitable in work]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         first = next(task for task in tasks if task.done())

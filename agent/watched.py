@@ -59,7 +59,8 @@ class Changes:
         A slow consumer only gets the latest value.
         """
         while True:
-            yield (seen := read())
+            seen = read()
+            yield seen
             while read() == seen:
                 await self.changed()
 
