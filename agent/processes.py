@@ -188,7 +188,7 @@ async def _stop(fd: int) -> None:
 
 
 async def readable(*fds: int, within: float | None = None) -> bool:
-    """Wait up to ``within`` seconds for a descriptor to become readable, and return if one did.
+    """Wait up to ``within`` seconds for a readable descriptor. Return False on timeout.
 
     A pidfd is readable when its process has ended, and a listening socket when a client connects.
     """

@@ -111,7 +111,7 @@ class Dataplane:
 
     @property
     def fast_path(self) -> str:
-        """``on``, or ``off:`` and the reason; empty while the data plane is not running."""
+        """The fast path's status: ``on``, ``off: REASON``, or empty if the data plane is down."""
         return self._worker.kernel.fast_path_status if self._worker.reconciler else ""
 
     @property

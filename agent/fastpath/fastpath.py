@@ -70,8 +70,8 @@ class _Router:
 class FastPath:
     """Manages the fast path's BPF programs on one node.
 
-    A method that changes it does not fail: what it cannot set up uses the ordinary path, and :attr:`problem` says why.
-    Call the methods about a router in its network namespace, and the others in the host's.
+    Setup errors are not raised. The affected traffic uses the ordinary path, and :attr:`problem`
+    has the error. Call router methods in the router's network namespace, and others in the host's.
 
     Args:
         port: UDP port of VXLAN.
@@ -100,9 +100,9 @@ class FastPath:
         return next(iter(self._reasons.copy().values()), None)
 
     def start(self, host: int, veto: Problem | None = None) -> None:
-        """Load the programs, unless there is a ``veto``, which says why not.
+        """Load the BPF programs, unless ``veto`` gives a reason not to.
 
-        Those of an earlier agent keep working until :meth:`put_router` and :meth:`put_underlay`
+        A previous agent's programs keep working until :meth:`put_router` and :meth:`put_underlay`
         replace or remove them. ``host`` is a descriptor of the host's network namespace, which must
         stay open.
         """

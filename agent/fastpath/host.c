@@ -29,18 +29,23 @@ struct {
 } received SEC(".maps");
 
 /* Parse a VXLAN packet with a unicast frame, from its outer IP header on. */
-static __always_inline bool parse_tunnel(struct __sk_buff *skb, const struct state *current, bool leaving,
-					 union tunnel *tunnel, struct packet *packet)
+static __always_inline bool parse_tunnel(struct __sk_buff *skb, const struct state *current,
+					 bool leaving, union tunnel *tunnel, struct packet *packet)
 {
-	if (skb->protocol != bpf_htons(ETH_P_IP) || skb->vlan_present || load(skb, ETH_HLEN, &tunnel->ip, OVERHEAD))
+	if (skb->protocol != bpf_htons(ETH_P_IP) || skb->vlan_present ||
+	    load(skb, ETH_HLEN, &tunnel->ip, OVERHEAD))
 		return false;
 	packet->flow.router = 0;
 	packet->flow.node = leaving ? tunnel->ip.daddr : tunnel->ip.saddr;
 	/* ESP on the same port never has these flags. */
-	return tunnel->ip.protocol == IPPROTO_UDP && tunnel->udp.dest == bpf_htons(current->vxlan_port) &&
-	       tunnel->ip.version == 4 && tunnel->ip.ihl == 5 && !(tunnel->ip.frag_off & bpf_htons(IP_FRAGMENT)) &&
-	       bpf_ntohs(tunnel->ip.tot_len) == skb->len - ETH_HLEN && tunnel->flags == bpf_htonl(1 << 27) &&
-	       !(tunnel->inner.h_dest[0] & 1) && parse(skb, TUNNEL_SIZE, tunnel->inner.h_proto, leaving, packet);
+	return tunnel->ip.protocol == IPPROTO_UDP &&
+	       tunnel->udp.dest == bpf_htons(current->vxlan_port) &&
+	       tunnel->ip.version == 4 && tunnel->ip.ihl == 5 &&
+	       !(tunnel->ip.frag_off & bpf_htons(IP_FRAGMENT)) &&
+	       bpf_ntohs(tunnel->ip.tot_len) == skb->len - ETH_HLEN &&
+	       tunnel->flags == bpf_htonl(1 << 27) &&
+	       !(tunnel->inner.h_dest[0] & 1) &&
+	       parse(skb, TUNNEL_SIZE, tunnel->inner.h_proto, leaving, packet);
 }
 
 /* Egress: the ordinary path has accepted an outbound packet. */
@@ -113,7 +118,8 @@ int from_underlay(struct __sk_buff *skb)
 	__u64 now;
 
 	tunnel.words[LABEL_START + LABEL_WORDS - 1] = 0;
-	if (!current || skb->pkt_type != PACKET_HOST || !parse_tunnel(skb, current, false, &tunnel, &packet))
+	if (!current || skb->pkt_type != PACKET_HOST ||
+	    !parse_tunnel(skb, current, false, &tunnel, &packet))
 		return ORDINARY;
 	skb->tc_index = 0;
 	slot = slot_of_far(hash_of(&packet.flow));

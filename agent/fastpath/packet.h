@@ -119,7 +119,8 @@ static __always_inline long load(struct __sk_buff *skb, __u32 offset, void *to, 
 
 /* Parse the packet behind an Ethernet header, which enters or is leaving the router. The caller
  * fills in the place. Fragments, IP options and other protocols are refused. */
-static __always_inline bool parse(struct __sk_buff *skb, __u32 offset, __be16 type, bool leaving, struct packet *packet)
+static __always_inline bool parse(struct __sk_buff *skb, __u32 offset, __be16 type, bool leaving,
+				  struct packet *packet)
 {
 	union address source = {}, destination = {};
 	__u32 headers, length;
@@ -170,7 +171,8 @@ static __always_inline bool parse(struct __sk_buff *skb, __u32 offset, __be16 ty
 		packet->opening = (l4.tcp[13] & (TCP_SYN | TCP_ACK)) == TCP_SYN;
 		packet->closing = l4.tcp[13] & (TCP_FIN | TCP_RESET);
 		packet->simple &= !packet->control;
-		packet->reset = l4.tcp[13] & TCP_RESET && l4.words[1]; /* a refusal has sequence number 0 */
+		/* The reset that refuses a connection has sequence number 0. */
+		packet->reset = l4.tcp[13] & TCP_RESET && l4.words[1];
 		headers += (l4.tcp[12] >> 4) * 4;
 	} else if (packet->flow.protocol == IPPROTO_UDP) {
 		if (load(skb, offset + headers, &l4, sizeof(l4.udp)))

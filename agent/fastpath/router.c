@@ -101,17 +101,20 @@ static __always_inline void track(struct uplink *link, const struct packet *pack
 		bpf_map_delete_elem(&resets, key);
 }
 
-static __always_inline long encapsulate(struct __sk_buff *skb, struct packet *packet, union tunnel *tunnel, __u16 id)
+static __always_inline long encapsulate(struct __sk_buff *skb, struct packet *packet,
+					union tunnel *tunnel, __u16 id)
 {
-	const __u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 | BPF_F_ADJ_ROOM_ENCAP_L4_UDP |
-			    BPF_F_ADJ_ROOM_ENCAP_L2_ETH | BPF_F_ADJ_ROOM_ENCAP_L2(ETH_HLEN);
+	const __u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 |
+			    BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_ENCAP_L2_ETH |
+			    BPF_F_ADJ_ROOM_ENCAP_L2(ETH_HLEN);
 	__u32 length = skb->len - ETH_HLEN + OVERHEAD;
 	const __u32 *ip = &tunnel->words[4];
 
 	if (bpf_skb_adjust_room(skb, OVERHEAD, BPF_ADJ_ROOM_MAC, flags))
 		return ORDINARY;
 	/* RFC 6040 */
-	tunnel->ip.tos = (tunnel->ip.tos & ~ECN_MASK) | (packet->ecn == ECN_CE ? ECN_ECT0 : packet->ecn);
+	tunnel->ip.tos = (tunnel->ip.tos & ~ECN_MASK) |
+			 (packet->ecn == ECN_CE ? ECN_ECT0 : packet->ecn);
 	tunnel->ip.tot_len = bpf_htons(length);
 	tunnel->ip.id = id;
 	tunnel->ip.check = 0;
@@ -206,7 +209,7 @@ static __always_inline long from_port(struct __sk_buff *skb, struct uplink *link
 		if (bpf_skb_store_bytes(skb, 0, &frame.eth, ETH_HLEN, 0) ||
 		    forward(skb, ETH_HLEN, &packet.flow, &target))
 			return TC_ACT_SHOT;
-		/* Another CPU may still have a packet in the queue, and only TCP restores the order. */
+		/* Another CPU may still have a packet queued, and only TCP restores the order. */
 		return deliver(skb, target.port,
 			       settled && target.protocol == IPPROTO_TCP &&
 				       kernel_abilities() & DIRECT_FROM_PORT);

@@ -530,7 +530,7 @@ class RouteSocket(NetlinkSocket):
         return None if body is None else parse_link(body)
 
     def find_index(self, name: str) -> int:
-        """Return the index of a link, 0 if it does not exist.
+        """Return the index of a link, or 0 if it does not exist.
 
         That is much faster than decoding the whole link.
         """
@@ -618,7 +618,7 @@ class RouteSocket(NetlinkSocket):
 
 
 def link_name(body: bytes) -> str:
-    """Return the name in an RTM_NEWLINK body without decoding the rest; the kernel puts it first."""
+    """Return the name in an RTM_NEWLINK body by decoding only the first attribute."""
     length, kind = struct.unpack_from("=HH", body, _IFINFO.size)
     if kind != _IFLA_IFNAME:
         return parse_link(body).name

@@ -381,7 +381,7 @@ class Networks:
 
     @_operation
     async def hand_back(self, /, endpoint_id: str, interface: str) -> None:
-        """Withdraw an endpoint whose engine is about to move it to the host, as ``interface``."""
+        """Stop announcing an endpoint before its engine moves the interface back to the host."""
         async with self.locked(endpoint_id) as attachment:
             if attachment is None:
                 return

@@ -171,7 +171,7 @@ class NameGate:
         return True
 
     def names(self, interface: str, address: IPAddress, *, age: float = 0.0) -> list[str]:
-        """Return the host names that resolved to ``address`` for a container ``age`` s ago."""
+        """Return a container's host names for ``address``, as of ``age`` seconds ago."""
         self._catch_up()
         container = self._containers.get(interface)
         return container.resolved.names(address, self._clock() - age) if container else []

@@ -440,7 +440,7 @@ def _rules_by_interface(limited: Limited) -> dict[str, tuple[OutboundRule, ...]]
 
 
 def _outbound(description: Description, member: NetworkMember) -> tuple[OutboundRule, ...] | None:
-    """Return the outbound rules of a container on this node; None if it is not limited."""
+    """Return a local container's outbound rules, or None if it is unrestricted."""
     if member.owner is None or member.outbound is None:
         return None
     service = description.services.get(member.owner.service_id)

@@ -200,7 +200,7 @@ def _rules(option_routes: ContainerRoutes) -> list[Rule]:
 def _has_rules(
     netlink: RouteSocket, routes: ContainerRoutes, entries: Iterable[RouteEntry]
 ) -> bool:
-    """Return whether a network's option routes are in the right tables and have their rules."""
+    """Return whether the routes added by a network's options have the right tables and rules."""
     missing = set(_rules(routes))
     for version in {rule.version for rule in missing}:
         missing.difference_update(netlink.rules(version))

@@ -91,7 +91,7 @@ class ForwardingControl:
             self.disable()
 
     def repair(self) -> CheckResult:
-        """Bring the kernel into the wanted state."""
+        """Check and repair the host's forwarding settings and firewall rules."""
         if not self._versions:
             return CheckResult()
         wanted = self.objects()

@@ -207,7 +207,7 @@ class OutboundAccess:
         self._leases.pop(endpoint_id, None)
 
     def repair(self) -> CheckResult:
-        """Bring the kernel into the wanted state."""
+        """Check and repair all outbound interfaces and their nftables table."""
         for endpoint_id in self._leases.keys() - self.endpoints.keys():
             del self._leases[endpoint_id]
         self._move_gateways()

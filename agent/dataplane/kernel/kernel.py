@@ -445,7 +445,7 @@ class Kernel:
 
     @property
     def fast_path_status(self) -> str:
-        """``on``, or ``off:`` and the reason. Any thread may read it."""
+        """The fast path's status: ``on``, or ``off:`` and the reason. Thread-safe."""
         problem = self._fast.problem
         return "on" if problem is None else f"off: {problem.joined('; ')}"
 

@@ -19,19 +19,19 @@ from agent.linux.rtnetlink import RT_TABLE_MAIN, Rule
 from swarm.util.ip import IPAddress, IPInterface, IPNetwork
 
 TUNNEL: Final = "/tunnel"
-"""Scope: nftables rules for the VXLAN packets of all networks."""
+"""The scope of the nftables rules for the VXLAN packets of all networks."""
 
 OUTBOUND: Final = "/outbound"
-"""Scope: interfaces and rules that connect containers with the world outside the overlay."""
+"""The scope of the interfaces and rules that connect containers to the outside."""
 
 FORWARDING: Final = "/forwarding"
-"""Scope: the host's forwarding, and the rules that limit it to our packets."""
+"""The scope of the host's forwarding, and the rules that limit it to our packets."""
 
 ENCRYPTION: Final = "/encryption"
-"""Scope: IPsec, and the nftables rules that keep encrypted networks inside it."""
+"""The scope of IPsec, and the nftables rules that keep encrypted networks inside it."""
 
 MESH: Final = "/mesh"
-"""Scope: the host's end of the routing mesh's link.
+"""The scope of the host's end of the routing mesh's link.
 
 Appended to a router's name, it gives the scope of the router's end.
 """
@@ -105,7 +105,7 @@ class VxlanDevice(KernelObject):
     def create(
         cls, settings: DataplaneSettings, vni: int, mtu: int, *, encrypted: bool = False
     ) -> VxlanDevice:
-        """Return this node's device for a VNI."""
+        """Return this node's VXLAN device for a VNI."""
         return cls(
             ifname=names.vxlan_name(vni),
             vni=vni,
