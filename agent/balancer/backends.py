@@ -1,11 +1,11 @@
-"""Which backends each service has, and which of them receive new connections. Pure.
+"""Tracks each service's backends and their shares of new connections. This module does no I/O.
 
-A service is identified by its *frontend*: a virtual address, or a published port of this host. It has a list
-of *slots*, and a new connection takes one of them at random. A backend has as many slots as its weight,
-and keeps them while others come and go, so that few rules change.
+A service is identified by its *frontend*: a virtual address, or a published port of this host. It
+has a list of *slots*, and a new connection takes one of them at random. A backend has as many slots
+as its weight, and keeps them while others come and go, so that few rules change.
 
-With session affinity the client's address is hashed to one of :data:`BUCKETS` slots instead. Every node
-computes the same slots, and few clients have to move when a backend is added or removed.
+With session affinity the client's address is hashed to one of :data:`BUCKETS` slots instead. Every
+node computes the same slots, and few clients have to move when a backend is added or removed.
 
 Source: Eisenbud et al., "Maglev" (NSDI 2016), section 3.4, with weights.
 """
@@ -28,13 +28,22 @@ LINGER: Final = 60.0
 """Seconds that a service refuses connections after its last backend was removed."""
 
 MAX_SLOTS: Final = 4096
-"""Maximum number of slots of a service: it limits the rules that a hostile record can cause."""
+"""Maximum length of a service's backend list, in which a backend repeats by its weight.
+
+This limits the number of nftables elements that a malicious gossip record can create.
+"""
 
 BUCKETS: Final = 1021
-"""Slots of a service with session affinity: with 64 backends, shares differ by a few percent."""
+"""Number of hash buckets for a service with session affinity.
+
+With 64 backends, their shares differ by a few percent.
+"""
 
 PREFERRED, OTHERS, SILENT = 0, 1, 2
-"""Tiers. Only backends of the lowest tier receive connections. SILENT: their node does not respond."""
+"""Priority tiers of backends. Only the lowest tier that has a backend gets new connections.
+
+``SILENT`` is for backends whose node does not respond.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +62,7 @@ class PublishedPort:
 
 @dataclass(frozen=True, slots=True)
 class PortTarget:
-    """Where connections to a published port are sent."""
+    """The address and port to which a published port's connections are forwarded."""
 
     ip: IPAddress
     port: int
@@ -63,23 +72,25 @@ class PortTarget:
 
 
 Frontend = IPAddress | PublishedPort
+"""The virtual address or published port that clients use. ``str()`` gives its nftables syntax."""
 Target = IPAddress | PortTarget
-"""The text of both is that of an element of an nftables set."""
+"""The address to which connections are forwarded. ``str()`` gives its nftables syntax."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Backend:
-    """A target for connections to a frontend.
+    """A destination for connections to a service's virtual address or published port.
 
     Attributes:
-        frontend: what clients connect to.
-        target: where their connections are sent; in the same IP version.
-        serving: it receives new connections; False while its task shuts down.
-        tier: it receives none while a backend of a lower tier is serving.
+        frontend: the virtual address or published port that clients connect to.
+        target: the destination of their connections, in the same IP version.
+        serving: whether the backend gets new connections. False while its task shuts down.
+        tier: the backend's priority. It is unused while a backend of a lower tier is serving.
         weight: its share of the connections, up to :data:`swarm.settings.balancing.MAX_WEIGHT`.
-        sticky: the service has session affinity.
-        gateway: gateway of the target's subnet, if the target is on this node. It is the source address when the target
-            connects to itself through its service, because the target would drop packets from its own address.
+        sticky: whether the service has session affinity.
+        gateway: the gateway of the target's subnet, if the target is on this node. It becomes the
+            source address of hairpin connections, because the target would drop packets from its
+            own address.
     """
 
     frontend: Frontend
@@ -100,7 +111,11 @@ def backend_of_record(
     silent: bool = False,
     gateway: IPAddress | None = None,
 ) -> Backend:
-    """Return the backend for an endpoint, which is on this node (``local``) or whose node is silent."""
+    """Build a backend from an endpoint's gossip record.
+
+    ``local`` means that the endpoint is on this node, and ``silent`` that its node is not
+    responding.
+    """
     balancing = record.balancing or Balancing()
     tier = OTHERS if balancing.prefer_local and not local else PREFERRED
     return Backend(
@@ -116,19 +131,22 @@ def backend_of_record(
 
 @dataclass(frozen=True, slots=True)
 class Slots:
-    """The targets for new connections. If ``sticky``, one is chosen by the client's address instead of at random."""
+    """The list of targets from which one is chosen for each new connection.
+
+    The choice is random, or a hash of the client's address if ``sticky`` is true.
+    """
 
     targets: tuple[Target, ...] = ()
     sticky: bool = False
 
 
 class BackendTable:
-    """The services of one network, or the published ports of this host.
+    """The backends of one network's services, or of this host's published ports.
 
     Attributes:
-        changed: frontends whose slots may have changed; the caller empties it.
-        removed: targets that are no longer a backend of any service; likewise.
-        gateways: by target, for those on this node.
+        changed: frontends whose slots may have changed. The caller clears this set.
+        removed: targets that no service uses any more. The caller clears this set.
+        gateways: the subnet gateway of each target on this node.
     """
 
     def __init__(self) -> None:
@@ -196,7 +214,7 @@ class BackendTable:
         self.changed.add(frontend)
 
     def slots(self, frontend: Frontend) -> Slots | None:
-        """Return the slots of a service; None if it does not exist."""
+        """Return the targets for a service's new connections, or None if it is unknown."""
         backends = self._services.get(frontend)
         if backends is None:
             return None
@@ -217,7 +235,7 @@ class BackendTable:
 
 
 def _update_slots(slots: list[Target], weights: Counter[Target]) -> list[Target]:
-    """Return the slots for new weights, with as many targets as possible in their old place."""
+    """Adjust a target list to new weights, moving as few entries as possible."""
     missing = weights.copy()
     updated: list[Target | None] = []
     for target in slots:
@@ -237,9 +255,10 @@ def _update_slots(slots: list[Target], weights: Counter[Target]) -> list[Target]
 
 
 def sticky_slots(weights: Counter[Target]) -> tuple[Target, ...]:
-    """Return the slots of a service with session affinity.
+    """Assign the hash buckets of a service with session affinity to its targets.
 
-    The targets take turns, as many as their weight, to take the next free slot in their own order.
+    The targets take turns claiming their most preferred free bucket. A target's weight is the
+    number of buckets that it claims per turn.
     """
     slots: list[Target | None] = [None] * BUCKETS
     orders = [
@@ -257,10 +276,10 @@ def sticky_slots(weights: Counter[Target]) -> tuple[Target, ...]:
 
 @lru_cache(maxsize=1024)
 def _slot_order(target: str) -> tuple[int, ...]:
-    """Return all slots in a pseudo-random order that depends on the target only.
+    """Return a target's preference order of hash buckets, as a deterministic permutation.
 
-    The paper's orders (an offset and a step) are sometimes parallel. Then a fifth of the other backends'
-    clients moved when one was removed; with independent orders it is 2 %, and 6 % in the worst case.
+    Maglev's permutations (an offset and a step) can be correlated, so that removing a backend moves
+    a fifth of the other backends' clients. Independent permutations move 2%, or 6% at worst.
     """
     keys = struct.unpack(f"<{BUCKETS}I", hashlib.shake_128(target.encode()).digest(4 * BUCKETS))
     return tuple(sorted(range(BUCKETS), key=keys.__getitem__))

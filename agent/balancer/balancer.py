@@ -35,13 +35,13 @@ from swarm.linux.nftables import NftablesError
 from swarm.util.ip import IPAddress
 
 RETRY_DELAY: Final = 1.0
-"""Seconds after which a failed change is tried again."""
+"""Seconds to wait before retrying a failed kernel update."""
 
 log = structlog.get_logger(component="balancer")
 
 
 class MeshPorts(NamedTuple):
-    """The published ports in the router of the ingress network."""
+    """Identifies the table of published ports in the ingress network's router."""
 
     network_id: str
 
@@ -50,20 +50,20 @@ class MeshPorts(NamedTuple):
 
 
 Scope: TypeAlias = RouterOrHost | MeshPorts
-"""What has a table: a network's virtual addresses, the host's ports, or those of the mesh."""
+"""Identifies a load-balancing table: a network's, the host's or the routing mesh's."""
 
 
 @dataclass(slots=True)
 class _Network:
-    """The services of one network.
+    """The desired and the installed state of one load-balancing table.
 
     Attributes:
-        table: what the kernel has.
-        backends: what it should have.
+        table: the services that are installed in the kernel.
+        backends: the services that should be installed.
         routed: the virtual addresses that the network's router accepts packets for.
         serving: the published ports that have a backend in the kernel.
-        ready: the router exists.
-        held: its backends are not complete yet.
+        ready: whether the router exists.
+        held: whether writes are suspended because the backends are still being restored.
     """
 
     table: ServiceTable
@@ -127,24 +127,27 @@ class Balancer:
             self._edit(place).backends.remove(key, _now(), linger)
 
     def add_network(self, place: Scope, vips: Collection[IPAddress] = ()) -> None:
-        """Start writing a network's services: its router exists, and accepts packets for ``vips``."""
+        """Start writing a network's services, once its router exists.
+
+        ``vips`` are the virtual addresses for which the router already accepts packets.
+        """
         network = self._edit(place)
         network.ready, network.routed = True, set(vips)
         network.rewrite()
 
     def remove_network(self, network_id: str) -> None:
-        """Forget a network: its router is gone."""
+        """Discard the state of a network whose router has been removed."""
         self._networks.pop(network_id, None)
         self._networks.pop(MeshPorts(network_id), None)
 
     def start_ports(self) -> None:
-        """Start writing the published ports of this host, unless that has begun."""
+        """Start writing this host's published ports to the kernel. This is idempotent."""
         if not self._networks[HOST].ready:
             self.add_network(HOST)
 
     @contextmanager
     def restoring_ports(self) -> Iterator[None]:
-        """Leave an earlier agent's tables of published ports in effect while their backends are added again."""
+        """Suspend writes to the port tables while a restarted agent restores their backends."""
         self._networks[HOST].held = True
         try:
             yield
@@ -153,7 +156,7 @@ class Balancer:
                 self._edit(scope).held = False
 
     def stop_ports(self) -> None:
-        """Stop writing the published ports of this host; their table stays."""
+        """Stop updating this host's published ports, leaving their table in the kernel."""
         self._networks[HOST].ready = False
 
     def has_backends(self, place: RouterOrHost, frontend: Frontend) -> bool:
@@ -184,6 +187,7 @@ class Balancer:
             return 0
 
     def _changed_by_others(self, place: Place) -> None:
+        """Schedule a cleanup of UDP flows if the port tables had to be repaired."""
         scopes = [scope for scope in self._networks if not isinstance(scope, str)]
         if place not in {_place(scope) for scope in scopes}:
             return
@@ -195,15 +199,15 @@ class Balancer:
                 ports.serving.clear()
 
     async def run(self) -> None:
-        """Write changes until cancelled; the tables stay."""
+        """Write changes to the kernel until cancelled. The tables remain afterwards."""
         self._dataplane.watch(self._changed_by_others)
         async with asyncio.TaskGroup() as group:
             group.create_task(self.host_addresses.run())
             await self.updates.run(self._write_changes)
 
     async def _write_changes(self) -> float | None:
-        # The host closes a port before the mesh gives it to another service. But at the start, it
-        # sends clients to the mesh only when that has its table.
+        # The host's table normally comes first, to close a port before the mesh gives it to another
+        # service. A new mesh table must exist before the host sends clients to it.
         def is_new_mesh(item: tuple[Scope, _Network]) -> bool:
             return isinstance(item[0], MeshPorts) and item[1].table.exists is None
 
@@ -244,7 +248,10 @@ class Balancer:
     async def _write(
         self, place: RouterOrHost, network: _Network, services: Mapping[Frontend, Slots | None]
     ) -> set[Frontend]:
-        """Write services into a table; return those that the kernel rejects, which must not block the others."""
+        """Write services into a table, and return the frontends that the kernel rejects.
+
+        A rejected batch is bisected, so that one bad service does not block the others.
+        """
         update = network.table.update(services, network.backends.gateways)
         try:
             if update is not None and update.table is None:
@@ -270,7 +277,7 @@ class Balancer:
     async def _forget_connections(
         self, place: RouterOrHost, network: _Network, services: Mapping[Frontend, Slots | None]
     ) -> None:
-        """Delete tracked connections that would keep UDP clients from a backend."""
+        """Delete conntrack entries that would prevent UDP clients from reaching a backend."""
         run, removed = self._dataplane.run_in, tuple(network.backends.removed)
         if removed:
             count = await run(place, lambda _: stale_connections.delete_to(removed))
@@ -292,7 +299,7 @@ class Balancer:
         network.serving = network.serving.difference(ports) | opened
 
     def _edit(self, place: Scope) -> _Network:
-        """Return a network that is about to change."""
+        """Return a table's state for editing, creating it if necessary, and schedule a write."""
         self.updates.set()
         if place not in self._networks:
             is_mesh = isinstance(place, MeshPorts)

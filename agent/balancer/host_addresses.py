@@ -1,4 +1,4 @@
-"""The addresses of this host, for ports that are published on those in some prefixes."""
+"""Tracks this host's IP addresses, for ports that are published on only some of them."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ from swarm.errors import HostError
 from swarm.util.ip import IPAddress, IPNetwork
 
 SETTLE: Final = 0.05
-"""Seconds in which further notifications are collected."""
+"""Seconds for which the kernel's address notifications are batched."""
 RETRY: Final = 1.0
+"""Seconds to wait after a failure to read the host's addresses."""
 
 log = structlog.get_logger(component="balancer")
 
 
 class HostAddresses:
-    """Reads the addresses when they are first needed, and follows their changes from then on."""
+    """A cache of the host's IP addresses that is filled on first use and then kept current."""
 
     def __init__(self) -> None:
         self._addresses: frozenset[IPAddress] | None = None
@@ -30,14 +31,14 @@ class HostAddresses:
         self._watchers: list[Callable[[], None]] = []
 
     def watch(self, callback: Callable[[], None]) -> None:
-        """Report that an address was added or removed."""
+        """Register a callback that runs when the host gains or loses an address."""
         self._watchers.append(callback)
 
     def within(self, prefixes: Iterable[IPNetwork]) -> list[IPAddress]:
-        """Return the host's addresses in some prefixes, in order.
+        """Return the host's addresses that are within ``prefixes``, sorted.
 
         Raises:
-            HostError: they cannot be read.
+            HostError: the addresses cannot be read.
         """
         if self._addresses is None:
             self._addresses = _read()
@@ -45,7 +46,7 @@ class HostAddresses:
         return select(self._addresses, prefixes)
 
     async def run(self) -> None:
-        """Follow the kernel until cancelled."""
+        """Watch the kernel for address changes until cancelled."""
         await self._outdated.wait()
         while True:
             try:
@@ -62,9 +63,9 @@ class HostAddresses:
 
 
 def select(addresses: Iterable[IPAddress], prefixes: Iterable[IPNetwork]) -> list[IPAddress]:
-    """Return those of a host's addresses that are in some prefixes, in order.
+    """Return the ``addresses`` that are within ``prefixes``, sorted.
 
-    Every loopback address is the host's, listed or not.
+    A single loopback address in ``prefixes`` is always included, because every host has it.
     """
     prefixes = tuple(prefixes)
     found = {
@@ -75,7 +76,7 @@ def select(addresses: Iterable[IPAddress], prefixes: Iterable[IPNetwork]) -> lis
 
 
 def _is_usable(ip: IPAddress) -> bool:
-    """A link-local IPv6 address means nothing without an interface."""
+    """Return False for link-local IPv6 addresses, which are ambiguous without an interface."""
     return ip.version == 4 or not ip.is_link_local
 
 

@@ -1,7 +1,7 @@
-"""Computes how a table changes with its services. Pure.
+"""Computes incremental updates of a load-balancing table. This module does no I/O.
 
-A change of one service is a change of a few elements, however many services there are: all services with the
-same number of slots share a chain.
+Changing one service touches only a few set elements, because all services with the same number of
+slots share a chain.
 """
 
 from __future__ import annotations
@@ -16,11 +16,14 @@ from agent.nft import Chain, Elements, Table
 from swarm.util.ip import IPAddress
 
 HASH_SEED: Final = 0x6F76
-"""The same on all nodes, so that a client gets the same backend everywhere."""
+"""Seed of the session affinity hash. It is fixed so that all nodes choose the same backend."""
 
 
 class Update(NamedTuple):
-    """A table with new elements, and those that they replace; None for all. No table: it has to be deleted."""
+    """A change to an nftables table, in which ``elements`` take the place of ``replaced``.
+
+    If ``replaced`` is None, all elements are replaced. If ``table`` is None, the table is deleted.
+    """
 
     table: Table | None
     elements: Elements
@@ -28,7 +31,7 @@ class Update(NamedTuple):
 
 
 class ServiceTable:
-    """Keeps track of the services in a table."""
+    """Tracks the services that are installed in one nftables table."""
 
     def __init__(self, layout: Layout) -> None:
         self.name = layout.table.name
@@ -37,7 +40,7 @@ class ServiceTable:
         self._gateways: Mapping[Target, IPAddress] = {}
         self._table = layout.table
         self.exists: bool | None = None
-        """Whether the kernel has services; None if that is not known."""
+        """Whether the kernel's table contains any service, or None if that is unknown."""
         self._before = self._contents()
 
     def _contents(
@@ -46,17 +49,19 @@ class ServiceTable:
         return dict(self._services), self._gateways, self._table, self.exists
 
     def forget(self) -> None:
-        """Have the next :meth:`update`, with all services, write the whole table."""
+        """Make the next :meth:`update` rewrite the whole table. It must be given all services."""
         self._services, self.exists = {}, None
 
     def update(
         self, services: Mapping[Frontend, Slots | None], gateways: Mapping[Target, IPAddress]
     ) -> Update | None:
-        """Return the change for one transaction, if there may be one. If that fails, call :meth:`undo`.
+        """Record changed services, and return the nftables update, or None if none is needed.
+
+        Call :meth:`undo` if the kernel rejects the update.
 
         Args:
-            services: those that may have changed; None for those that were removed.
-            gateways: of all backends on this node.
+            services: the slots of each service that may have changed, or None if it was removed.
+            gateways: the subnet gateway of every backend on this node.
         """
         self._before = self._contents()
         replaced = self._elements(services) if self.exists else None
@@ -74,16 +79,16 @@ class ServiceTable:
         existed, self.exists = self.exists, bool(self._services)
         if self.exists:
             return Update(self._table, self._elements(services), replaced)
-        # Connection tracking costs every packet time, so there is no table without services.
+        # Remove an unused table, because its connection tracking slows down every packet.
         empty = self._layout.table if self._layout.table.user_chain else None
         return None if existed is False else Update(empty, {}, None)
 
     def undo(self) -> None:
-        """Take back the last :meth:`update`, which the kernel has rejected."""
+        """Revert the last :meth:`update` after the kernel has rejected it."""
         self._services, self._gateways, self._table, self.exists = self._before
 
     def _chain(self, frontend: Frontend, slots: Slots) -> Chain:
-        """Return the chain that selects a slot."""
+        """Return the nftables chain that picks a backend for a new connection."""
         suffix, size = _suffix(frontend), len(slots.targets)
         group = self._layout.groups[suffix]
         select = f"numgen random mod {size}"
@@ -93,7 +98,7 @@ class ServiceTable:
         return Chain(rules=(mark, f"dnat {group.ip} to {group.key} . meta mark map @slots{suffix}"))
 
     def _elements(self, frontends: Iterable[Frontend]) -> Elements:
-        """Return the elements for the services with these frontends, and for all gateways."""
+        """Return the nftables set elements for the given services and for hairpin NAT."""
         found: dict[str, dict[str, str]] = {name: {} for name in self._table.sets}
         for frontend in frontends:
             slots = self._services.get(frontend)

@@ -1,4 +1,4 @@
-"""The nftables rules that distribute new connections among backends. Pure.
+"""The nftables rules that distribute new connections among backends. This module does no I/O.
 
 ``inet overswarm-services`` in each network's router translates virtual addresses, and
 ``inet overswarm-ports`` in the ingress network's router translates published ports. In both:
@@ -33,20 +33,23 @@ from agent.dataplane.names import (
 from agent.nft.table import Chain, Table, with_rules
 
 CLEAR_MARK: Final = "meta mark set 0"
-"""For packets that leave a router: VXLAN would apply the host's routing rules to their mark."""
+"""The nftables statement that clears the mark of packets that leave a router.
+
+Otherwise the host's routing rules would apply to the mark when VXLAN sends the packet.
+"""
 
 _PORT: Final = "meta l4proto . th dport"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Group:
-    """Services that are looked up in the same way, in sets, maps and chains with a common suffix.
+    """Services with the same kind of lookup key, which share nftables sets, maps and chains.
 
     Attributes:
         ip: ``ip`` or ``ip6``.
         key: nft expression for the virtual address or port that a packet is sent to.
-        key_type: its type.
-        target_type: the type of backends.
+        key_type: the nftables type of ``key``.
+        target_type: the nftables type of a backend's address.
     """
 
     ip: str
@@ -57,7 +60,11 @@ class Group:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Layout:
-    """A table without services, its groups by suffix, and whether it chooses among targets."""
+    """The static structure of a load-balancing table.
+
+    ``groups`` is keyed by the suffix of their sets' names. ``balances`` is false if each service
+    has only one target.
+    """
 
     table: Table
     groups: Mapping[str, Group]
@@ -157,7 +164,7 @@ def _published_ports() -> Layout:
             external = f"{ip} daddr != {loopback}"
             rules += [
                 f"first {to_host} jump user",
-                # A neighbour can send packets to 127.0.0.1, which the kernel only drops after this.
+                # A neighbour can send packets to 127.0.0.1, and the kernel drops them only later.
                 f"prerouting {to_host} {external} {translate}",
                 f"output {to_host} {'' if by_address else external} {translate}",
                 f"no-backend {known} goto no-backend-reject",

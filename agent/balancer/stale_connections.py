@@ -1,8 +1,8 @@
-"""Deletes tracked connections that outlive a change of a service.
+"""Deletes conntrack entries that became stale when a service changed.
 
-Only a connection's first packet traverses the NAT rules, and a UDP client that keeps sending from the same port stays
-one connection indefinitely. The functions act on the calling thread's network namespace, and return how many entries
-they deleted.
+Only a connection's first packet traverses the NAT rules, and a UDP client that keeps sending from
+the same port stays one connection indefinitely. The functions act on the calling thread's network
+namespace, and return how many entries they deleted.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP, "sctp": 132}
 
 
 def delete_to(targets: Collection[Target]) -> int:
-    """Delete the connections to removed backends."""
+    """Delete the conntrack entries of connections to removed backends."""
     ports = {(each.ip, each.port) for each in targets if isinstance(each, PortTarget)}
     if not ports:
         return conntrack.delete_to([each for each in targets if not isinstance(each, PortTarget)])
@@ -31,9 +31,10 @@ def delete_to(targets: Collection[Target]) -> int:
 
 
 def delete_excluded(ports: Collection[PublishedPort]) -> int:
-    """Delete the connections into the mesh through addresses at which a port is no longer open.
+    """Delete routing mesh connections to host addresses on which a port is no longer published.
 
-    They do not end with their task, which the host does not know. ``ports`` are all that are open.
+    The host's conntrack entries do not name a task, so they survive its removal. ``ports`` must
+    contain all open ports.
     """
     addresses: dict[tuple[IPAddress, int, int], set[bytes | None]] = {}
     for port in ports:
@@ -49,7 +50,7 @@ def delete_excluded(ports: Collection[PublishedPort]) -> int:
 
 
 def delete_unbalanced(ports: Collection[PublishedPort]) -> int:
-    """Delete the connections to published ports that began before these had a backend."""
+    """Delete the conntrack entries that were created before a published port had a backend."""
     with RouteSocket() as netlink:
         own = [address.ip for _, address in netlink.addresses() if not address.ip.is_loopback]
     stale = {

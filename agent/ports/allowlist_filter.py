@@ -1,8 +1,8 @@
 """Enforces the allowlists of published ports on this host.
 
-The managers send the lists, while gossip and tasks open the ports. To keep that order, the mesh
-publishes a port only once the managers have described it, and a task with a host-mode port starts
-only once its list is in the kernel.
+Allowlists come from the managers, but gossip and tasks open the ports. An allowlist must be in
+place first. The mesh therefore publishes only ports that the managers have described, and a task
+with a host-mode port starts only once its allowlist is in the kernel.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ from swarm.util.files import replace_file
 from swarm.util.ip import IPNetwork
 
 FILES: Final = ("ports.json", "clients.nft")
-"""In the run directory: the ports, and the commands with which the keeper restores the table."""
+"""Names of two files in the run directory: the saved ports, and the allowlists' nft script."""
 
 LIST_TIMEOUT: Final = 10.0
-"""Seconds that a new task waits for the current lists, before it starts with its own."""
+"""Seconds that a new task waits for the managers' allowlists before using its own labels."""
 
 
 class ClientFilter:
-    """Follows the managers' description of published ports, and keeps the host's table in step."""
+    """Keeps the host's nftables allowlists in sync with the managers' published ports."""
 
     def __init__(
         self, dataplane: Dataplane, run_dir: Path, keeper: SocketKeeper | None = None
@@ -65,36 +65,44 @@ class ClientFilter:
         self._lock = asyncio.Lock()
 
     def load(self, *, has_networks: bool) -> None:
-        """Continue from an earlier agent. One that has left networks but no file knew no lists."""
+        """Load the ports and allowlists that were saved before the agent restarted.
+
+        Compatibility with 0.3 and earlier: these agents saved networks but no ports, and had no
+        allowlists. Their ports stay open without waiting for the managers.
+        """
         if not self.directory.load():
             self.directory.is_required = not has_networks or self._script.exists()
             self.directory.save()
-        # The earlier agent's rules may keep these open even if the mesh cannot be restored.
+        # The previous agent's rules may keep these ports open even if the mesh is not restored.
         ports = self.directory.ports.values()
         self._mesh = {port.id: port.prefixes for port in ports if port.in_mesh}
 
     def restored(self) -> None:
-        """Start to write and to follow the managers: the mesh has named its ports."""
+        """Let :meth:`run` proceed, now that the routing mesh has restored its ports."""
         self._restored.set()
 
     def watch(self, callback: Callable[[], None]) -> None:
-        """Report that the directory has changed."""
+        """Register a callback that runs when the managers' published ports change."""
         self._watchers.append(callback)
 
     def keep_lists(self, ports: Iterable[PortId]) -> None:
-        """Keep the lists of ports that the mesh is about to open, even if managers withdraw them."""
+        """Retain the allowlists of ports that are about to open, even if managers remove them."""
         self._mesh = {**dict.fromkeys(ports), **self._mesh}
 
     async def filter_mesh(self, ports: Mapping[PortId, tuple[IPNetwork, ...] | None]) -> None:
-        """Filter the mesh's ports before they are opened, or raise HostError.
+        """Install the allowlists of the routing mesh's ports, or raise HostError.
 
-        Each has the host's addresses that it is on: empty for all, None for none.
+        Call this before opening the ports. ``ports`` maps each port to its host addresses: an empty
+        tuple for all addresses, or None if the port is unavailable.
         """
         self._mesh = ports
         await self._write()
 
     async def add_task(self, task: Task, *, is_running: bool = False) -> None:
-        """Filter a task's host-mode ports. Unless it runs, wait for that or raise HostError."""
+        """Install the allowlists of a task's host-mode ports.
+
+        For a task that is not running yet, wait until they are in the kernel, or raise HostError.
+        """
         if not (ports := host_ports(task)):
             return
         if not is_running:
@@ -112,12 +120,12 @@ class ClientFilter:
             self.updates.set()
 
     def keep_tasks(self, task_ids: Container[str]) -> None:
-        """Remove all other tasks, which have ended while no agent was running."""
+        """Stop filtering for tasks not in ``task_ids``, which ended while the agent was down."""
         for task_id in [known for known in self.directory.tasks if known not in task_ids]:
             self.remove_task(task_id)
 
     async def run(self, session: Session) -> None:
-        """Follow the managers until cancelled; the table stays."""
+        """Apply the managers' allowlists until cancelled. The table remains afterwards."""
         await self._restored.wait()
         async with asyncio.TaskGroup() as group:
             group.create_task(session.follow(self._read, self._ended))
@@ -125,7 +133,7 @@ class ClientFilter:
             await self.updates.run(self._write)
 
     async def destroy(self) -> None:
-        """Remove the table, because this node leaves the cluster."""
+        """Remove the allowlist table when this node leaves the cluster."""
         self.directory.clear()
         await self.filter_mesh({})
 
@@ -134,7 +142,7 @@ class ClientFilter:
             self.received(message)
 
     def received(self, message: pb.WatchPortsResponse) -> None:
-        """Apply a message of the managers."""
+        """Apply an update of published ports from the managers."""
         self.directory.update(message, self._mesh)
         self._changed()
 
@@ -175,6 +183,7 @@ class ClientFilter:
             self._has_table.set(table is not None)
 
     def _save_script(self, table: Table | None) -> None:
+        """Save the nft script with which the keeper process restores the allowlists."""
         with contextlib.suppress(HostError):  # without the file, no keeper restores older lists
             if table is not None:
                 replace_file(self._script, "\n".join(replace_commands(table, {})).encode())
@@ -182,7 +191,10 @@ class ClientFilter:
         self._script.unlink(missing_ok=True)
 
     async def _guard_table(self) -> None:
-        """Restore the table without the delay of other repairs, and have the keeper continue."""
+        """Restore the allowlist table immediately whenever another program changes it.
+
+        The keeper process takes over this job while the agent is down.
+        """
         with contextlib.suppress(SwarmError):  # the retry loop reports it
             await self._write()
         async for has_table in self._has_table:

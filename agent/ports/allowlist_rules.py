@@ -1,8 +1,8 @@
-"""The host's table ``inet overswarm-clients``, which drops the packets of unlisted clients. Pure.
+"""Builds the nftables table that enforces allowlists. This module does no I/O.
 
-It comes before any address translation, so it does not matter who publishes a port: the mesh, the
-agent, an engine's rules or its proxy. It judges every packet in both directions, so a client that
-leaves the list loses its connections. The host's own processes always pass.
+The table filters requests before address translation, so it covers ports published by the mesh, the
+agent, and an engine's rules or proxy. It checks every packet in both directions, so a client that
+is removed from an allowlist loses its connections. The host's own processes always pass.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ TABLE: Final = "inet overswarm-clients"
 
 
 class Filter(NamedTuple):
-    """A port with its clients. ``addresses`` are the host's that have the port; empty for all."""
+    """A published port and the clients that may use it.
+
+    ``addresses`` are the host addresses on which the port is published, or empty for all.
+    """
 
     protocol: str
     number: int
@@ -27,7 +30,7 @@ class Filter(NamedTuple):
 
 
 def table(filters: Iterable[Filter]) -> Table | None:
-    """Return the table; None if none is needed."""
+    """Return the nftables table for these allowlists, or None if there are none."""
     groups: dict[Filter, set[int]] = {}
     for port in sorted(filters, key=lambda port: port[:2]):
         groups.setdefault(port._replace(number=0), set()).add(port.number)
@@ -47,7 +50,7 @@ def table(filters: Iterable[Filter]) -> Table | None:
                 *(f"{match} fib daddr type local drop" for match in requests),
             ),
         ),
-        # For what reaches a proxy's socket by broadcast, or by another program's redirect.
+        # This catches packets that reach a proxy by broadcast or by another program's redirect.
         "input": Chain(
             "input priority -160", ("iif lo accept", *(f"{match} drop" for match in requests))
         ),

@@ -1,6 +1,6 @@
-"""Decides where the mesh may have a port on this host, and holds it there.
+"""Decides on which of the host's addresses the routing mesh may use a port, and reserves it.
 
-Whoever has a port first keeps it: a program of the host, a container in host mode, or the mesh.
+A port belongs to its first user: a host program, a container in host mode, or the mesh.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ log = structlog.get_logger(component="mesh")
 
 
 class Claim(NamedTuple):
-    """A port on the host's addresses in ``prefixes``, or on all of them.
+    """A request for a port on the host's addresses in ``prefixes``, or on all if that is empty.
 
-    One that its service has given up is not held, so that a successor can bind it.
+    ``is_held`` is false once the service no longer publishes the port, so that others can bind it.
     """
 
     protocol: str
@@ -40,12 +40,14 @@ class Claim(NamedTuple):
 
 
 class PortClaims:
-    """The mesh's ports; ``in_host_mode`` tells whether a container has one (protocol, number).
+    """Reserves host ports for the routing mesh.
+
+    ``in_host_mode(protocol, number)`` returns whether a container publishes a port in host mode.
 
     Attributes:
-        wanted: what :meth:`update` tries to get.
-        ignored: the ports that have another use on an address where they are wanted.
-        is_waiting: a port is not held everywhere yet, so :meth:`update` has to be repeated.
+        wanted: the claims that :meth:`update` tries to satisfy.
+        ignored: the ports that are already in use on an address where they are wanted.
+        is_waiting: whether a claim is unsatisfied, so that :meth:`update` must be called again.
     """
 
     def __init__(
@@ -61,7 +63,7 @@ class PortClaims:
         self.is_waiting = Watched(value=False)
 
     def update(self, sockets: Iterable[Listener], now: float) -> bool:
-        """Claim the ports, given the host's listeners; return whether anything has changed."""
+        """Reserve the wanted ports that no host program uses, and return whether they changed."""
         self.listeners.update(self._programs(sockets), now)
         before, self._granted = self._granted, {claim: self._free(claim) for claim in self.wanted}
         self._restricted = {}
@@ -88,13 +90,13 @@ class PortClaims:
         self.update((), 0.0)
 
     def is_taken(self, protocol: str, number: int) -> bool:
-        """Return whether a port cannot be published on all addresses."""
+        """Return whether a host program or a host-mode container already uses a port."""
         return (protocol, number) in self.listeners or self._in_host_mode(protocol, number)
 
     def addresses(
         self, protocol: str, number: int, prefixes: Iterable[IPNetwork]
     ) -> list[IPAddress]:
-        """Return the addresses in some prefixes on which the last update got a restricted port."""
+        """Return the host addresses within ``prefixes`` on which the mesh may use a port."""
         granted = self._restricted.get((protocol, number), ())
         return [ip for ip in self._addresses.within(prefixes) if ip in granted]
 
@@ -103,7 +105,10 @@ class PortClaims:
         return [ip for ip in own if not self.listeners.has_at(protocol, number, ip)]
 
     def scope(self, claim: Claim) -> tuple[IPNetwork, ...] | None:
-        """Return where other hosts reach a claimed port: empty for everywhere, None for nowhere."""
+        """Return the host addresses on which a claimed port is reachable.
+
+        An empty tuple means all addresses, and None means that the port is unavailable.
+        """
         if claim.prefixes:
             return tuple(map(ip_network, self._granted[claim])) or None
         return None if self.is_taken(claim.protocol, claim.number) else ()
@@ -112,7 +117,7 @@ class PortClaims:
         return self._sockets.get((protocol, ip_address(address), number))
 
     def _programs(self, sockets: Iterable[Listener]) -> Iterator[Listener]:
-        """Yield the listeners of other programs, except those that have come after the mesh."""
+        """Yield other programs' listening sockets, except on ports that the mesh had first."""
         inodes = self._held.inodes
         ours = {claim[:2] for claim, free in self._granted.items() if free and not claim.prefixes}
         ours.intersection_update(claim[:2] for claim in self.wanted)
@@ -123,6 +128,7 @@ class PortClaims:
                 yield sock
 
     def _free(self, claim: Claim) -> list[IPAddress]:
+        """Return the addresses on which a claimed port can be bound."""
         port = claim.protocol, claim.number
         if not claim.prefixes and self.is_taken(*port):
             return []
@@ -136,7 +142,7 @@ class PortClaims:
         return self.is_taken(claim.protocol, claim.number)
 
     def _hold(self, bindings: set[_Binding]) -> bool:
-        """Bind exactly these; return whether that was possible."""
+        """Bind a socket for each binding, release all others, and return whether all are bound."""
         for binding in self._sockets.keys() - bindings:
             if (sock := self._sockets.pop(binding)) is not None:
                 self._held.release(sock)

@@ -1,4 +1,4 @@
-"""Keeps connections to published ports alive that began under release 0.3.0 or earlier.
+"""Preserves connections to published ports through an upgrade from 0.3.0 or earlier.
 
 Those releases translated a port to the task's own address on the host. Such a connection needs a
 route to the ingress network, which a packet mark selects so that it hides no network of the site.
@@ -20,15 +20,15 @@ from agent.ports.mesh_links import route_to_router
 from swarm.util.ip import IPAddress, IPNetwork
 
 _CHECK_INTERVAL: Final = 60.0
-"""Minimum seconds between two searches of the host's connections."""
+"""Minimum number of seconds between scans of the host's conntrack table."""
 _MARK, _MARK_MASK, _PRIORITY = 0x6F760000, 0xFFFF0000, 84
 
 
 class EarlierConnections:
-    """Tracks whether the host still has such connections.
+    """Tracks whether connections that began under release 0.3.0 or earlier are still open.
 
     Attributes:
-        exist: None before the first :meth:`update`.
+        exist: whether any are open, or None before the first :meth:`update`.
     """
 
     def __init__(self) -> None:
@@ -39,7 +39,10 @@ class EarlierConnections:
     def update(
         self, subnets: Collection[IPNetwork], tasks: frozenset[IPAddress], now: float
     ) -> None:
-        """Delete the connections to removed tasks, and look for others. Runs on the host."""
+        """Delete pre-upgrade connections to removed tasks, and check whether any others remain.
+
+        Call this in the host's network namespace.
+        """
         if removed := self._tasks - tasks:
             conntrack.delete_if(
                 lambda entry: entry.redirected and entry.backend in removed,
@@ -61,7 +64,7 @@ def _has_route(subnets: Collection[IPNetwork]) -> bool:
 
 
 def host_objects(subnets: Collection[IPNetwork]) -> Iterator[KernelObject]:
-    """Yield the host's routes to the ingress network, and what selects them."""
+    """Yield the routes and routing rules that lead marked packets to the ingress network."""
     yield Sysctl(ifname=MESH_DEVICE, path=f"net/ipv4/conf/{MESH_DEVICE}/src_valid_mark", value="1")
     for subnet in subnets:
         yield route_to_router(subnet, MESH_ROUTING_TABLE)
@@ -79,7 +82,7 @@ def host_objects(subnets: Collection[IPNetwork]) -> Iterator[KernelObject]:
 def with_marks(
     table: Table, subnets: Collection[IPNetwork], tasks: Collection[IPAddress]
 ) -> tuple[Table, Elements]:
-    """Return the mesh's table on the host with rules that mark these connections."""
+    """Extend the host's routing mesh table with rules that mark pre-upgrade connections."""
     mark, rules = f"meta mark set {_MARK:#x}", []
     for version in sorted({subnet.version for subnet in subnets}):
         ip = "ip" if version == 4 else "ip6"

@@ -1,4 +1,4 @@
-"""What the managers have said about published ports, and the host-mode ports of local tasks."""
+"""This node's copy of the cluster's published ports and their allowlists."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ log = structlog.get_logger(component="balancer")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServicePort:
-    """A published port; ``PortPolicy`` and ``ServicePorts`` in ``policy.proto`` have the details."""
+    """A service's published port and allowlist. ``policy.proto`` documents the fields."""
 
     service_id: str
     protocol: str
@@ -51,13 +51,13 @@ class ServicePort:
 
 
 class PortDirectory:
-    """The ports, and the file from which a restarted agent gets them without a manager.
+    """The known published ports, saved in a file so that a restarted agent needs no manager.
 
     Attributes:
-        ports: of all services. One that the managers have withdrawn stays while tasks use it.
-        tasks: the host-mode ports of the tasks that may be running here, by task id.
-        is_required: a port that is missing here may have an allowlist, so it stays closed. False
-            with managers that know no such lists.
+        ports: the ports of all services. A removed port stays here while tasks still use it.
+        tasks: the host-mode ports of the tasks that may be running here, by task ID.
+        is_required: whether unknown ports stay closed, because they may have an allowlist. This is
+            false if the managers do not support allowlists.
     """
 
     def __init__(self, path: Path) -> None:
@@ -68,7 +68,7 @@ class PortDirectory:
         self._withdrawn: set[PortId] = set()
 
     def load(self) -> bool:
-        """Read the file; return whether there is a usable one."""
+        """Load the saved ports, and return whether the file was usable."""
         with contextlib.suppress(SwarmError, OSError, LookupError, TypeError, ValueError):
             saved = read_json(self._path)
             ports = [from_json(ServicePort, port) for port in saved["ports"]]
@@ -92,12 +92,15 @@ class PortDirectory:
             log.warning("ports.unsaved", reason=str(error))
 
     def clear(self) -> None:
-        """Forget everything, as a reboot does."""
+        """Discard all ports and tasks, in memory and in the file."""
         self.ports, self.tasks, self._withdrawn, self.is_required = {}, {}, set(), True
         self.save()
 
     def update(self, message: pb.WatchPortsResponse, in_mesh: Container[PortId]) -> None:
-        """Apply a message of the managers, given the ports that tasks have in the routing mesh."""
+        """Apply an update from the managers, keeping removed ports that tasks still use.
+
+        ``in_mesh`` contains the ports that tasks use in the routing mesh.
+        """
         self.is_required = True
         self._withdrawn.update(
             port_id for port_id in self.ports if message.complete or port_id[0] in message.services
@@ -115,7 +118,7 @@ class PortDirectory:
         self.save()
 
     def described(self, task: Endpoint) -> Endpoint:
-        """Return a task of the ingress network without the ports that must stay closed for now."""
+        """Return a task's ingress endpoint without the ports whose allowlist is still unknown."""
         record = task.record
         if not self.is_required or not record.service_id:
             return task
@@ -137,7 +140,10 @@ class PortDirectory:
         return {port.id for port in ports if allowlists.parse_lenient(port.clients) is not None}
 
     def claims(self, tasks: Collection[Endpoint]) -> dict[PortId, Claim]:
-        """Return the mesh's ports: those of the tasks, and of services that are between two tasks."""
+        """Return the ports that the routing mesh should reserve on this host.
+
+        These are the ports of running tasks, and of services that are waiting for a new task.
+        """
         current = {key: port for key, port in self.ports.items() if port.in_mesh}
         prefixes = {key: port.prefixes for key, port in current.items() if not port.idle}
         prefixes |= {_id(task, port): () for task in tasks for port in task.record.ingress_ports}
@@ -156,7 +162,8 @@ class PortDirectory:
                     service_id=service_id,
                     protocol=port.protocol,
                     number=port.number,
-                    # The label went with the port, so the managers may have forgotten the list.
+                    # A removed port's label is gone too, so prefer the allowlist that was saved
+                    # here.
                     clients=known.clients if known and port.retired else lists[port.client_list],
                     addresses=tuple(port.addresses),
                     in_mesh=port.in_mesh,
@@ -169,7 +176,7 @@ def _id(task: Endpoint, port: PortConfig) -> PortId:
 
 
 def host_ports(task: Task) -> tuple[ServicePort, ...]:
-    """Return a task's host-mode ports, with the lists that they had when it was created."""
+    """Return a task's host-mode ports, with the allowlists from the time of its creation."""
     labels = task.service_annotations.labels
     return tuple(
         ServicePort(

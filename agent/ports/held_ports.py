@@ -18,7 +18,7 @@ from agent.linux.descriptors import lifted
 from swarm.util.ip import IPAddress
 
 MARKER: Final = "held-ports"
-"""The keeper holds the sockets while the run directory has this file."""
+"""Name of a marker file in the run directory. The keeper process holds ports while it exists."""
 
 _FAMILIES: Final = {4: socket.AF_INET, 6: socket.AF_INET6}
 _SOCKETS: Final = {
@@ -31,7 +31,7 @@ _IP_FREEBIND: Final = 15
 
 
 class HeldPorts:
-    """The sockets of the mesh and of host-mode ports."""
+    """Owns the sockets that reserve published ports, for the routing mesh and for host mode."""
 
     def __init__(self, keeper: SocketKeeper | None = None, run_dir: Path = Path()) -> None:
         self._keeper, self._path = keeper, str(run_dir / MARKER)
@@ -42,7 +42,7 @@ class HeldPorts:
 
     @property
     def inodes(self) -> set[str]:
-        """Those of the UDP sockets, which look like listeners."""
+        """The inode numbers of the UDP sockets, which could be mistaken for host listeners."""
         udp = (sock for sock, key in self._keys.items() if key.startswith("udp"))
         return {str(os.fstat(sock.fileno()).st_ino) for sock in udp}
 
@@ -55,7 +55,7 @@ class HeldPorts:
         free: bool = False,
         shared: bool = False,
     ) -> socket.socket | None:
-        """Return a bound socket; None if the kernel lacks the protocol, so that nobody can use it.
+        """Reserve a port and return its socket, or None if the kernel lacks the protocol.
 
         With ``free``, the address may still be tentative, or be gone already. A ``shared`` port can
         also be bound by root with SO_REUSEPORT, as by the IPv6 relay. Raises OSError.
@@ -86,7 +86,7 @@ class HeldPorts:
         sock.close()
 
     def park(self) -> None:
-        """Pass the changes on to the keeper."""
+        """Send the current sockets to the keeper process, which holds them across restarts."""
         if self._keeper is not None and not self._is_parked:
             with contextlib.suppress(OSError):  # then they are held only while a daemon runs
                 Path(self._path).touch()
@@ -95,13 +95,13 @@ class HeldPorts:
         self._is_parked = True
 
     def restored(self) -> None:
-        """Release the earlier agent's ports that have not been bound again."""
+        """Release the ports inherited from the previous agent that are no longer needed."""
         while self._unclaimed:
             self.release(self._unclaimed.popitem()[1])
         self.park()
 
     def close(self) -> None:
-        """Leave the sockets to the keeper, or close them if there is none."""
+        """Close the sockets, unless a keeper process holds them."""
         while self._keeper is None and self._keys:
             self._keys.popitem()[0].close()
 
@@ -112,7 +112,8 @@ def _bind(sock: socket.socket, protocol: str, address: tuple[str, int]) -> None:
     except OSError as error:
         if protocol != "tcp" or error.errno != errno.EADDRINUSE:
             raise
-        # The last owner's connections may linger. Left set, the option would let others listen.
+        # The previous owner's connections may linger. Clear SO_REUSEADDR again after binding,
+        # because it would let other programs listen on the port.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.bind(address)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)

@@ -1,7 +1,7 @@
-"""Ports of this host that no service may take over, whatever its records say.
+"""Tracks the ports that host programs listen on, so that no service takes them over.
 
-Connections to a published port never reach the host's own program, so one record from a compromised worker would
-be enough to take over a port, such as that of SSH, on every node.
+Connections to a published port never reach the host's own program, so one record from a compromised
+worker would be enough to take over a port, such as that of SSH, on every node.
 """
 
 from __future__ import annotations
@@ -15,25 +15,31 @@ from swarm.contract import GOSSIP_PORT, MANAGER_PORT
 from swarm.util.ip import IPAddress
 
 INTERVAL: Final = 60.0
-"""Seconds between two looks at the listeners."""
+"""Seconds between scans of the host's listening sockets."""
 POLL: Final = 1.0
-"""The same while a service waits for a port. The kernel does not report that one is free."""
+"""Seconds between scans of listening sockets while a service is waiting for a port.
+
+The kernel sends no notification when a port becomes free.
+"""
 MEMORY: Final = 5.0
-"""Seconds for which a port stays the host's after its program has stopped listening: it may be restarting."""
+"""Seconds for which a port stays reserved after a host program closes it, to allow a restart."""
 SSH_MEMORY: Final = 2 * INTERVAL
-"""The same for port 22, whose loss would lock the administrator out."""
+"""Seconds for which port 22 stays reserved, since losing it would lock the administrator out."""
 
 _LOCALHOST: Final = frozenset(map(ip_address, ("127.0.0.1", "::1")))
 
 _OWN_PORTS: Final = {("tcp", MANAGER_PORT), ("tcp", GOSSIP_PORT), ("udp", GOSSIP_PORT)}
-"""Nodes need these even if nobody listens there yet. VXLAN's socket exists as long as the ingress network."""
+"""The swarm's own ports, which are reserved even before anything listens on them.
+
+The VXLAN port needs no entry, because its socket exists as long as the ingress network.
+"""
 
 
 class HostListeners:
     """The ports that host processes listen on, as (protocol, number).
 
     Attributes:
-        on_loopback: the ports of those that listen on 127.0.0.1 or ::1.
+        on_loopback: the ports that have a listener on 127.0.0.1 or ::1.
     """
 
     def __init__(self) -> None:
@@ -55,7 +61,10 @@ class HostListeners:
         self.on_loopback = {key[:2] for key in self._bound if key[2] in _LOCALHOST}
 
     def has_at(self, protocol: str, number: int, address: IPAddress) -> bool:
-        """Return whether the host needs a port on one address. A socket on ``::`` may accept IPv4 too."""
+        """Return whether the host uses a port on the given address.
+
+        A socket on ``::`` counts for every address, because it may accept IPv4 too.
+        """
         candidates = (address, type(address)(0), ip_address("::"))
         return (protocol, number) in _OWN_PORTS or any(
             (protocol, number, ip) in self._bound for ip in candidates

@@ -4,7 +4,8 @@ Each port is held (:mod:`agent.ports.held_ports`): no other program can use it, 
 another program uses is refused. Connections are sent to the container's outbound interface
 (:mod:`agent.dataplane.host.outbound`), in the IP versions that this interface has.
 
-A port that is restricted to prefixes is published on the host's addresses in them, and follows these addresses.
+A port that is restricted to prefixes is published on the host's addresses in them, and follows
+these addresses.
 """
 
 from __future__ import annotations
@@ -42,22 +43,22 @@ _FORM: Final = re.compile(
     re.ASCII,
 )
 _ATTEMPTS: Final = 16
-"""To find a number that is free in IPv4 and IPv6."""
+"""Maximum number of attempts to find a port that is free in both IPv4 and IPv6."""
 
 log = structlog.get_logger(component="balancer")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostPort:
-    """A published port.
+    """A mapping from a port of this host to a port of a container.
 
     Attributes:
         protocol: ``tcp``, ``udp`` or ``sctp``.
-        published: on the host; 0 for any free port.
-        target: in the container.
-        address: the only address of the host on which it is published; ``0.0.0.0`` or ``::`` for all
-            addresses of one IP version; None for all addresses.
-        prefixes: in place of ``address``: it is published on whatever addresses the host has in them.
+        published: the host's port, or 0 for any free port.
+        target: the container's port.
+        address: the host address to publish on. ``0.0.0.0`` and ``::`` mean all addresses of one IP
+            version, and None means all addresses.
+        prefixes: an alternative to ``address`` that selects all host addresses in these ranges.
     """
 
     protocol: str
@@ -83,7 +84,7 @@ class HostPort:
         In place of the address, there may be prefixes with their lengths, separated by commas.
 
         Raises:
-            InvalidArgumentError: it has another form, or a port is beyond 65535.
+            InvalidArgumentError: the text is malformed, or a port is out of range.
         """
         match = _FORM.fullmatch(text)
         if match is None or int(match["published"]) > 65535 or not 0 < int(match["target"]) < 65536:
@@ -108,7 +109,7 @@ class HostPort:
 
     @property
     def versions(self) -> tuple[int, ...]:
-        """The IP versions in which it can be published."""
+        """The IP versions in which the port can be published."""
         return tuple(sorted({prefix.version for prefix in self._scope}))
 
     @property
@@ -121,11 +122,11 @@ class HostPort:
 
     @property
     def bound(self) -> IPAddress | None:
-        """The only address of the host on which it is published."""
+        """The specific host address that the port is bound to, or None if there is none."""
         return None if self.address is None or self.address.is_unspecified else self.address
 
     def conflicts(self, other: HostPort) -> bool:
-        """Return whether only one of them can be published."""
+        """Return whether both mappings need the same port on a common host address."""
         return (self.protocol, self.published) == (other.protocol, other.published) and any(
             one.overlaps(two)
             for one in self._scope
@@ -135,9 +136,11 @@ class HostPort:
 
 @dataclass(slots=True)
 class _Container:
-    """The published ports of a container, the keys of their backends, their IP versions on loopback, and their sockets.
+    """A container's published ports and the resources that they use.
 
-    ``followed`` has the socket of each address on which a port with prefixes is published now, by its backend's key.
+    ``backends`` has their keys in the balancer, and ``loopback`` the IP versions in which they are
+    published on a loopback address. For ports that are restricted to prefixes, ``followed`` has the
+    socket on each matching host address, by backend key.
     """
 
     addresses: Sequence[IPAddress] = ()
@@ -159,7 +162,7 @@ class HostPorts:
         balancer.host_addresses.watch(self._follow_all)
 
     async def run(self) -> None:
-        """Serve until cancelled; the sockets and the nftables rules stay."""
+        """Repair port settings until cancelled. Sockets and nftables rules remain afterwards."""
         self._dataplane.watch(self._repair)
         try:
             await asyncio.get_running_loop().create_future()
@@ -167,7 +170,7 @@ class HostPorts:
             self._containers.clear()
 
     def _repair(self, place: Place) -> None:
-        """Configure the outbound interfaces again, which the data plane may have had to recreate."""
+        """Re-enable loopback access on outbound interfaces, which may have been recreated."""
         for key, container in self._containers.items() if place is HOST else ():
             for version in container.loopback:
                 with suppress(HostError):  # the container has ended
@@ -182,7 +185,7 @@ class HostPorts:
         self._held.park()
 
     def _follow(self, key: str, container: _Container) -> None:
-        """Publish the ports that have prefixes on exactly the addresses that the host has in them now.
+        """Publish a container's prefix-restricted ports on the host's matching addresses.
 
         Raises:
             ConflictError, HostError: one address cannot be used; the others are published.
@@ -237,15 +240,15 @@ class HostPorts:
         """Publish all ports of a container, or none, and return them with their final numbers.
 
         Args:
-            key: the endpoint with the outbound interface; its former ports are withdrawn.
-            ports: to be published.
-            addresses: of the outbound interface, one for each IP version.
-            reserve: keep other programs from using the ports. Engines such as Podman do that themselves.
+            key: the endpoint with the outbound interface. Its previous ports are withdrawn.
+            ports: the ports to publish.
+            addresses: the outbound interface's addresses, one for each IP version.
+            reserve: whether to bind the ports. Engines such as Podman do that themselves.
 
         Raises:
             ConflictError: a port is in use on this host.
-            InvalidArgumentError: there are too many, or one has an address that is not this host's or
-                whose IP version the container does not have.
+            InvalidArgumentError: there are too many ports, or a port's address does not belong to
+                this host or is in an IP version that the container lacks.
             HostError: the host cannot reserve a port.
         """
         if len(ports) > MAX_PORTS:
@@ -263,7 +266,7 @@ class HostPorts:
                 port = self._reserve(wanted, targets, container.sockets) if reserve else wanted
                 container.ports.append(port)
                 for ip in targets:
-                    # "All addresses" does not include the loopback address, which needs a frontend of its own.
+                    # "All addresses" excludes the loopback address, which needs its own frontend.
                     for host in (port.bound,) if port.bound else (None, _LOOPBACK[ip.version]):
                         frontend = PublishedPort(ip.version, port.protocol, port.published, host)
                         backend = Backend(frontend=frontend, target=PortTarget(ip, port.target))
@@ -295,7 +298,7 @@ class HostPorts:
         self._held.park()
 
     def _check(self, port: HostPort, targets: Sequence[IPAddress]) -> None:
-        """Reject a port that the container cannot have, or that is published here already."""
+        """Reject a port that is already published, or needs IPv6 that the container lacks."""
         if not targets or (port.prefixes and len(targets) < len(port.versions)):
             raise InvalidArgumentError(
                 f"{port.address or port}: the container has no outbound IPv6; its first network that is not"
@@ -310,7 +313,7 @@ class HostPorts:
             )
 
     def _with_number(self, port: HostPort, targets: Sequence[IPAddress]) -> HostPort:
-        """Return a port with prefixes, with a number that is free on all addresses if it has none."""
+        """Choose a number that is free on all host addresses, unless the port already has one."""
         for _ in range(0 if port.published else _ATTEMPTS):
             with ExitStack() as sockets:
                 chosen = self._reserve(port, targets, sockets)
@@ -323,7 +326,7 @@ class HostPorts:
     def _reserve(
         self, port: HostPort, targets: Sequence[IPAddress], sockets: ExitStack
     ) -> HostPort:
-        """Reserve a port in the IP versions of the targets, and return it with its final number."""
+        """Reserve a port in the targets' IP versions, and return it with its final number."""
         for _ in range(_ATTEMPTS):
             reserved = port
             with ExitStack() as attempt:
@@ -361,7 +364,7 @@ class HostPorts:
 
 
 def _enable_loopback(dataplane: Dataplane, key: str, version: int) -> None:
-    """Let a container's outbound interface receive connections from loopback addresses of the host."""
+    """Let a container's outbound interface accept connections from the host's loopback."""
     interface = names.outbound_name(key)
     if version == 4:
         path = f"net/ipv4/conf/{interface}/route_localnet"

@@ -1,10 +1,11 @@
 """Lets IPv6 clients reach published ports whose tasks have no IPv6 address.
 
-The kernel cannot translate between the IP versions, so the agent accepts these connections and relays them to
-127.0.0.1. Unlike all other traffic, they hide the client's address and end with the agent.
+The kernel cannot translate between the IP versions, so the agent accepts these connections and
+relays them to 127.0.0.1. Unlike all other traffic, they hide the client's address and end with the
+agent.
 
-A port that is restricted to some addresses may be closed on 127.0.0.1. It is relayed from each of these addresses to
-:data:`~agent.ports.mesh_rules.RELAY_TARGET`.
+A port that is restricted to some addresses may be closed on 127.0.0.1. It is relayed from each of
+these addresses to :data:`~agent.ports.mesh_rules.RELAY_TARGET`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from agent.processes import readable
 from swarm.util.ip import IPAddress
 
 MAX_FLOWS: Final = 4096
-"""TCP connections and UDP clients at one time, of all ports. Further ones are dropped."""
+"""Maximum number of concurrently relayed TCP connections and UDP clients, across all ports."""
 
 UDP_TIMEOUT: Final = 30.0
 """Seconds without a reply after which a UDP client is forgotten."""
@@ -48,9 +49,10 @@ class _Route(NamedTuple):
 
 
 class Ipv6Relay:
-    """Relays ports (protocol, number) from an IPv6 address of this host, or from all with ``::``.
+    """A userspace proxy that forwards IPv6 clients to published ports over IPv4.
 
-    ``held`` returns the socket that holds a port (protocol, address, number), if there is one.
+    It listens on ``address``, which may be ``::``. ``held(protocol, address, number)`` returns the
+    socket that reserves a port, if there is one.
     """
 
     def __init__(
@@ -65,11 +67,11 @@ class Ipv6Relay:
 
     @property
     def inodes(self) -> set[str]:
-        """Those of the listening sockets, which are not programs of the host."""
+        """The inode numbers of the relay's sockets, to distinguish them from host programs."""
         return {inode for inode, _ in self._ports.values()}
 
     async def release(self, ports: Collection[Port]) -> None:
-        """Close the sockets of some ports until the next :meth:`set_ports`."""
+        """Stop listening on the given ports until the next :meth:`set_ports`."""
         await self._close([route for route in self._ports if route[:2] in ports])
 
     async def _close(self, routes: Collection[_Route]) -> None:
@@ -79,7 +81,7 @@ class Ipv6Relay:
             await asyncio.wait(tasks)
 
     async def run(self) -> None:
-        """Serve until cancelled."""
+        """Relay connections until cancelled."""
         try:
             async with asyncio.TaskGroup() as self._group:
                 await asyncio.get_running_loop().create_future()
@@ -90,7 +92,10 @@ class Ipv6Relay:
     async def set_ports(
         self, ports: Collection[Port], restricted: Collection[tuple[str, int, IPAddress]] = ()
     ) -> None:
-        """Listen on exactly these ports, some on single addresses. Accepted TCP connections continue."""
+        """Replace the set of relayed ports, without closing established TCP connections.
+
+        Each port in ``restricted`` is relayed from a single host address.
+        """
         routes = {_Route(*port, self._address, str(LOOPBACK[4])) for port in ports}
         routes.update(_Route(*each[:2], str(each[2]), str(RELAY_TARGET)) for each in restricted)
         await self._close(self._ports.keys() - routes)
@@ -171,7 +176,7 @@ class Ipv6Relay:
                     while True:
                         async with asyncio.timeout(UDP_TIMEOUT):
                             await readable(clients[key].fileno())
-                        # From the address that the client wrote to.
+                        # Reply from the address to which the client sent its datagram.
                         listener.sendmsg([clients[key].recv(_CHUNK)], arrival, 0, client)  # type: ignore[arg-type]
             finally:
                 del clients[key]
@@ -195,7 +200,7 @@ def _prepared(sock: socket.socket) -> socket.socket:
 
 
 def _discard_datagrams(sock: socket.socket) -> None:
-    """Drop what has arrived while the port was only held, possibly unfiltered."""
+    """Discard datagrams that arrived before relaying began, possibly without an allowlist."""
     with contextlib.suppress(BlockingIOError):
         for _ in range(_CHUNK):  # more than a receive buffer has room for
             sock.recv(1)

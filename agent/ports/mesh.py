@@ -1,8 +1,8 @@
 """The routing mesh: ports of services that are published on every node ("ingress" in Docker).
 
-Every node with an address on the ingress network takes part, whether it runs tasks or not. Nodes that run
-this agent recognize each other by a peer record on that network: it has the node's ingress address, and
-the MAC of its VXLAN device there.
+Every node with an address on the ingress network takes part, whether it runs tasks or not. Nodes
+that run this agent recognize each other by a peer record on that network: it has the node's ingress
+address, and the MAC of its VXLAN device there.
 """
 
 from __future__ import annotations
@@ -51,14 +51,14 @@ log = structlog.get_logger(component="mesh")
 
 @dataclass(slots=True, kw_only=True)
 class _Ingress:
-    """The ingress network.
+    """This node's state on the ingress network.
 
     Attributes:
-        addresses: of this node, IPv4 first.
-        endpoints: its tasks and nodes.
-        published: the backends that the balancer has, by key.
-        connected: the network for which the data plane has the link to the host.
-        nodes: the other nodes that the router knows.
+        addresses: this node's ingress addresses, IPv4 first.
+        endpoints: the network's tasks and nodes.
+        published: the backends that were passed to the balancer, by key.
+        connected: the version of the network for which the host is linked to the router.
+        nodes: the other nodes that are configured in the router.
         earlier: connections that began under an earlier release.
     """
 
@@ -83,7 +83,7 @@ class _Ingress:
 
     @property
     def devices(self) -> dict[int, str]:
-        """The VXLAN device of each subnet that has its own, by the subnet's position."""
+        """The names of the VXLAN devices, by the index of their subnet."""
         return {
             position: names.vxlan_name(subnet.vni)
             for position, subnet in enumerate(self.network.subnets)
@@ -95,7 +95,7 @@ class _Ingress:
         return [subnet.cidr for subnet in self.network.subnets]
 
     def other_nodes(self, peers: Iterable[RemoteEndpoint]) -> Iterator[MeshNode]:
-        """Yield the other nodes that run this agent."""
+        """Yield the peers that are Overswarm nodes, as opposed to tasks or Docker engines."""
         for peer in peers:
             subnet = self.network.subnet_of(peer.ip)
             if subnet is None or peer.mac != names.vxlan_mac(
@@ -121,7 +121,7 @@ class RoutingMesh:
         vtep: this node's tunnel address.
         taken: returns whether a port (protocol, number) is published on this host only.
         held: binds the ports.
-        clients: knows the services' ports, and filters their clients.
+        clients: provides the services' ports, and enforces their allowlists.
     """
 
     def __init__(
@@ -144,20 +144,23 @@ class RoutingMesh:
         self._ingress: _Ingress | None = None
         self.updates = RetryLoop("published ports", "mesh.failed", RETRY_DELAY)
         self._lock = asyncio.Lock()  # held while the kernel is changed
-        # Where nodes use IPv4, published ports are not opened to IPv6 clients unless the ingress network has IPv6.
+        # On an IPv4 underlay, outside IPv6 clients are served only by an ingress network with IPv6.
         self._relay = Ipv6Relay("::" if vtep.version == 6 else "::1", self._claims.socket_at)
 
     def join(
         self, endpoints: EndpointTable, addresses: Sequence[IPv4Interface | IPv6Interface]
     ) -> None:
-        """Take part in the ingress network, whose router exists, with this node's addresses, IPv4 first."""
+        """Join the ingress network, whose router must already exist.
+
+        ``addresses`` are this node's addresses on that network, IPv4 first.
+        """
         self._ingress = _Ingress(addresses=tuple(addresses), endpoints=endpoints)
         endpoints.watch(lambda *_: self.updates.set())
         endpoints.watch_peers(lambda _: self.updates.set())
         self.updates.set()
 
     async def leave(self) -> None:
-        """Remove the services' ports from this host: it is no longer on the ingress network."""
+        """Leave the ingress network, and remove the services' ports from this host."""
         async with self._lock:
             ingress, self._ingress = self._ingress, None
             if ingress is None:
@@ -169,7 +172,7 @@ class RoutingMesh:
         log.info("mesh.left", network=ingress.network.id)
 
     def peer_record(self) -> tuple[str, str, bytes] | None:
-        """Return network id, key and value of the peer record by which others recognize this node."""
+        """Return the network ID, key and value of this node's gossip record in the mesh."""
         ingress = self._ingress
         if ingress is None:
             return None
@@ -194,7 +197,7 @@ class RoutingMesh:
             )
 
     async def run(self) -> None:
-        """Write changes into the kernel until cancelled; tables and links stay."""
+        """Write changes to the kernel until cancelled. Tables and links remain afterwards."""
         self._balancer.host_addresses.watch(self.updates.set)
         self._clients.watch(self.updates.set)
         async with asyncio.TaskGroup() as group:
@@ -203,7 +206,7 @@ class RoutingMesh:
             await self.updates.run(self.update)
 
     async def _wait_for_ports(self) -> None:
-        """Take over the ports that other programs give up."""
+        """Poll the wanted ports that other programs use, and claim them when they become free."""
         is_waiting = self._claims.is_waiting
         while await is_waiting.until(lambda: is_waiting.value):
             await next_poll(POLL)
@@ -221,7 +224,7 @@ class RoutingMesh:
         return self._claims.update(others, asyncio.get_running_loop().time())
 
     async def update(self) -> float:
-        """Catch up with the endpoints now; return the seconds until the next regular update."""
+        """Update the routing mesh now, and return the seconds until the next periodic update."""
         try:
             async with self._lock:
                 if self._ingress is not None:
@@ -319,7 +322,7 @@ class RoutingMesh:
             in_use = isinstance(port, PublishedPort) and (
                 port.address is not None or (port.protocol, port.number) in ignored
             )
-            # The host's own program must not be refused.
+            # A lingering port would reject connections that are meant for the host's own program.
             self._balancer.remove_backend(HOST, key, linger=0.0 if in_use else LINGER)
             self._balancer.remove_backend(router, key)
         for key, backend in backends.items():
@@ -363,7 +366,7 @@ class RoutingMesh:
         await self._dataplane.tables(TableKeeper.remove, HOST, mesh_rules.TABLE)
 
     async def destroy(self) -> None:
-        """Remove everything from the host, because this node leaves the cluster."""
+        """Remove the routing mesh from the host when this node leaves the cluster."""
         async with self._lock:
             self._ingress = None
             self._balancer.stop_ports()

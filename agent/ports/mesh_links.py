@@ -1,4 +1,4 @@
-"""The routing mesh's link and routes as kernel objects, on the host and in the ingress router. Pure.
+"""Describes the routing mesh's veth pair and routes. This module does no I/O.
 
 A veth pair connects the host with the router of the ingress network. The host has no route to that
 network, which therefore never hides a network of the site. Its only route leads to the mesh's
@@ -35,13 +35,13 @@ _HOST: Final = {4: ip_interface((HOST_ADDRESSES[4], 30)), 6: ip_interface("fe80:
 _ROUTER: Final = {4: ip_interface("169.254.6.6/30"), 6: ip_interface("fe80::6:6/64")}
 _DEFAULT: Final = {4: ip_network("0.0.0.0/0"), 6: ip_network("::/0")}
 _NEXT_HOP: Final = {4: ip_address("169.254.6.1"), 6: ip_address("fe80::6:1")}
-"""Gateway of replies; its MAC is replaced by that of the right node when they leave."""
+"""Placeholder gateway for replies. The egress hook replaces its MAC with the entry node's."""
 _PLACEHOLDER_MAC: Final = "02:00:00:00:00:01"
 _NODE_HOPS: Final = ip_network("fe80::6:0:0/96")
-"""Without the egress hook: an IPv6 gateway for each node, by its number."""
+"""Range of per-node IPv6 gateway addresses, for kernels without the nftables egress hook."""
 
 _REPLY_TABLE: Final = 100
-"""Routing table for replies through the first subnet's device; those of the others follow it."""
+"""Number of the routing table for replies on the first subnet. Later subnets count up from it."""
 _REPLY_PRIORITY: Final = 99
 _SYSCTLS: Final = {
     "forwarding": "1",
@@ -53,7 +53,10 @@ _route = partial(Route, kind="unicast", protocol=MESH_PROTOCOL)
 
 
 def host_end(subnets: Collection[IPNetwork], mtu: int, router: str) -> Iterator[KernelObject]:
-    """Yield what the host needs for an ingress network; ``router`` is the path of its router's namespace."""
+    """Yield the host's link, addresses, routes and sysctls for the routing mesh.
+
+    ``router`` is the path of the ingress router's network namespace.
+    """
     device = MESH_DEVICE
     yield MeshLink(ifname=device, mtu=mtu, netns=router)
     for name, value in _SYSCTLS.items():
@@ -61,7 +64,8 @@ def host_end(subnets: Collection[IPNetwork], mtu: int, router: str) -> Iterator[
     for version in sorted({subnet.version for subnet in subnets}):
         yield Address(ifname=device, address=_HOST[version])
         to_mesh = route_to_router(host_network(MESH_ADDRESSES[version]), RT_TABLE_LOCAL)
-        # Release 0.3.0 leaves a route with this protocol alone, so connections survive a downgrade.
+        # Compatibility with 0.3 and earlier: they keep a route with this protocol, so connections
+        # survive a downgrade.
         yield replace(to_mesh, protocol=ROUTE_PROTOCOL)
         if version == 6:  # for clients on ::1
             yield Address(
@@ -72,7 +76,7 @@ def host_end(subnets: Collection[IPNetwork], mtu: int, router: str) -> Iterator[
 
 
 def route_to_router(target: IPNetwork, table: int) -> Route:
-    """Return a route of the host through the link."""
+    """Return a route from the host to ``target`` through the ingress router."""
     return _route(target=target, via=_ROUTER[target.version].ip, ifname=MESH_DEVICE, table=table)
 
 
@@ -82,14 +86,14 @@ def router_end(
     versions: Collection[int],
     nodes: Collection[MeshNode] | None,
 ) -> Iterator[KernelObject]:
-    """Yield what the router needs.
+    """Yield the ingress router's link to the host, and its routes for replies.
 
     Args:
         devices: the VXLAN devices, by the position of their subnet.
-        mtu: of the link, bytes.
+        mtu: the link's MTU in bytes.
         versions: IP versions of the ingress network.
-        nodes: the other nodes, each of which gets its own rule and route for replies. None if the kernel has the
-            egress hook, with which one for each device is enough.
+        nodes: the other nodes, each of which gets its own rule and route for replies. None if the
+            kernel has the egress hook, which needs only one route per device.
     """
     yield MeshLink(ifname=MESH_PEER, mtu=mtu)
     for version in versions:
@@ -109,6 +113,7 @@ def router_end(
 
 
 def _steer(hop: IPAddress, device: str, table: int, mark: int, mask: int) -> Iterator[KernelObject]:
+    """Yield a routing rule and a route that send marked packets to ``hop``."""
     yield _route(target=_DEFAULT[hop.version], via=hop, ifname=device, table=table)
     yield RoutingRule(
         rule=Rule(version=hop.version, table=table, priority=_REPLY_PRIORITY, mark=mark, mask=mask)

@@ -1,4 +1,4 @@
-"""The nftables tables ``overswarm-mesh`` in the router of the ingress network, and on the host. Pure.
+"""Builds the routing mesh's nftables tables and backends. This module does no I/O.
 
 A client connects to a published port on any node. The host translates only the address, to that of
 the mesh, so its firewall sees the published port. The router then sends the packets to a backend on
@@ -11,18 +11,20 @@ any node, with the client's own address. The replies have to return through the 
 3. Before they leave, their destination MAC is set to that of the node. That needs the egress hook of Linux 5.16;
    with an older kernel, each node has a route of its own instead.
 
-A client may use one source port for connections through two nodes. These are kept apart by a conntrack
-zone for each node.
+A client may use one source port for connections through two nodes. These are kept apart by a
+conntrack zone for each node.
 
-A task on a Docker engine would send its replies elsewhere. Connections to it therefore have this node's
-ingress address as their source. In the other direction, engines send connections to the published port
-of our tasks, which is translated to the target port.
+A task on a Docker engine would send its replies elsewhere. Connections to it therefore have this
+node's ingress address as their source. In the other direction, engines send connections to the
+published port of our tasks, which is translated to the target port.
 
-New connections reach only the published ports of tasks. None lead from the overlay to the host, so nobody gets past
-its firewall. A port that is restricted to some addresses of the nodes is also closed to other tasks on the ingress network.
+New connections reach only the published ports of tasks. None lead from the overlay to the host, so
+nobody gets past its firewall. A port that is restricted to some addresses of the nodes is also
+closed to other tasks on the ingress network.
 
-The number of a node is the end of its IPv4 ingress address, with the position of its subnet if the ingress
-network has several. Each subnet has a VXLAN device, and replies leave through that of the node's subnet.
+The number of a node is the end of its IPv4 ingress address, with the position of its subnet if the
+ingress network has several. Each subnet has a VXLAN device, and replies leave through that of the
+node's subnet.
 
 Source: libnetwork ``service_linux.go`` (for engines).
 """
@@ -47,24 +49,24 @@ from swarm.util.ip import IPAddress, IPInterface, IPNetwork
 TABLE: Final = f"inet {MESH_MARK_TABLE}"
 
 NODE_MARK: Final = 0x10000
-"""This bit of a packet mark means that the others are the number of a node."""
+"""Flag bit in a packet mark, set when the remaining bits identify a node."""
 SUBNET_MASK: Final = 0xFF000000
-"""The bits of a node's number with the position of its subnet."""
+"""Mask for the bits of a node number that hold the index of the node's ingress subnet."""
 
 HOST_ADDRESSES: Final = {4: ip_address("169.254.6.5"), 6: ip_address("fd6f:7673:7761:726e::5")}
-"""What tasks see instead of a client's address if replies could not return to it, such as 127.0.0.1."""
+"""Source NAT addresses for clients that replies could not reach, such as 127.0.0.1."""
 LOOPBACK: Final = {4: ip_address("127.0.0.1"), 6: ip_address("::1")}
 RELAY_TARGET: Final = ip_address("127.0.6.5")
-"""Where a restricted port is published for the IPv6 relay. Only the host's own processes get there."""
+"""Loopback address through which the IPv6 relay reaches address-restricted ports."""
 
 Prefixes = tuple[IPNetwork, ...]
 Restrictions = dict[tuple[str, str, int], Prefixes]
-"""The prefixes of restricted ports, by service id, protocol and number."""
+"""The host address ranges to which ports are restricted, by service ID, protocol and number."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeshNode:
-    """Another node that runs this agent.
+    """Another Overswarm node in the routing mesh.
 
     Attributes:
         vtep: its tunnel address.
@@ -82,14 +84,17 @@ class MeshNode:
 
 
 def node_number(address: IPAddress, position: int) -> int:
-    """Return the number of the node with an ingress address in the subnet at a position."""
+    """Return the number that identifies a node in packet marks.
+
+    It combines the index of the node's ingress subnet with the low 16 bits of its address there.
+    """
     return position << 24 | int(address) & 0xFFFF
 
 
 def router_table(
     subnets: Collection[IPNetwork], addresses: Collection[IPAddress], *, egress_hook: bool = True
 ) -> Table:
-    """Return the router's table, given this node's ingress address in each IP version."""
+    """Return the ingress router's nftables table, given this node's ingress addresses."""
     sets = {"nodes": "ether_addr : mark", "zones": "typeof ether saddr : ct zone"}
     for version in (4, 6):
         address = f"ipv{version}_addr"
@@ -144,7 +149,7 @@ def router_table(
         "forward": Chain("forward priority 10"),
         "no-backend": Chain(),
         "out-errors": Chain("output priority -150", type="route"),
-        # Even without rules it lets the kernel change a source port that two zones use.
+        # Even when empty, this chain lets the kernel change a source port that two zones use.
         "out-source": Chain("postrouting priority 100", type="nat"),
     }
     if not egress_hook:
@@ -153,7 +158,10 @@ def router_table(
 
 
 def egress_table(devices: Collection[str]) -> Table:
-    """Return the table that addresses replies to their node; no ``devices`` if the kernel has no egress hook."""
+    """Return the nftables table that sends replies back to the node that the client used.
+
+    ``devices`` must be empty if the kernel has no egress hook.
+    """
     rule = f"meta mark != 0 ether daddr set meta mark map @macs {CLEAR_MARK}"
     return Table(
         name=f"netdev {MESH_MARK_TABLE}",
@@ -164,7 +172,7 @@ def egress_table(devices: Collection[str]) -> Table:
 
 
 def host_table(subnets: Collection[IPNetwork]) -> Table:
-    """Return the host's table, for clients to whose address the router could not reply."""
+    """Return the host's nftables table, which masquerades clients that replies cannot reach."""
     rules = [f'oifname != "{MESH_DEVICE}" accept']
     for version in sorted({subnet.version for subnet in subnets}):
         ip, loopback = ("ip", "127.0.0.0/8") if version == 4 else ("ip6", "::1")
@@ -179,7 +187,7 @@ def host_table(subnets: Collection[IPNetwork]) -> Table:
 
 
 def own_elements(addresses: Mapping[IPAddress, Iterable[IPInterface]]) -> Elements:
-    """Return the elements for all addresses of this node's tasks, by their ingress address."""
+    """Return set elements that pair each local task's ingress address with its other addresses."""
     elements: dict[str, dict[str, str]] = {"own4": {}, "own6": {}}
     for task, interfaces in addresses.items():
         for own in interfaces:
@@ -195,10 +203,10 @@ def _one_of(values: Sequence[str]) -> str:
 
 
 def node_elements(nodes: Collection[MeshNode]) -> Elements:
-    """Return the elements for our other nodes.
+    """Return the nftables map elements that give each other node a mark and a conntrack zone.
 
-    A zone has 16 bits. Nodes of two subnets may share one, which only matters to a client that uses one source port
-    for connections through both.
+    A zone has 16 bits. Nodes of two subnets may share one, which only matters to a client that uses
+    one source port for connections through both.
     """
     return {
         "nodes": {mac: f"{NODE_MARK | each.number}" for each in nodes for mac in each.macs},
@@ -215,9 +223,10 @@ def task_elements(
     engines: Container[IPAddress],
     ports_with_allowlist: Container[tuple[str, str, int]] = (),
 ) -> Elements:
-    """Return the elements for all tasks; ``engines`` has the addresses of those on Docker engines.
+    """Return the nftables set elements for the tasks on the ingress network.
 
-    Other tasks must not get around the allowlists of the ports ``ports_with_allowlist``.
+    ``engines`` contains the addresses of tasks on Docker engines. Ports with an allowlist are
+    closed to other tasks, which could otherwise bypass it.
     """
     found: dict[str, dict[str, str]] = {
         f"{name}{version}": {}
@@ -253,20 +262,21 @@ def port_backends(
 ) -> dict[str, Backend]:
     """Return the backends of published ports on this host.
 
-    A task on a Docker engine receives connections at the published port, and ours at the target port.
+    A task on a Docker engine receives connections at the published port, and ours at the target
+    port.
 
     Args:
-        tasks: by key.
+        tasks: the tasks' ingress endpoints, by key.
         reachable: the addresses of tasks on other nodes to which the data plane has a route.
-        engines: those of them that are on Docker engines.
+        engines: the addresses of tasks on Docker engines.
         taken: returns whether a port (protocol, number) of this host has another use.
         taken_on_loopback: ports that have another use on 127.0.0.1 or ::1 only.
-        addresses: returns where a restricted port (protocol, number, prefixes) can be published on this host.
+        addresses: returns the usable host addresses for a protocol, port number and prefixes.
     """
     found: dict[str, Backend] = {}
     restricted = restricted_ports(tasks.values())
-    # The router cannot tell at which address a client arrived. So while one service hands a port
-    # over to another, a service that restricts the port has it alone.
+    # The router does not see which host address a client used. While a port moves between two
+    # services, the service that restricts its addresses therefore gets all connections.
     serving = restricted_ports(task for task in tasks.values() if not task.record.service_disabled)
     owners = {(protocol, number): service for service, protocol, number in sorted(serving)}
     for key, task in tasks.items():
@@ -278,7 +288,7 @@ def port_backends(
             number = each.published_port
             if not number or not port or (not prefixes and taken(protocol, number)):
                 continue
-            # "All addresses" does not include the loopback address, which needs a frontend of its own.
+            # "All addresses" excludes the loopback address, which needs its own frontend.
             loopback = () if (protocol, number) in taken_on_loopback else (LOOPBACK[ip.version],)
             hosts: Sequence[IPAddress | None] = (None, *loopback)
             if prefixes:
@@ -298,7 +308,7 @@ def port_backends(
 
 
 def stages(backend: Backend) -> tuple[Backend, Backend]:
-    """Split a backend of a published port into the host's translation and the router's."""
+    """Split a published port's backend into two NAT steps: host to router, and router to task."""
     port = backend.frontend
     if not isinstance(port, PublishedPort):
         raise InvariantError(f"{port} is not a published port")
@@ -310,7 +320,7 @@ def stages(backend: Backend) -> tuple[Backend, Backend]:
 
 
 def restricted_ports(tasks: Iterable[Endpoint]) -> Restrictions:
-    """Return the ports that any task restricts, with the prefixes of all tasks."""
+    """Return the ports that are limited to certain host addresses, merging all tasks' ranges."""
     found: dict[tuple[str, str, int], dict[IPNetwork, None]] = {}
     for task in tasks:
         for group in task.record.restricted_ports:
@@ -320,7 +330,10 @@ def restricted_ports(tasks: Iterable[Endpoint]) -> Restrictions:
 
 
 def _ports_of(task: Endpoint, restricted: Restrictions) -> Iterator[tuple[PortConfig, Prefixes]]:
-    """Yield a task's ports with their prefixes. During an update, one restricted task restricts the port for all."""
+    """Yield a task's published ports, each with the host address ranges that it is limited to.
+
+    During a rolling update, one task's restriction applies to the service's unrestricted tasks too.
+    """
     for port in task.record.ingress_ports:
         yield port, restricted.get(_key(task, port), ()) if restricted else ()
     for group in task.record.restricted_ports:
@@ -342,7 +355,10 @@ def relayed_ports(
     restricted: Restrictions,
     addresses: Callable[[str, int, Prefixes], Sequence[IPAddress]],
 ) -> tuple[set[tuple[str, int]], set[tuple[str, int, IPAddress]]]:
-    """Return the ports that have backends only in IPv4: those on all addresses, and restricted ones by address."""
+    """Return the ports that need the IPv6 relay, because they have only IPv4 backends.
+
+    The first set has the unrestricted ports. The second has restricted ports with their addresses.
+    """
     frontends = {each.frontend for each in backends}
 
     def has(protocol: str, number: int, address: IPAddress | None, version: int) -> bool:
