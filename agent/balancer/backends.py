@@ -202,7 +202,8 @@ class BackendTable:
 
     def expire(self, now: float) -> None:
         """Remove services that have had no backend for :data:`LINGER` seconds."""
-        for frontend in [each for each, expiry in self._expiry.items() if expiry <= now]:
+        expired = [frontend for frontend, expiry in self._expiry.items() if expiry <= now]
+        for frontend in expired:
             self._remove_service(frontend)
 
     def next_expiry(self) -> float | None:
@@ -220,15 +221,17 @@ class BackendTable:
             return None
         tiers: dict[Target, int] = {}
         weights: Counter[Target] = Counter()
-        for each in backends.values():
-            if each.serving:
-                tiers[each.target] = min(each.tier, tiers.get(each.target, each.tier))
-                weights[each.target] = max(weights[each.target], min(each.weight, MAX_WEIGHT))
+        for backend in backends.values():
+            if backend.serving:
+                tiers[backend.target] = min(backend.tier, tiers.get(backend.target, backend.tier))
+                weights[backend.target] = max(
+                    weights[backend.target], min(backend.weight, MAX_WEIGHT)
+                )
         lowest = min(tiers.values(), default=None)
         for target, tier in tiers.items():
             if tier != lowest:
                 del weights[target]
-        if weights and any(each.sticky for each in backends.values()):
+        if weights and any(backend.sticky for backend in backends.values()):
             return Slots(sticky_slots(weights), sticky=True)
         slots = self._slots[frontend] = _update_slots(self._slots.get(frontend, []), weights)
         return Slots(tuple(slots[:MAX_SLOTS]))
@@ -239,19 +242,25 @@ def _update_slots(slots: list[Target], weights: Counter[Target]) -> list[Target]
     missing = weights.copy()
     updated: list[Target | None] = []
     for target in slots:
-        kept = missing[target] > 0
-        missing[target] -= kept
-        updated.append(target if kept else None)
+        if missing[target] > 0:
+            missing[target] -= 1
+            updated.append(target)
+        else:
+            updated.append(None)
+    # New targets fill the gaps first. Entries from the end of the list fill any that remain.
     added = list(missing.elements())
-    result = [added.pop() if target is None and added else target for target in updated] + added
-    free = [number for number, target in enumerate(result) if target is None]
+    for position, occupant in enumerate(updated):
+        if occupant is None and added:
+            updated[position] = added.pop()
+    updated.extend(added)
+    free = [number for number, target in enumerate(updated) if target is None]
     while free:
-        last = result.pop()
+        last = updated.pop()
         if last is None:
             free.pop()
         else:
-            result[free.pop(0)] = last
-    return [target for target in result if target is not None]
+            updated[free.pop(0)] = last
+    return [target for target in updated if target is not None]
 
 
 def sticky_slots(weights: Counter[Target]) -> tuple[Target, ...]:
@@ -261,10 +270,10 @@ def sticky_slots(weights: Counter[Target]) -> tuple[Target, ...]:
     number of buckets that it claims per turn.
     """
     slots: list[Target | None] = [None] * BUCKETS
-    orders = [
-        (target, weight, iter(_slot_order(str(target))))
-        for target, weight in sorted(weights.items(), key=lambda item: str(item[0]))
-    ]
+    orders = []
+    for target in sorted(weights, key=str):
+        preferences = iter(_slot_order(str(target)))
+        orders.append((target, weights[target], preferences))
     free = BUCKETS
     while free:
         for target, weight, order in orders:

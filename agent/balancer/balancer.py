@@ -132,7 +132,8 @@ class Balancer:
         ``vips`` are the virtual addresses for which the router already accepts packets.
         """
         network = self._edit(place)
-        network.ready, network.routed = True, set(vips)
+        network.ready = True
+        network.routed = set(vips)
         network.rewrite()
 
     def remove_network(self, network_id: str) -> None:
@@ -161,7 +162,9 @@ class Balancer:
 
     def has_backends(self, place: RouterOrHost, frontend: Frontend) -> bool:
         network = self._networks.get(place)
-        slots = None if network is None else network.backends.slots(frontend)
+        if network is None:
+            return False
+        slots = network.backends.slots(frontend)
         return slots is not None and bool(slots.targets)
 
     def serves_port(self, version: int, protocol: str, number: int) -> bool:
@@ -191,8 +194,9 @@ class Balancer:
         scopes = [scope for scope in self._networks if not isinstance(scope, str)]
         if place not in {_place(scope) for scope in scopes}:
             return
-        before, self._repairs = self._repairs, self._dataplane.table_repairs["balancer"]
-        if before != self._repairs:
+        repairs = self._dataplane.table_repairs["balancer"]
+        if repairs != self._repairs:
+            self._repairs = repairs
             # UDP flows that began while the rules were missing would never be translated.
             for ports in map(self._edit, scopes):
                 ports.backends.changed.update(ports.serving)
@@ -209,7 +213,8 @@ class Balancer:
         # The host's table normally comes first, to close a port before the mesh gives it to another
         # service. A new mesh table must exist before the host sends clients to it.
         def is_new_mesh(item: tuple[Scope, _Network]) -> bool:
-            return isinstance(item[0], MeshPorts) and item[1].table.exists is None
+            scope, network = item
+            return isinstance(scope, MeshPorts) and network.table.exists is None
 
         for scope, network in sorted(self._networks.items(), key=is_new_mesh, reverse=True):
             place = _place(scope)
@@ -226,7 +231,8 @@ class Balancer:
         return min((expiry - _now() for expiry in expiries if expiry), default=None)
 
     async def _update(self, place: RouterOrHost, network: _Network) -> None:
-        backends, dataplane = network.backends, self._dataplane
+        backends = network.backends
+        dataplane = self._dataplane
         services = {frontend: backends.slots(frontend) for frontend in backends.changed}
         backends.changed.clear()
         vips = set(_addresses(services))
@@ -269,7 +275,8 @@ class Balancer:
                     service = {"network": str(place), "frontend": str(frontend)}
                     log.warning("service.rejected", **service, reason=str(error))
                 return set(services)
-            middle, items = len(services) // 2, list(services.items())
+            items = list(services.items())
+            middle = len(items) // 2
             first = await self._write(place, network, dict(items[:middle]))
             return first | await self._write(place, network, dict(items[middle:]))
         return set()
@@ -278,19 +285,22 @@ class Balancer:
         self, place: RouterOrHost, network: _Network, services: Mapping[Frontend, Slots | None]
     ) -> None:
         """Delete conntrack entries that would prevent UDP clients from reaching a backend."""
-        run, removed = self._dataplane.run_in, tuple(network.backends.removed)
+        run = self._dataplane.run_in
+        removed = tuple(network.backends.removed)
         if removed:
             count = await run(place, lambda _: stale_connections.delete_to(removed))
             network.backends.removed.difference_update(removed)
             log.info(
                 "backends.removed", network=str(place), backends=len(removed), connections=count
             )
-        ports = {
-            port: slots is not None and bool(slots.targets)
-            for port, slots in services.items()
-            if isinstance(port, PublishedPort) and port.protocol != "tcp"  # a reset ends its entry
-        }
-        opened = {port for port, serving in ports.items() if serving}
+        ports = set()
+        opened = set()
+        for port, slots in services.items():
+            # TCP needs no cleanup, because a reset removes its conntrack entry.
+            if isinstance(port, PublishedPort) and port.protocol != "tcp":
+                ports.add(port)
+                if slots is not None and slots.targets:
+                    opened.add(port)
         if new := opened - network.serving:
             await run(place, lambda _: stale_connections.delete_unbalanced(new))
         still_open = network.serving.difference(ports) | opened

@@ -53,13 +53,18 @@ class HostAddresses:
                 with contextlib.closing(AddressMonitor(self._outdated.set, SETTLE, _is_usable)):
                     while True:
                         self._outdated.clear()
-                        before, self._addresses = self._addresses, _read()
-                        for callback in self._watchers if before != self._addresses else ():
-                            callback()
+                        self._refresh()
                         await self._outdated.wait()
             except HostError as error:
                 log.warning("host.addresses.failed", reason=str(error))
                 await asyncio.sleep(RETRY)
+
+    def _refresh(self) -> None:
+        addresses = _read()
+        if addresses != self._addresses:
+            self._addresses = addresses
+            for callback in self._watchers:
+                callback()
 
 
 def select(addresses: Iterable[IPAddress], prefixes: Iterable[IPNetwork]) -> list[IPAddress]:
@@ -68,11 +73,14 @@ def select(addresses: Iterable[IPAddress], prefixes: Iterable[IPNetwork]) -> lis
     A single loopback address in ``prefixes`` is always included, because every host has it.
     """
     prefixes = tuple(prefixes)
-    found = {
-        each.network_address for each in prefixes if each.num_addresses == 1 and each.is_loopback
-    }
-    found.update(each for each in addresses if any(each in prefix for prefix in prefixes))
-    return sorted(found, key=lambda address: (address.version, address))
+    selected: set[IPAddress] = set()
+    for prefix in prefixes:
+        if prefix.num_addresses == 1 and prefix.is_loopback:
+            selected.add(prefix.network_address)
+    for address in addresses:
+        if any(address in prefix for prefix in prefixes):
+            selected.add(address)
+    return sorted(selected, key=lambda address: (address.version, address))
 
 
 def _is_usable(ip: IPAddress) -> bool:
@@ -83,6 +91,6 @@ def _is_usable(ip: IPAddress) -> bool:
 def _read() -> frozenset[IPAddress]:
     try:
         with RouteSocket() as netlink:
-            return frozenset(filter(_is_usable, (each.ip for _, each in netlink.addresses())))
+            return frozenset(entry.ip for _, entry in netlink.addresses() if _is_usable(entry.ip))
     except OSError as error:
         raise HostError(f"cannot read the addresses of this host: {error}") from error

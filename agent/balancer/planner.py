@@ -50,7 +50,8 @@ class ServiceTable:
 
     def forget(self) -> None:
         """Make the next :meth:`update` rewrite the whole table. It must be given all services."""
-        self._services, self.exists = {}, None
+        self._services = {}
+        self.exists = None
 
     def update(
         self, services: Mapping[Frontend, Slots | None], gateways: Mapping[Target, IPAddress]
@@ -66,17 +67,21 @@ class ServiceTable:
         self._before = self._contents()
         replaced = self._elements(services) if self.exists else None
         self._gateways = dict(gateways)
-        self._table = self._table if self.exists else self._layout.table
+        if not self.exists:
+            self._table = self._layout.table
         for frontend, slots in services.items():
             if slots is None:
                 self._services.pop(frontend, None)
                 continue
             self._services[frontend] = slots
-            balanced = self._layout.balances and slots.targets
-            if balanced and (name := _chain_name(frontend, slots)) not in self._table.chains:
+            if not (self._layout.balances and slots.targets):
+                continue
+            name = _chain_name(frontend, slots)
+            if name not in self._table.chains:
                 chains = {**self._table.chains, name: self._chain(frontend, slots)}
                 self._table = replace(self._table, chains=chains)
-        existed, self.exists = self.exists, bool(self._services)
+        existed = self.exists
+        self.exists = bool(self._services)
         if self.exists:
             return Update(self._table, self._elements(services), replaced)
         # Remove an unused table, because its connection tracking slows down every packet.
@@ -89,7 +94,8 @@ class ServiceTable:
 
     def _chain(self, frontend: Frontend, slots: Slots) -> Chain:
         """Return the nftables chain that picks a backend for a new connection."""
-        suffix, size = _suffix(frontend), len(slots.targets)
+        suffix = _suffix(frontend)
+        size = len(slots.targets)
         group = self._layout.groups[suffix]
         select = f"numgen random mod {size}"
         if slots.sticky:
@@ -99,26 +105,26 @@ class ServiceTable:
 
     def _elements(self, frontends: Iterable[Frontend]) -> Elements:
         """Return the nftables set elements for the given services and for hairpin NAT."""
-        found: dict[str, dict[str, str]] = {name: {} for name in self._table.sets}
+        elements: dict[str, dict[str, str]] = {name: {} for name in self._table.sets}
         for frontend in frontends:
             slots = self._services.get(frontend)
             if slots is None:
                 continue
             suffix = _suffix(frontend)
-            found[f"known{suffix}"][f"{frontend}"] = ""
+            elements[f"known{suffix}"][f"{frontend}"] = ""
             if not self._layout.balances:
                 if slots.targets:
-                    found[f"published{suffix}"][f"{frontend}"] = f"{slots.targets[0]}"
+                    elements[f"published{suffix}"][f"{frontend}"] = f"{slots.targets[0]}"
                 continue
             if slots.targets:
                 chain = _chain_name(frontend, slots)
-                found[f"vips{suffix}"][f"{frontend}"] = f"goto {chain}"
-            targets = found[f"slots{suffix}"]
+                elements[f"vips{suffix}"][f"{frontend}"] = f"goto {chain}"
+            targets = elements[f"slots{suffix}"]
             for mark, target in enumerate(slots.targets):
                 targets[f"{frontend} . {mark}"] = f"{target}"
         for target, gateway in self._gateways.items():
-            found[f"self{gateway.version}"][f"{target} . {target}"] = f"{gateway}"
-        return found
+            elements[f"self{gateway.version}"][f"{target} . {target}"] = f"{gateway}"
+        return elements
 
 
 def _chain_name(frontend: Frontend, slots: Slots) -> str:

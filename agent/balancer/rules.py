@@ -4,8 +4,8 @@
 ``inet overswarm-ports`` in the ingress network's router translates published ports. In both:
 
 1. The map ``vips`` leads a packet to the chain for the service's number of slots.
-2. The chain ``pick4-3`` selects one of 3 slots at random, and ``hash4-3`` by the client's address. The
-   packet mark carries the number of the slot to the next rule.
+2. The chain ``pick4-3`` selects one of 3 slots at random, and ``hash4-3`` by the client's address.
+   The packet mark carries the number of the slot to the next rule.
 3. The map ``slots`` has the backend for each service and slot.
 
 ``inet overswarm-ports`` on the host has one target for each port: the routing mesh, or a container
@@ -81,7 +81,8 @@ def _sets(groups: Mapping[str, Group]) -> dict[str, str]:
 
 
 def _virtual_addresses() -> Layout:
-    groups, sets = {}, {}
+    groups = {}
+    sets = {}
     rules = [f"postrouting {CLEAR_MARK}"]
     for version, ip, icmp, unreachable in (
         (4, "ip", "icmp", "host-unreachable"),
@@ -92,13 +93,14 @@ def _virtual_addresses() -> Layout:
             ip=ip, key=f"{ip} daddr", key_type=address, target_type=address
         )
         sets[f"self{version}"] = f"{address} . {address} : {address}"
+        to_service = f"input {ip} daddr @known{version}"
         rules += [
             f"prerouting {ip} daddr vmap @vips{version}",
             f"postrouting ct status dnat snat {ip} to {ip} saddr . {ip} daddr map @self{version}",
             # Only packets to services without backends get here.
-            f"input {ip} daddr @known{version} meta l4proto tcp reject with tcp reset",
-            f"input {ip} daddr @known{version} meta l4proto udp reject with {icmp} port-unreachable",
-            f"input {ip} daddr @known{version} reject with {icmp} {unreachable}",
+            f"{to_service} meta l4proto tcp reject with tcp reset",
+            f"{to_service} meta l4proto udp reject with {icmp} port-unreachable",
+            f"{to_service} reject with {icmp} {unreachable}",
         ]
     chains = {
         "prerouting": Chain("prerouting priority -100", type="nat"),
@@ -115,10 +117,13 @@ def _virtual_addresses() -> Layout:
 
 
 def _port_group(version: int, *, by_address: bool) -> Group:
-    ip, address = "ip" if version == 4 else "ip6", f"ipv{version}_addr"
-    key, key_type = _PORT, "inet_proto . inet_service"
+    ip = "ip" if version == 4 else "ip6"
+    address = f"ipv{version}_addr"
+    key = _PORT
+    key_type = "inet_proto . inet_service"
     if by_address:
-        key, key_type = f"{ip} daddr . {key}", f"{address} . {key_type}"
+        key = f"{ip} daddr . {key}"
+        key_type = f"{address} . {key_type}"
     return Group(ip=ip, key=key, key_type=key_type, target_type=f"{address} . inet_service")
 
 
@@ -138,7 +143,8 @@ def _mesh_ports() -> Layout:
 
 
 def _published_ports() -> Layout:
-    groups, sets = {}, {}
+    groups = {}
+    sets = {}
     rules = [
         # Ports published on 127.0.0.1 are for the host's processes. The container sees the host's
         # address, and cannot reach what listens on the host's loopback addresses itself.

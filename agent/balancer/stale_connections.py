@@ -21,13 +21,16 @@ _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP, "sctp": 132}
 
 def delete_to(targets: Collection[Target]) -> int:
     """Delete the conntrack entries of connections to removed backends."""
-    ports = {(each.ip, each.port) for each in targets if isinstance(each, PortTarget)}
+    ports = {(target.ip, target.port) for target in targets if isinstance(target, PortTarget)}
     if not ports:
-        return conntrack.delete_to([each for each in targets if not isinstance(each, PortTarget)])
-    return conntrack.delete_if(
-        lambda each: each.redirected and (each.backend, each.backend_port) in ports,
-        {ip.packed for ip, _ in ports},
-    )
+        return conntrack.delete_to(
+            [target for target in targets if not isinstance(target, PortTarget)]
+        )
+
+    def is_stale(entry: conntrack.Connection) -> bool:
+        return entry.redirected and (entry.backend, entry.backend_port) in ports
+
+    return conntrack.delete_if(is_stale, {ip.packed for ip, _ in ports})
 
 
 def delete_excluded(ports: Collection[PublishedPort]) -> int:
@@ -53,13 +56,14 @@ def delete_unbalanced(ports: Collection[PublishedPort]) -> int:
     """Delete the conntrack entries that were created before a published port had a backend."""
     with RouteSocket() as netlink:
         own = [address.ip for _, address in netlink.addresses() if not address.ip.is_loopback]
-    stale = {
-        (ip.packed, _PROTOCOLS[port.protocol], port.number)
-        for port in ports
-        for ip in (own if port.address is None else [port.address])
-        if ip.version == port.version
-    }
-    return conntrack.delete_if(
-        lambda each: not each.redirected and (each.destination, each.protocol, each.port) in stale,
-        {port.number.to_bytes(2, "big") for port in ports},
-    )
+    stale = set()
+    for port in ports:
+        addresses = own if port.address is None else [port.address]
+        for ip in addresses:
+            if ip.version == port.version:
+                stale.add((ip.packed, _PROTOCOLS[port.protocol], port.number))
+
+    def is_stale(entry: conntrack.Connection) -> bool:
+        return not entry.redirected and (entry.destination, entry.protocol, entry.port) in stale
+
+    return conntrack.delete_if(is_stale, {port.number.to_bytes(2, "big") for port in ports})

@@ -25,7 +25,7 @@ from agent.linux.subscription import NFTABLES_GROUP, subscribe
 from agent.nft.keeper import TableKeeper
 from agent.nft.table import Table, replace_commands
 from agent.places import HOST
-from agent.ports import allowlist_rules as client_rules
+from agent.ports import allowlist_rules
 from agent.ports.allowlist_rules import TABLE, Filter
 from agent.ports.directory import PortDirectory, PortId, host_ports
 from agent.session.service import Session
@@ -52,7 +52,8 @@ class ClientFilter:
     def __init__(
         self, dataplane: Dataplane, run_dir: Path, keeper: SocketKeeper | None = None
     ) -> None:
-        self._dataplane, self._keeper = dataplane, keeper
+        self._dataplane = dataplane
+        self._keeper = keeper
         saved, self._script = (run_dir / name for name in FILES)
         self.directory = PortDirectory(saved)
         self.updates = RetryLoop("allowlists", "clients.failed", RETRY_DELAY)
@@ -103,7 +104,8 @@ class ClientFilter:
 
         For a task that is not running yet, wait until they are in the kernel, or raise HostError.
         """
-        if not (ports := host_ports(task)):
+        ports = host_ports(task)
+        if not ports:
             return
         if not is_running:
             await self._is_current.until(lambda: self._is_current.value, LIST_TIMEOUT)
@@ -148,7 +150,8 @@ class ClientFilter:
 
     def _ended(self, reason: SwarmError) -> None:
         self._is_current.set(False)
-        if isinstance(reason, UnimplementedError):  # Docker, or a release that knows no lists
+        # Compatibility with 0.3 and earlier: these managers, like Docker's, have no allowlists.
+        if isinstance(reason, UnimplementedError):
             self.directory.update(pb.WatchPortsResponse(complete=True), self._mesh)
             self.directory.is_required = False
             self.directory.save()
@@ -163,17 +166,20 @@ class ClientFilter:
     def _filters(self) -> Iterator[Filter]:
         known = self.directory.ports
         ports = [(known[key], where) for key, where in self._mesh.items() if key in known]
-        for own in self.directory.tasks.values():
-            ports += ((known.get(port.id, port), port.prefixes) for port in own)
+        for task_ports in self.directory.tasks.values():
+            ports += ((known.get(port.id, port), port.prefixes) for port in task_ports)
         for port, addresses in ports:
-            if addresses is not None and (clients := parse_lenient(port.clients)) is not None:
+            clients = parse_lenient(port.clients)
+            if addresses is not None and clients is not None:
                 yield Filter(port.protocol, port.number, addresses, clients)
 
     async def _write(self) -> None:
         async with self._lock:
-            if (filters := list(self._filters())) == self._written:
+            filters = list(self._filters())
+            if filters == self._written:
                 return
-            table, self._written = client_rules.table(filters), None
+            table = allowlist_rules.table(filters)
+            self._written = None
             self._save_script(table)  # first, because an earlier daemon's keeper may be using it
             if table is None:
                 await self._dataplane.tables(TableKeeper.remove, HOST, TABLE)

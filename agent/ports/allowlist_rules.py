@@ -8,6 +8,7 @@ is removed from an allowlist loses its connections. The host's own processes alw
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from enum import Enum, auto
 from ipaddress import collapse_addresses
 from typing import Any, Final, NamedTuple
 
@@ -15,6 +16,11 @@ from agent.nft.table import Chain, Table
 from swarm.util.ip import IPNetwork
 
 TABLE: Final = "inet overswarm-clients"
+
+
+class _Direction(Enum):
+    REQUEST = auto()
+    REPLY = auto()
 
 
 class Filter(NamedTuple):
@@ -31,15 +37,17 @@ class Filter(NamedTuple):
 
 def table(filters: Iterable[Filter]) -> Table | None:
     """Return the nftables table for these allowlists, or None if there are none."""
+    # Ports that differ only in their number share their rules.
     groups: dict[Filter, set[int]] = {}
-    for port in sorted(filters, key=lambda port: port[:2]):
+    for port in sorted(filters, key=lambda port: (port.protocol, port.number)):
         groups.setdefault(port._replace(number=0), set()).add(port.number)
     if not groups:
         return None
-    requests, replies = (
-        [match for group in groups.items() for match in _unlisted(*group, host, client)]
-        for host, client in ("ds", "sd")
-    )
+    requests: list[str] = []
+    replies: list[str] = []
+    for group, numbers in groups.items():
+        requests += _match_unlisted_clients(group, numbers, _Direction.REQUEST)
+        replies += _match_unlisted_clients(group, numbers, _Direction.REPLY)
     chains = {
         "prerouting": Chain(
             "prerouting priority -160",
@@ -65,17 +73,35 @@ def table(filters: Iterable[Filter]) -> Table | None:
     return Table(name=TABLE, owner="balancer", chains=chains, is_guard=True)
 
 
-def _unlisted(group: Filter, numbers: set[int], host: str, client: str) -> Iterator[str]:
-    """Yield a match for each IP version; ``host`` and ``client`` are "s" or "d", as in saddr."""
-    ports = f"meta l4proto {group.protocol} th {host}port {_set(sorted(numbers))}"
+def _match_unlisted_clients(
+    group: Filter, numbers: set[int], direction: _Direction
+) -> Iterator[str]:
+    """Yield an nftables match, per IP version, for the packets of clients that are not allowed."""
+    if direction is _Direction.REQUEST:
+        host_port = "dport"
+        host_address = "daddr"
+        client_address = "saddr"
+    else:
+        host_port = "sport"
+        host_address = "saddr"
+        client_address = "daddr"
+    ports = f"meta l4proto {group.protocol} th {host_port} {_set(sorted(numbers))}"
     for version, ip in ((4, "ip"), (6, "ip6")):
-        addresses, clients = _merged(group.addresses, version), _merged(group.clients, version)
-        if (group.addresses and not addresses) or (clients and not clients[0].prefixlen):
+        addresses = _merged(group.addresses, version)
+        clients = _merged(group.clients, version)
+        is_published = bool(addresses) or not group.addresses
+        if not is_published or _covers_everything(clients):
             continue
         match = f"meta nfproto ipv{version} {ports}"
-        if addresses and addresses[0].prefixlen:
-            match += f" {ip} {host}addr {_set(addresses)}"
-        yield f"{match} {ip} {client}addr != {_set(clients)}" if clients else match
+        if addresses and not _covers_everything(addresses):
+            match += f" {ip} {host_address} {_set(addresses)}"
+        if clients:
+            match += f" {ip} {client_address} != {_set(clients)}"
+        yield match
+
+
+def _covers_everything(prefixes: Iterable[IPNetwork]) -> bool:
+    return any(prefix.prefixlen == 0 for prefix in prefixes)
 
 
 def _merged(prefixes: Iterable[Any], version: int) -> list[IPNetwork]:

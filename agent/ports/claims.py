@@ -38,6 +38,11 @@ class Claim(NamedTuple):
     prefixes: tuple[IPNetwork, ...] = ()
     is_held: bool = True
 
+    @property
+    def port(self) -> tuple[str, int]:
+        """The protocol and the port number."""
+        return self.protocol, self.number
+
 
 class PortClaims:
     """Reserves host ports for the routing mesh.
@@ -53,7 +58,9 @@ class PortClaims:
     def __init__(
         self, held: HeldPorts, addresses: HostAddresses, in_host_mode: Callable[[str, int], bool]
     ) -> None:
-        self._held, self._addresses, self._in_host_mode = held, addresses, in_host_mode
+        self._held = held
+        self._addresses = addresses
+        self._in_host_mode = in_host_mode
         self._sockets: dict[_Binding, socket.socket | None] = {}
         self._granted: dict[Claim, list[IPAddress]] = {}
         self._restricted: dict[tuple[str, int], set[IPAddress]] = {}
@@ -65,23 +72,22 @@ class PortClaims:
     def update(self, sockets: Iterable[Listener], now: float) -> bool:
         """Reserve the wanted ports that no host program uses, and return whether they changed."""
         self.listeners.update(self._programs(sockets), now)
-        before, self._granted = self._granted, {claim: self._free(claim) for claim in self.wanted}
+        before = self._granted
+        self._granted = {claim: self._free(claim) for claim in self.wanted}
         self._restricted = {}
-        for claim in (claim for claim in self.wanted if claim.prefixes):
-            self._restricted.setdefault(claim[:2], set()).update(self._granted[claim])
-        ignored = {claim[:2] for claim in self.wanted if self._is_contested(claim)}
+        for claim, addresses in self._granted.items():
+            if claim.prefixes:
+                self._restricted.setdefault(claim.port, set()).update(addresses)
+        ignored = {claim.port for claim in self.wanted if self._is_contested(claim)}
         for protocol, number in ignored - self.ignored:
             log.warning("mesh.port.in_use", port=number, protocol=protocol)
         self.ignored = ignored
-        is_complete = self._hold(
-            {
-                (claim.protocol, address, claim.number)
-                for claim, addresses in self._granted.items()
-                for address in addresses
-                if claim.is_held
-            }
-        )
-        on_loopback = any(claim[:2] in self.listeners.on_loopback for claim in self.wanted)
+        bindings: set[_Binding] = set()
+        for claim, addresses in self._granted.items():
+            if claim.is_held:
+                bindings.update((claim.protocol, address, claim.number) for address in addresses)
+        is_complete = self._hold(bindings)
+        on_loopback = any(claim.port in self.listeners.on_loopback for claim in self.wanted)
         self.is_waiting.set(bool(ignored) or on_loopback or not is_complete)
         return before != self._granted
 
@@ -101,7 +107,9 @@ class PortClaims:
         return [ip for ip in self._addresses.within(prefixes) if ip in granted]
 
     def _unused(self, protocol: str, number: int, prefixes: Iterable[IPNetwork]) -> list[IPAddress]:
-        own = () if self._in_host_mode(protocol, number) else self._addresses.within(prefixes)
+        if self._in_host_mode(protocol, number):
+            return []
+        own = self._addresses.within(prefixes)
         return [ip for ip in own if not self.listeners.has_at(protocol, number, ip)]
 
     def scope(self, claim: Claim) -> tuple[IPNetwork, ...] | None:
@@ -119,8 +127,8 @@ class PortClaims:
     def _programs(self, sockets: Iterable[Listener]) -> Iterator[Listener]:
         """Yield other programs' listening sockets, except on ports that the mesh had first."""
         inodes = self._held.inodes
-        ours = {claim[:2] for claim, free in self._granted.items() if free and not claim.prefixes}
-        ours.intersection_update(claim[:2] for claim in self.wanted)
+        ours = {claim.port for claim, free in self._granted.items() if free and not claim.prefixes}
+        ours.intersection_update(claim.port for claim in self.wanted)
         for sock in sockets:
             port = sock.protocol, sock.port
             is_late = port in ours and not sock.ip.is_loopback
@@ -144,14 +152,17 @@ class PortClaims:
     def _hold(self, bindings: set[_Binding]) -> bool:
         """Bind a socket for each binding, release all others, and return whether all are bound."""
         for binding in self._sockets.keys() - bindings:
-            if (sock := self._sockets.pop(binding)) is not None:
+            sock = self._sockets.pop(binding)
+            if sock is not None:
                 self._held.release(sock)
         self._held.park()
         for binding in bindings - self._sockets.keys():
+            protocol, address, number = binding
             try:
-                is_ipv6 = binding[1].version == 6
-                self._sockets[binding] = self._held.bind(*binding, free=True, shared=is_ipv6)
+                self._sockets[binding] = self._held.bind(
+                    protocol, address, number, free=True, shared=address.version == 6
+                )
             except OSError as error:  # for example, an outgoing connection has the port for now
-                log.debug("mesh.port.not_held", port=binding[2], reason=str(error))
+                log.debug("mesh.port.not_held", port=number, reason=str(error))
         self._held.park()
         return len(self._sockets) == len(bindings)

@@ -21,7 +21,9 @@ from swarm.util.ip import IPAddress, IPNetwork
 
 _CHECK_INTERVAL: Final = 60.0
 """Minimum number of seconds between scans of the host's conntrack table."""
-_MARK, _MARK_MASK, _PRIORITY = 0x6F760000, 0xFFFF0000, 84
+_MARK: Final = 0x6F760000
+_MARK_MASK: Final = 0xFFFF0000
+_PRIORITY: Final = 84
 
 
 class EarlierConnections:
@@ -50,9 +52,11 @@ class EarlierConnections:
             )
         self._tasks = tasks
         if self.exist is None:  # the earlier release's rules may still be adding connections
-            self.exist, self._checked = _has_route(subnets), now
+            self.exist = _has_route(subnets)
+            self._checked = now
         elif now - self._checked >= _CHECK_INTERVAL:
-            self.exist, self._checked = conntrack.any_redirected_to(tasks), now
+            self.exist = conntrack.any_redirected_to(tasks)
+            self._checked = now
 
 
 def _has_route(subnets: Collection[IPNetwork]) -> bool:
@@ -83,7 +87,8 @@ def with_marks(
     table: Table, subnets: Collection[IPNetwork], tasks: Collection[IPAddress]
 ) -> tuple[Table, Elements]:
     """Extend the host's routing mesh table with rules that mark pre-upgrade connections."""
-    mark, rules = f"meta mark set {_MARK:#x}", []
+    mark = f"meta mark set {_MARK:#x}"
+    rules = []
     for version in sorted({subnet.version for subnet in subnets}):
         ip = "ip" if version == 4 else "ip6"
         inside = ", ".join(str(subnet) for subnet in subnets if subnet.version == version)
@@ -100,8 +105,7 @@ def with_marks(
         "output": Chain("output priority -101"),  # NAT looks up the route again
     }
     sets = {"tasks4": "ipv4_addr", "tasks6": "ipv6_addr"}
-    elements = {
-        f"tasks{version}": {str(task): "" for task in tasks if task.version == version}
-        for version in (4, 6)
-    }
+    elements: dict[str, dict[str, str]] = {name: {} for name in sets}
+    for task in tasks:
+        elements[f"tasks{task.version}"][str(task)] = ""
     return replace(table, chains=with_rules(chains, rules), sets=sets), elements

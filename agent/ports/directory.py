@@ -72,11 +72,12 @@ class PortDirectory:
         with contextlib.suppress(SwarmError, OSError, LookupError, TypeError, ValueError):
             saved = read_json(self._path)
             ports = [from_json(ServicePort, port) for port in saved["ports"]]
-            self.tasks = {
-                task_id: tuple(from_json(ServicePort, port) for port in own)
-                for task_id, own in saved["tasks"].items()
-            }
-            self.ports, self.is_required = {port.id: port for port in ports}, saved["required"]
+            tasks = {}
+            for task_id, task_ports in saved["tasks"].items():
+                tasks[task_id] = tuple(from_json(ServicePort, port) for port in task_ports)
+            self.tasks = tasks
+            self.is_required = saved["required"]
+            self.ports = {port.id: port for port in ports}
             return True
         return False
 
@@ -93,7 +94,10 @@ class PortDirectory:
 
     def clear(self) -> None:
         """Discard all ports and tasks, in memory and in the file."""
-        self.ports, self.tasks, self._withdrawn, self.is_required = {}, {}, set(), True
+        self.ports = {}
+        self.tasks = {}
+        self._withdrawn = set()
+        self.is_required = True
         self.save()
 
     def update(self, message: pb.WatchPortsResponse, in_mesh: Container[PortId]) -> None:
@@ -102,13 +106,13 @@ class PortDirectory:
         ``in_mesh`` contains the ports that tasks use in the routing mesh.
         """
         self.is_required = True
-        self._withdrawn.update(
-            port_id for port_id in self.ports if message.complete or port_id[0] in message.services
-        )
+        for port in self.ports.values():
+            if message.complete or port.service_id in message.services:
+                self._withdrawn.add(port.id)
         for port in self._decode(message):
             self.ports[port.id] = port
             self._withdrawn.discard(port.id)
-        on_host = {port.id for own in self.tasks.values() for port in own}
+        on_host = {port.id for task_ports in self.tasks.values() for port in task_ports}
         for port_id in tuple(self._withdrawn):
             if port_id in in_mesh or port_id in on_host:
                 self.ports[port_id] = replace(self.ports[port_id], in_mesh=False)
@@ -146,12 +150,17 @@ class PortDirectory:
         """
         current = {key: port for key, port in self.ports.items() if port.in_mesh}
         prefixes = {key: port.prefixes for key, port in current.items() if not port.idle}
-        prefixes |= {_id(task, port): () for task in tasks for port in task.record.ingress_ports}
-        return {
-            key: Claim(key[1], key[2], where, is_held=key in current or not self.is_required)
-            for key, where in (prefixes | restricted_ports(tasks)).items()
-            if key[2]
-        }
+        for task in tasks:
+            for port in task.record.ingress_ports:
+                prefixes[_id(task, port)] = ()
+        prefixes.update(restricted_ports(tasks))
+        claims = {}
+        for port_id, port_prefixes in prefixes.items():
+            _, protocol, number = port_id
+            if number:
+                is_held = port_id in current or not self.is_required
+                claims[port_id] = Claim(protocol, number, port_prefixes, is_held=is_held)
+        return claims
 
     def _decode(self, message: pb.WatchPortsResponse) -> Iterator[ServicePort]:
         for service_id, service in message.services.items():
@@ -178,14 +187,19 @@ def _id(task: Endpoint, port: PortConfig) -> PortId:
 def host_ports(task: Task) -> tuple[ServicePort, ...]:
     """Return a task's host-mode ports, with the allowlists from the time of its creation."""
     labels = task.service_annotations.labels
-    return tuple(
-        ServicePort(
-            service_id=task.service_id,
-            protocol=name[1],
-            number=port.published_port,
-            clients=allowlists.show(allowlists.clients_of(labels, *name)),
-            addresses=tuple(map(str, addressing.parse_lenient(labels).prefixes_of(*name))),
+    ports = []
+    for port, (label_number, protocol) in allowlists.named_ports(task.endpoint):
+        if port.publish_mode is not PublishMode.HOST:
+            continue
+        clients = allowlists.clients_of(labels, label_number, protocol)
+        prefixes = addressing.parse_lenient(labels).prefixes_of(label_number, protocol)
+        ports.append(
+            ServicePort(
+                service_id=task.service_id,
+                protocol=protocol,
+                number=port.published_port,
+                clients=allowlists.show(clients),
+                addresses=tuple(map(str, prefixes)),
+            )
         )
-        for port, name in allowlists.named_ports(task.endpoint)
-        if port.publish_mode is PublishMode.HOST
-    )
+    return tuple(ports)

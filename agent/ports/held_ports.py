@@ -34,7 +34,8 @@ class HeldPorts:
     """Owns the sockets that reserve published ports, for the routing mesh and for host mode."""
 
     def __init__(self, keeper: SocketKeeper | None = None, run_dir: Path = Path()) -> None:
-        self._keeper, self._path = keeper, str(run_dir / MARKER)
+        self._keeper = keeper
+        self._path = str(run_dir / MARKER)
         earlier = keeper.take(PORT) if keeper else ()
         self._unclaimed = {held.key: held.sockets[0] for held in earlier}
         self._keys = {sock: key for key, sock in self._unclaimed.items()}
@@ -76,7 +77,9 @@ class HeldPorts:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, shared)
             _bind(sock, protocol, (str(address), number))
             on_failure.pop_all()
-        self._keys[sock], self._is_parked = f"{protocol} {address} {sock.getsockname()[1]}", False
+        bound_port = sock.getsockname()[1]
+        self._keys[sock] = f"{protocol} {address} {bound_port}"
+        self._is_parked = False
         return sock
 
     def release(self, sock: socket.socket) -> None:
@@ -97,13 +100,15 @@ class HeldPorts:
     def restored(self) -> None:
         """Release the ports inherited from the previous agent that are no longer needed."""
         while self._unclaimed:
-            self.release(self._unclaimed.popitem()[1])
+            _, sock = self._unclaimed.popitem()
+            self.release(sock)
         self.park()
 
     def close(self) -> None:
         """Close the sockets, unless a keeper process holds them."""
         while self._keeper is None and self._keys:
-            self._keys.popitem()[0].close()
+            sock, _ = self._keys.popitem()
+            sock.close()
 
 
 def _bind(sock: socket.socket, protocol: str, address: tuple[str, int]) -> None:

@@ -47,18 +47,22 @@ class HostListeners:
         self._seen: set[tuple[str, int]] = set()
         self.on_loopback: set[tuple[str, int]] = set()
 
-    def update(self, found: Iterable[Listener], now: float) -> None:
+    def update(self, listeners: Iterable[Listener], now: float) -> None:
         """Record the current listeners."""
-        self._bound = {
-            key: last
-            for key, last in self._bound.items()
-            if now - last < (SSH_MEMORY if key[1] == 22 else MEMORY)
-        }
-        for each in found:
-            ip = getattr(each.ip, "ipv4_mapped", None) or each.ip
-            self._bound[each.protocol, each.port, ip] = now
-        self._seen = {key[:2] for key in self._bound if not key[2].is_loopback}
-        self.on_loopback = {key[:2] for key in self._bound if key[2] in _LOCALHOST}
+        for (protocol, number, ip), last_seen in list(self._bound.items()):
+            memory = SSH_MEMORY if number == 22 else MEMORY
+            if now - last_seen >= memory:
+                del self._bound[protocol, number, ip]
+        for listener in listeners:
+            ip = getattr(listener.ip, "ipv4_mapped", None) or listener.ip
+            self._bound[listener.protocol, listener.port, ip] = now
+        self._seen = set()
+        self.on_loopback = set()
+        for protocol, number, ip in self._bound:
+            if not ip.is_loopback:
+                self._seen.add((protocol, number))
+            elif ip in _LOCALHOST:
+                self.on_loopback.add((protocol, number))
 
     def has_at(self, protocol: str, number: int, address: IPAddress) -> bool:
         """Return whether the host uses a port on the given address.

@@ -73,9 +73,9 @@ class HostPort:
             return f"{','.join(map(str, self.prefixes))}:{ports}"
         if self.address is None:
             return ports
-        return (
-            f"{self.address}:{ports}" if self.address.version == 4 else f"[{self.address}]:{ports}"
-        )
+        if self.address.version == 6:
+            return f"[{self.address}]:{ports}"
+        return f"{self.address}:{ports}"
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -127,11 +127,9 @@ class HostPort:
 
     def conflicts(self, other: HostPort) -> bool:
         """Return whether both mappings need the same port on a common host address."""
-        return (self.protocol, self.published) == (other.protocol, other.published) and any(
-            one.overlaps(two)
-            for one in self._scope
-            for two in other._scope  # same class
-        )
+        if (self.protocol, self.published) != (other.protocol, other.published):
+            return False
+        return any(ours.overlaps(theirs) for ours in self._scope for theirs in other._scope)
 
 
 @dataclass(slots=True)
@@ -157,7 +155,8 @@ class HostPorts:
 
     def __init__(self, dataplane: Dataplane, balancer: Balancer, held: HeldPorts) -> None:
         self._held = held
-        self._dataplane, self._balancer = dataplane, balancer
+        self._dataplane = dataplane
+        self._balancer = balancer
         self._containers: dict[str, _Container] = {}
         balancer.host_addresses.watch(self._follow_all)
 
@@ -171,7 +170,9 @@ class HostPorts:
 
     def _repair(self, place: Place) -> None:
         """Re-enable loopback access on outbound interfaces, which may have been recreated."""
-        for key, container in self._containers.items() if place is HOST else ():
+        if place is not HOST:
+            return
+        for key, container in self._containers.items():
             for version in container.loopback:
                 with suppress(HostError):  # the container has ended
                     _enable_loopback(self._dataplane, key, version)
@@ -190,14 +191,7 @@ class HostPorts:
         Raises:
             ConflictError, HostError: one address cannot be used; the others are published.
         """
-        wanted = {
-            f"host {key} {host} {port}": (replace(port, address=host, prefixes=()), ip)
-            for port in container.ports
-            if port.prefixes
-            for host in self._balancer.host_addresses.within(port.prefixes)
-            for ip in container.addresses
-            if ip.version == host.version
-        }
+        wanted = self._expand_prefixes(key, container)
         for name in container.followed.keys() - wanted.keys():
             self._balancer.remove_backend(HOST, name, linger=0.0)
             container.followed.pop(name).close()
@@ -221,13 +215,28 @@ class HostPorts:
         if failure is not None:
             raise failure
 
+    def _expand_prefixes(
+        self, key: str, container: _Container
+    ) -> dict[str, tuple[HostPort, IPAddress]]:
+        """Return a port mapping and container address per matching host address, by backend key."""
+        mappings = {}
+        for port in container.ports:
+            if not port.prefixes:
+                continue
+            for host in self._balancer.host_addresses.within(port.prefixes):
+                on_address = replace(port, address=host, prefixes=())
+                for ip in container.addresses:
+                    if ip.version == host.version:
+                        mappings[f"host {key} {host} {port}"] = on_address, ip
+        return mappings
+
     def holds(self, protocol: str, number: int) -> bool:
         """Return whether a port is published here, on any address."""
         return self._is_published(HostPort(protocol=protocol, published=number, target=1))
 
     def _is_published(self, port: HostPort) -> bool:
         containers = self._containers.values()
-        return any(port.conflicts(other) for each in containers for other in each.ports)
+        return any(port.conflicts(other) for container in containers for other in container.ports)
 
     def publish(
         self,
@@ -267,7 +276,8 @@ class HostPorts:
                 container.ports.append(port)
                 for ip in targets:
                     # "All addresses" excludes the loopback address, which needs its own frontend.
-                    for host in (port.bound,) if port.bound else (None, _LOOPBACK[ip.version]):
+                    hosts = (port.bound,) if port.bound else (None, _LOOPBACK[ip.version])
+                    for host in hosts:
                         frontend = PublishedPort(ip.version, port.protocol, port.published, host)
                         backend = Backend(frontend=frontend, target=PortTarget(ip, port.target))
                         backends[f"host {key} {host} {ip.version} {port}"] = backend
@@ -301,8 +311,8 @@ class HostPorts:
         """Reject a port that is already published, or needs IPv6 that the container lacks."""
         if not targets or (port.prefixes and len(targets) < len(port.versions)):
             raise InvalidArgumentError(
-                f"{port.address or port}: the container has no outbound IPv6; its first network that is not"
-                " internal needs it (network create --ipv6)"
+                f"{port.address or port}: the container has no outbound IPv6; its first network"
+                " that is not internal needs it (network create --ipv6)"
             )
         in_ingress_mode = not self.holds(port.protocol, port.published) and any(
             self._balancer.serves_port(ip.version, port.protocol, port.published) for ip in targets
@@ -314,14 +324,14 @@ class HostPorts:
 
     def _with_number(self, port: HostPort, targets: Sequence[IPAddress]) -> HostPort:
         """Choose a number that is free on all host addresses, unless the port already has one."""
-        for _ in range(0 if port.published else _ATTEMPTS):
+        if port.published:
+            return port
+        for _ in range(_ATTEMPTS):
             with ExitStack() as sockets:
                 chosen = self._reserve(port, targets, sockets)
             if not self.holds(chosen.protocol, chosen.published):
                 return chosen
-        if not port.published:
-            raise HostError(f"this host has no free {port.protocol} port")
-        return port
+        raise HostError(f"this host has no free {port.protocol} port")
 
     def _reserve(
         self, port: HostPort, targets: Sequence[IPAddress], sockets: ExitStack

@@ -47,6 +47,10 @@ class _Route(NamedTuple):
     address: str
     target: str
 
+    @property
+    def port(self) -> Port:
+        return self.protocol, self.number
+
 
 class Ipv6Relay:
     """A userspace proxy that forwards IPv6 clients to published ports over IPv4.
@@ -72,12 +76,15 @@ class Ipv6Relay:
 
     async def release(self, ports: Collection[Port]) -> None:
         """Stop listening on the given ports until the next :meth:`set_ports`."""
-        await self._close([route for route in self._ports if route[:2] in ports])
+        await self._close([route for route in self._ports if route.port in ports])
 
     async def _close(self, routes: Collection[_Route]) -> None:
-        if tasks := [self._ports.pop(route)[1] for route in routes]:
-            for task in tasks:
-                task.cancel()
+        tasks = []
+        for route in routes:
+            _, task = self._ports.pop(route)
+            task.cancel()
+            tasks.append(task)
+        if tasks:
             await asyncio.wait(tasks)
 
     async def run(self) -> None:
@@ -97,22 +104,27 @@ class Ipv6Relay:
         Each port in ``restricted`` is relayed from a single host address.
         """
         routes = {_Route(*port, self._address, str(LOOPBACK[4])) for port in ports}
-        routes.update(_Route(*each[:2], str(each[2]), str(RELAY_TARGET)) for each in restricted)
+        for protocol, number, address in restricted:
+            routes.add(_Route(protocol, number, str(address), str(RELAY_TARGET)))
         await self._close(self._ports.keys() - routes)
         self._failed.intersection_update(routes)
-        for port in routes:
-            if port not in self._ports and port[0] in _KINDS and self._group is not None:
-                try:
-                    self._listen(port)
-                except OSError as error:  # for example, the host has no IPv6
-                    if port not in self._failed:
-                        log.info(
-                            "mesh.port.no_ipv6", protocol=port[0], port=port[1], reason=str(error)
-                        )
-                    self._failed.add(port)
+        for route in routes:
+            if route in self._ports or route.protocol not in _KINDS or self._group is None:
+                continue
+            try:
+                self._listen(route)
+            except OSError as error:  # for example, the host has no IPv6
+                if route not in self._failed:
+                    log.info(
+                        "mesh.port.no_ipv6",
+                        protocol=route.protocol,
+                        port=route.number,
+                        reason=str(error),
+                    )
+                self._failed.add(route)
 
     def _listen(self, route: _Route) -> None:
-        protocol, number = route.protocol, route.number
+        protocol, number = route.port
         # Two UDP sockets on one address would each get half of the clients.
         held = self._held(protocol, route.address, number) if protocol == "udp" else None
         sock = _prepared(held.dup() if held else socket.socket(socket.AF_INET6, _KINDS[protocol]))
@@ -217,9 +229,8 @@ async def _relay_connection(client: socket.socket, target: tuple[str, int]) -> N
                 group.create_task(_copy(client, server))
                 group.create_task(_copy(server, client))
     except* OSError:
-        client.setsockopt(
-            socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
-        )  # close with a reset
+        # A linger time of zero makes close() send a reset.
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
 async def _copy(source: socket.socket, target: socket.socket) -> None:

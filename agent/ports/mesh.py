@@ -30,8 +30,7 @@ from agent.linux.sockets import listeners
 from agent.nft import Elements
 from agent.nft.keeper import TableKeeper
 from agent.places import HOST
-from agent.ports import compat_connections as mesh_upgrade
-from agent.ports import mesh_links, mesh_rules
+from agent.ports import compat_connections, mesh_links, mesh_rules
 from agent.ports.allowlist_filter import ClientFilter
 from agent.ports.claims import Claim, PortClaims
 from agent.ports.compat_connections import EarlierConnections
@@ -98,9 +97,9 @@ class _Ingress:
         """Yield the peers that are Overswarm nodes, as opposed to tasks or Docker engines."""
         for peer in peers:
             subnet = self.network.subnet_of(peer.ip)
-            if subnet is None or peer.mac != names.vxlan_mac(
-                peer.vtep, self.network.vni_of(subnet)
-            ):
+            if subnet is None:
+                continue
+            if peer.mac != names.vxlan_mac(peer.vtep, self.network.vni_of(subnet)):
                 continue
             yield MeshNode(
                 vtep=peer.vtep,
@@ -109,6 +108,30 @@ class _Ingress:
                 mac=peer.mac,
                 macs=tuple(names.vxlan_mac(peer.vtep, vni) for vni in sorted(self.network.vnis)),
             )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Snapshot:
+    """A consistent view of the ingress network, which gossip may change during an update.
+
+    Attributes:
+        nodes: the other Overswarm nodes.
+        tasks: the tasks' endpoints by key, without ports whose allowlist is still unknown.
+        reachable: the remote addresses to which the data plane has a route.
+        engines: the remote addresses that are on Docker engines.
+        claims: the ports to reserve on this host.
+        ports_with_allowlist: the ports that do not admit every client.
+        has_egress_hook: whether the kernel has the nftables egress hook.
+    """
+
+    network: OverlayNetwork
+    nodes: frozenset[MeshNode]
+    tasks: Mapping[str, Endpoint]
+    reachable: set[IPAddress]
+    engines: set[IPAddress]
+    claims: Mapping[PortId, Claim]
+    ports_with_allowlist: set[PortId]
+    has_egress_hook: bool
 
 
 class RoutingMesh:
@@ -162,7 +185,8 @@ class RoutingMesh:
     async def leave(self) -> None:
         """Leave the ingress network, and remove the services' ports from this host."""
         async with self._lock:
-            ingress, self._ingress = self._ingress, None
+            ingress = self._ingress
+            self._ingress = None
             if ingress is None:
                 return
             for key in ingress.published:
@@ -189,8 +213,8 @@ class RoutingMesh:
         """Yield a problem for each port that has another use here."""
         for protocol, number in sorted(self._claims.ignored):
             yield Problem(
-                text=f"another program uses published port {number}/{protocol}, so clients that connect"
-                " to it here do not reach the service",
+                text=f"another program uses published port {number}/{protocol}, so clients that"
+                " connect to it here do not reach the service",
                 remedy="publish another port, or stop the"
                 " container that publishes it ('docker ps', 'swarm ps') or the program that"
                 f" listens on it ('ss -lnp --{protocol} sport {number}')",
@@ -238,80 +262,111 @@ class RoutingMesh:
         return INTERVAL
 
     async def _update(self, ingress: _Ingress) -> None:
-        """Pass tables, links and routes to the data plane, and the backends of published ports to the balancer."""
+        """Bring the kernel in line with the ingress network's nodes, tasks and ports.
+
+        The order matters for security. The rules must protect the host before it is linked to the
+        router, and a port's allowlist must be installed before the port opens.
+        """
+        snapshot = await self._take_snapshot(ingress)
+        self._clients.keep_lists(snapshot.claims)
+        await self._update_router_tables(ingress, snapshot)
+        await self._update_host_table(ingress, snapshot.tasks.values())
+        is_new_link = await self._update_link(ingress, snapshot)
+        await self._update_nodes(ingress, snapshot.nodes)
+        await self._reserve_ports(snapshot.claims.values())
+        await self._install_allowlists(snapshot.claims)
+        await self._open_ports(ingress, snapshot)
+        if is_new_link:
+            self._balancer.add_network(MeshPorts(snapshot.network.id))
+
+    async def _take_snapshot(self, ingress: _Ingress) -> _Snapshot:
         egress_hook = await self._dataplane.run_in(HOST, lambda _: has_egress_hook())
-        network, peers = ingress.network, list(ingress.endpoints.remote)
+        peers = list(ingress.endpoints.remote)
         nodes = frozenset(ingress.other_nodes(peers))
         vteps = {node.vtep for node in nodes}
-        engines = {peer.ip for peer in peers if peer.vtep not in vteps}
         directory = self._clients.directory
         tasks = {key: directory.described(task) for key, task in ingress.endpoints.rows.items()}
-        wanted = directory.claims(tasks.values())
-        self._clients.keep_lists(wanted)
-        own = [address.ip for address in ingress.addresses]
+        return _Snapshot(
+            network=ingress.network,
+            nodes=nodes,
+            tasks=tasks,
+            reachable={peer.ip for peer in peers},
+            engines={peer.ip for peer in peers if peer.vtep not in vteps},
+            claims=directory.claims(tasks.values()),
+            ports_with_allowlist=directory.ports_with_allowlist(),
+            has_egress_hook=egress_hook,
+        )
+
+    async def _update_router_tables(self, ingress: _Ingress, snapshot: _Snapshot) -> None:
+        network_id = snapshot.network.id
+        tasks = snapshot.tasks.values()
         elements = {
-            **mesh_rules.node_elements(nodes),
-            **mesh_rules.task_elements(tasks.values(), engines, directory.ports_with_allowlist()),
-            **mesh_rules.own_elements(await self._dataplane.task_addresses(network.id)),
+            **mesh_rules.node_elements(snapshot.nodes),
+            **mesh_rules.task_elements(tasks, snapshot.engines, snapshot.ports_with_allowlist),
+            **mesh_rules.own_elements(await self._dataplane.task_addresses(network_id)),
         }
-        egress = mesh_rules.egress_table(ingress.devices.values() if egress_hook else ())
-        tables, put = self._dataplane.tables, TableKeeper.put
-        await tables(put, network.id, egress, mesh_rules.egress_elements(nodes))
-        in_router = mesh_rules.router_table(ingress.subnets, own, egress_hook=egress_hook)
-        await tables(put, network.id, in_router, elements)
-        await self._update_host_table(ingress, tasks.values())
-        is_new = ingress.connected is not network
-        if is_new or (nodes != ingress.nodes and not egress_hook):
-            # Only now that the rules protect the host.
-            await self._connect(ingress, None if egress_hook else nodes)
+        devices = ingress.devices.values() if snapshot.has_egress_hook else ()
+        egress_table = mesh_rules.egress_table(devices)
+        egress_elements = mesh_rules.egress_elements(snapshot.nodes)
+        await self._dataplane.tables(TableKeeper.put, network_id, egress_table, egress_elements)
+        addresses = [address.ip for address in ingress.addresses]
+        table = mesh_rules.router_table(
+            ingress.subnets, addresses, egress_hook=snapshot.has_egress_hook
+        )
+        await self._dataplane.tables(TableKeeper.put, network_id, table, elements)
+
+    async def _update_link(self, ingress: _Ingress, snapshot: _Snapshot) -> bool:
+        """Link the host to the ingress router if necessary, and return whether the link is new."""
+        is_new = ingress.connected is not snapshot.network
+        # Without the egress hook, each node needs its own route for replies.
+        routed_nodes = None if snapshot.has_egress_hook else snapshot.nodes
+        has_stale_routes = routed_nodes is not None and routed_nodes != ingress.nodes
+        if is_new or has_stale_routes:
+            await self._connect(ingress, routed_nodes)
         if is_new:
-            log.info("mesh.joined", network=network.id, addresses=list(map(str, ingress.addresses)))
-        left = {node.number for node in ingress.nodes} - {node.number for node in nodes}
-        await self._forget_nodes(ingress, left)
-        ingress.nodes = nodes
-        ingress.connected = network
-        await self._guard(wanted)
-        await self._publish(ingress, tasks, {peer.ip for peer in peers}, engines)
-        if is_new:
-            self._balancer.add_network(MeshPorts(network.id))
+            addresses = [str(address) for address in ingress.addresses]
+            log.info("mesh.joined", network=snapshot.network.id, addresses=addresses)
+        ingress.connected = snapshot.network
+        return is_new
 
     async def _update_host_table(self, ingress: _Ingress, tasks: Iterable[Endpoint]) -> None:
-        subnets, earlier = ingress.subnets, ingress.earlier
+        subnets = ingress.subnets
+        earlier = ingress.earlier
         table = mesh_rules.host_table(subnets)
         elements: Elements = {}
+        # Compatibility with 0.3 and earlier: keep the connections that began before the upgrade.
         if earlier.exist is not False:
-            addresses, now = frozenset(task.ip for task in tasks), asyncio.get_running_loop().time()
+            addresses = frozenset(task.ip for task in tasks)
+            now = asyncio.get_running_loop().time()
             await self._dataplane.run_in(HOST, lambda _: earlier.update(subnets, addresses, now))
             if earlier.exist:
-                table, elements = mesh_upgrade.with_marks(table, subnets, addresses)
+                table, elements = compat_connections.with_marks(table, subnets, addresses)
             else:
                 ingress.connected = None  # connect again, without their routes
         await self._dataplane.tables(TableKeeper.put, HOST, table, elements)
 
-    async def _guard(self, wanted: Mapping[PortId, Claim]) -> None:
-        """Hold the ports and filter their clients, before anything opens them."""
-        claims, before = self._claims, self._claims.wanted
-        claims.wanted = set(wanted.values())
+    async def _reserve_ports(self, claims: Iterable[Claim]) -> None:
+        wanted = set(claims)
+        added = wanted.difference(self._claims.wanted)
+        self._claims.wanted = wanted
         # A new socket beside the relay's would get half of its datagrams.
-        added = claims.wanted.difference(before)
-        await self._relay.release({claim[:2] for claim in added if claim.protocol == "udp"})
+        await self._relay.release({claim.port for claim in added if claim.protocol == "udp"})
         await self._claim_ports()
-        await self._clients.filter_mesh({key: claims.scope(claim) for key, claim in wanted.items()})
 
-    async def _publish(
-        self,
-        ingress: _Ingress,
-        tasks: Mapping[str, Endpoint],
-        reachable: set[IPAddress],
-        engines: set[IPAddress],
-    ) -> None:
-        """Pass the backends of published ports to the balancer, except for ports with another use."""
+    async def _install_allowlists(self, claims: Mapping[PortId, Claim]) -> None:
+        addresses = {port_id: self._claims.scope(claim) for port_id, claim in claims.items()}
+        await self._clients.filter_mesh(addresses)
+
+    async def _open_ports(self, ingress: _Ingress, snapshot: _Snapshot) -> None:
+        """Pass published ports to the balancer and the IPv6 relay, unless the host uses them."""
+        tasks = snapshot.tasks
         claims = self._claims
-        addresses, ignored = cache(claims.addresses), claims.ignored
+        addresses = cache(claims.addresses)
+        ignored = claims.ignored
         backends = mesh_rules.port_backends(
             tasks,
-            reachable=reachable,
-            engines=engines,
+            reachable=snapshot.reachable,
+            engines=snapshot.engines,
             taken=lambda *port: port in ignored or claims.is_taken(*port),
             taken_on_loopback=claims.listeners.on_loopback,
             addresses=addresses,
@@ -331,25 +386,30 @@ class RoutingMesh:
             self._balancer.put_backend(router, key, in_router)
         ingress.published = backends
         restricted = mesh_rules.restricted_ports(tasks.values())
-        await self._relay.set_ports(
-            *mesh_rules.relayed_ports(backends.values(), restricted, addresses)
-        )
+        everywhere, by_address = mesh_rules.relayed_ports(backends.values(), restricted, addresses)
+        await self._relay.set_ports(everywhere, by_address)
 
-    async def _forget_nodes(self, ingress: _Ingress, nodes: Iterable[int]) -> None:
-        """Delete connections through nodes that are gone: their clients may use another node."""
-        numbers = {mesh_rules.NODE_MARK | number for number in nodes}
+    async def _update_nodes(self, ingress: _Ingress, nodes: frozenset[MeshNode]) -> None:
+        """Record the current nodes, and delete the connections that came through departed ones.
+
+        Their clients can then connect through another node.
+        """
+        departed = {node.number for node in ingress.nodes} - {node.number for node in nodes}
+        numbers = {mesh_rules.NODE_MARK | number for number in departed}
         if numbers:
             count = await self._dataplane.run_in(
                 ingress.network.id, lambda _: conntrack.delete_marked(numbers)
             )
             log.info("mesh.nodes.removed", nodes=len(numbers), connections=count)
+        ingress.nodes = nodes
 
     async def _connect(self, ingress: _Ingress, nodes: frozenset[MeshNode] | None) -> None:
         """Connect the host with the router of the ingress network."""
-        network, mtu = ingress.network, ingress.network.mtu or 1450
+        network = ingress.network
+        mtu = network.mtu or 1450
         router = str(self._routers / names.router_name(network.id))
         versions = sorted({subnet.version for subnet in ingress.subnets})
-        earlier = mesh_upgrade.host_objects(ingress.subnets) if ingress.earlier.exist else ()
+        earlier = compat_connections.host_objects(ingress.subnets) if ingress.earlier.exist else ()
         await self._dataplane.connect_mesh(
             network.id,
             (*mesh_links.host_end(ingress.subnets, mtu, router), *earlier),

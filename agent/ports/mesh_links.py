@@ -99,12 +99,17 @@ def router_end(
     for version in versions:
         yield Address(ifname=MESH_PEER, address=_ROUTER[version])
         yield _route(target=_DEFAULT[version], via=_HOST[version].ip, ifname=MESH_PEER)
-        for position, device in devices.items() if nodes is None else ():
-            hop, mark = _NEXT_HOP[version], NODE_MARK | position << 24
-            yield Neighbour(ifname=device, ip=hop, mac=_PLACEHOLDER_MAC, permanent=False)
-            yield from _steer(hop, device, _REPLY_TABLE + position, mark, NODE_MARK | SUBNET_MASK)
-        for node in nodes or ():
-            device, mark = devices[node.number >> 24], NODE_MARK | node.number
+        if nodes is None:
+            for position, device in devices.items():
+                hop = _NEXT_HOP[version]
+                mark = NODE_MARK | position << 24
+                table = _REPLY_TABLE + position
+                yield Neighbour(ifname=device, ip=hop, mac=_PLACEHOLDER_MAC, permanent=False)
+                yield from _steer(hop, device, table, mark, NODE_MARK | SUBNET_MASK)
+            continue
+        for node in nodes:
+            device = devices[node.number >> 24]
+            mark = NODE_MARK | node.number
             # The data plane has a neighbour entry for the node's IPv4 address.
             hop = node.address if version == 4 else _NODE_HOPS[node.number]
             if version == 6:

@@ -4,12 +4,12 @@ A client connects to a published port on any node. The host translates only the 
 the mesh, so its firewall sees the published port. The router then sends the packets to a backend on
 any node, with the client's own address. The replies have to return through the same node:
 
-1. The backend's router recognizes this node by the source MAC, and stores its number in the connection's
-   mark (``ct mark``).
+1. The backend's router recognizes this node by the source MAC, and stores its number in the
+   connection's mark (``ct mark``).
 2. Replies get this mark, and a route for marked packets leads them into the overlay
    (:mod:`agent.ports.mesh_links`).
-3. Before they leave, their destination MAC is set to that of the node. That needs the egress hook of Linux 5.16;
-   with an older kernel, each node has a route of its own instead.
+3. Before they leave, their destination MAC is set to that of the node. That needs the egress hook
+   of Linux 5.16. With an older kernel, each node has a route of its own instead.
 
 A client may use one source port for connections through two nodes. These are kept apart by a
 conntrack zone for each node.
@@ -117,21 +117,25 @@ def router_table(
         target = f"{ip} daddr . meta l4proto . th dport map @targets{version}"
         rules += [
             f'in-zone iifname "vx-*" {from_client} ct original zone set ether saddr map @zones',
-            f'in-target iifname "vx-*" {from_client} ct state new ct mark set ether saddr map @nodes',
+            (
+                f'in-target iifname "vx-*" {from_client} ct state new'
+                " ct mark set ether saddr map @nodes"
+            ),
             f'in-target iifname "vx-*" {ip} saddr {_one_of(own)} dnat {ip} to {target}',
         ]
-        rules += [
-            f'out-source oifname "vx-*" {from_client} {ip} daddr @engines{version} snat {ip} to {address}'
-            for address in addresses
-            if address.version == version
-        ]
-        to_task, port = f'oifname "{PORT_PREFIX}*"', f"{ip} daddr . meta l4proto . th dport"
+        to_engine = f'oifname "vx-*" {from_client} {ip} daddr @engines{version}'
+        for node_address in addresses:
+            if node_address.version == version:
+                rules.append(f"out-source {to_engine} snat {ip} to {node_address}")
+        to_task = f'oifname "{PORT_PREFIX}*"'
+        port = f"{ip} daddr . meta l4proto . th dport"
+        from_own_address = f"{ip} daddr . {ip} saddr @own{version}"
         rules += [
             f"forward {to_task} {port} @open{version} accept",
             f"forward {to_task} {from_client} {port} @restricted{version} accept",
             f"forward {ip} daddr {MESH_ADDRESSES[version]} ct state new goto no-backend",
             # A task would drop packets from an address that it has on another network.
-            f"out-source {ip} daddr . {ip} saddr @own{version} snat {ip} to {HOST_ADDRESSES[version]}",
+            f"out-source {from_own_address} snat {ip} to {HOST_ADDRESSES[version]}",
         ]
     rules = [
         "forward ct state established,related accept",
@@ -166,7 +170,7 @@ def egress_table(devices: Collection[str]) -> Table:
     return Table(
         name=f"netdev {MESH_MARK_TABLE}",
         owner="balancer",
-        chains={each: Chain(f'egress device "{each}" priority 0', (rule,)) for each in devices},
+        chains={name: Chain(f'egress device "{name}" priority 0', (rule,)) for name in devices},
         sets={"macs": "mark : ether_addr"},
     )
 
@@ -208,14 +212,17 @@ def node_elements(nodes: Collection[MeshNode]) -> Elements:
     A zone has 16 bits. Nodes of two subnets may share one, which only matters to a client that uses
     one source port for connections through both.
     """
-    return {
-        "nodes": {mac: f"{NODE_MARK | each.number}" for each in nodes for mac in each.macs},
-        "zones": {mac: f"{each.number & 0xFFFF}" for each in nodes for mac in each.macs},
-    }
+    marks = {}
+    zones = {}
+    for node in nodes:
+        for mac in node.macs:
+            marks[mac] = f"{NODE_MARK | node.number}"
+            zones[mac] = f"{node.number & 0xFFFF}"
+    return {"nodes": marks, "zones": zones}
 
 
 def egress_elements(nodes: Collection[MeshNode]) -> Elements:
-    return {"macs": {f"{NODE_MARK | each.number}": each.mac for each in nodes}}
+    return {"macs": {f"{NODE_MARK | node.number}": node.mac for node in nodes}}
 
 
 def task_elements(
@@ -228,27 +235,29 @@ def task_elements(
     ``engines`` contains the addresses of tasks on Docker engines. Ports with an allowlist are
     closed to other tasks, which could otherwise bypass it.
     """
-    found: dict[str, dict[str, str]] = {
+    elements: dict[str, dict[str, str]] = {
         f"{name}{version}": {}
         for name in ("engines", "targets", "open", "restricted")
         for version in (4, 6)
     }
     for task in tasks:
         ip = task.ip
-        if ip in engines and not task.local:
-            found[f"engines{ip.version}"][f"{ip}"] = ""
-        for port in task.record.ingress_ports if task.local else ():
+        if not task.local:
+            if ip in engines:
+                elements[f"engines{ip.version}"][f"{ip}"] = ""
+            continue
+        for port in task.record.ingress_ports:
             key = f"{ip} . {port.protocol.name.lower()}"
             kind = "restricted" if _key(task, port) in ports_with_allowlist else "open"
-            found[f"{kind}{ip.version}"][f"{key} . {port.target_port}"] = ""
+            elements[f"{kind}{ip.version}"][f"{key} . {port.target_port}"] = ""
             if port.published_port != port.target_port:
                 target = f"{ip} . {port.target_port}"
-                found[f"targets{ip.version}"][f"{key} . {port.published_port}"] = target
-        for group in task.record.restricted_ports if task.local else ():
+                elements[f"targets{ip.version}"][f"{key} . {port.published_port}"] = target
+        for group in task.record.restricted_ports:
             for port in group.ports:
                 key = f"{ip} . {port.protocol.name.lower()} . {port.target_port}"
-                found[f"restricted{ip.version}"][key] = ""
-    return found
+                elements[f"restricted{ip.version}"][key] = ""
+    return elements
 
 
 def port_backends(
@@ -273,7 +282,7 @@ def port_backends(
         taken_on_loopback: ports that have another use on 127.0.0.1 or ::1 only.
         addresses: returns the usable host addresses for a protocol, port number and prefixes.
     """
-    found: dict[str, Backend] = {}
+    backends: dict[str, Backend] = {}
     restricted = restricted_ports(tasks.values())
     # The router does not see which host address a client used. While a port moves between two
     # services, the service that restricts its addresses therefore gets all connections.
@@ -281,11 +290,13 @@ def port_backends(
     owners = {(protocol, number): service for service, protocol, number in sorted(serving)}
     for key, task in tasks.items():
         ip = task.ip
-        for each, prefixes in _ports_of(task, restricted) if task.local or ip in reachable else ():
-            protocol = each.protocol.name.lower()
+        if not task.local and ip not in reachable:
+            continue
+        for config, prefixes in _ports_of(task, restricted):
+            protocol = config.protocol.name.lower()
             on_engine = ip in engines and not task.local
-            port = each.published_port if on_engine else each.target_port
-            number = each.published_port
+            port = config.published_port if on_engine else config.target_port
+            number = config.published_port
             if not number or not port or (not prefixes and taken(protocol, number)):
                 continue
             # "All addresses" excludes the loopback address, which needs its own frontend.
@@ -297,14 +308,14 @@ def port_backends(
             if owners.get((protocol, number), record.service_id) != record.service_id:
                 record = replace(record, service_disabled=True)
             for address in hosts:
-                found[f"{key} {protocol} {number} {address or 'all'}"] = backend_of_record(
+                backends[f"{key} {protocol} {number} {address or 'all'}"] = backend_of_record(
                     record,
                     PublishedPort(ip.version, protocol, number, address),
                     PortTarget(ip, port),
                     local=task.local,
                     silent=task.silent,
                 )
-    return found
+    return backends
 
 
 def stages(backend: Backend) -> tuple[Backend, Backend]:
@@ -321,12 +332,12 @@ def stages(backend: Backend) -> tuple[Backend, Backend]:
 
 def restricted_ports(tasks: Iterable[Endpoint]) -> Restrictions:
     """Return the ports that are limited to certain host addresses, merging all tasks' ranges."""
-    found: dict[tuple[str, str, int], dict[IPNetwork, None]] = {}
+    restrictions: dict[tuple[str, str, int], dict[IPNetwork, None]] = {}
     for task in tasks:
         for group in task.record.restricted_ports:
             for port in group.ports:
-                found.setdefault(_key(task, port), {}).update(dict.fromkeys(group.prefixes))
-    return {key: tuple(prefixes) for key, prefixes in found.items()}
+                restrictions.setdefault(_key(task, port), {}).update(dict.fromkeys(group.prefixes))
+    return {key: tuple(prefixes) for key, prefixes in restrictions.items()}
 
 
 def _ports_of(task: Endpoint, restricted: Restrictions) -> Iterator[tuple[PortConfig, Prefixes]]:
@@ -347,7 +358,10 @@ def _key(task: Endpoint, port: PortConfig) -> tuple[str, str, int]:
 
 def _restricted_hosts(addresses: Sequence[IPAddress], version: int) -> list[IPAddress]:
     hosts = [address for address in addresses if address.version == version]
-    return [*hosts, RELAY_TARGET] if version == 4 and len(hosts) < len(addresses) else hosts
+    needs_relay = version == 4 and len(hosts) < len(addresses)
+    if needs_relay:
+        hosts.append(RELAY_TARGET)
+    return hosts
 
 
 def relayed_ports(
@@ -359,24 +373,26 @@ def relayed_ports(
 
     The first set has the unrestricted ports. The second has restricted ports with their addresses.
     """
-    frontends = {each.frontend for each in backends}
+    frontends = {backend.frontend for backend in backends}
 
     def has(protocol: str, number: int, address: IPAddress | None, version: int) -> bool:
         return PublishedPort(version, protocol, number, address) in frontends
 
-    everywhere = {
-        port
-        for each in frontends
-        if isinstance(each, PublishedPort) and (each.version, each.address) == (4, None)
-        if has(*(port := (each.protocol, each.number)), LOOPBACK[4], 4)
-        and not has(*port, LOOPBACK[6], 6)
-    }
-    by_address: set[tuple[str, int, IPAddress]] = {
-        (protocol, number, address)
-        for (_, protocol, number), prefixes in restricted.items()
-        if has(protocol, number, RELAY_TARGET, 4)
-        for address in addresses(protocol, number, prefixes)
-        if address.version == 6 and not has(protocol, number, address, 6)
-    }
-    # While one service hands a port over to another, a relay for all addresses could reach the restricted one.
-    return everywhere - {key[1:] for key in restricted}, by_address
+    everywhere = set()
+    for frontend in frontends:
+        if not isinstance(frontend, PublishedPort):
+            continue
+        port = frontend.protocol, frontend.number
+        is_unrestricted_ipv4 = frontend.version == 4 and frontend.address is None
+        if is_unrestricted_ipv4 and has(*port, LOOPBACK[4], 4) and not has(*port, LOOPBACK[6], 6):
+            everywhere.add(port)
+    by_address: set[tuple[str, int, IPAddress]] = set()
+    for (_, protocol, number), prefixes in restricted.items():
+        # While a port moves between services, a relay on all addresses could expose this service.
+        everywhere.discard((protocol, number))
+        if not has(protocol, number, RELAY_TARGET, 4):
+            continue
+        for address in addresses(protocol, number, prefixes):
+            if address.version == 6 and not has(protocol, number, address, 6):
+                by_address.add((protocol, number, address))
+    return everywhere, by_address
