@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import json
+import mmap
 import re
 import socket
+import struct
 import sys
 
 import pytest
 from kernel.test_engine import CALL_SECONDS
 from support.lab.labs import clean_lab
-from support.namespaces import packets
 from support.waiting import eventually
 
 from swarm.linux.netns import in_netns
 from swarmctl.lab.hosts import port_name
+
+SOL_PACKET = 263
+PACKET_RX_RING = 5
+PACKET_STATISTICS = 6
+ETH_P_ALL = 3
+FRAME_SIZE = 4096
+MAX_FRAMES = 4096
 
 SECRET = b"card 4111-1111 "
 ECHO = """
@@ -47,15 +55,22 @@ def echoes(lab):
 
 
 def is_readable_between_hosts(lab):
-    """Use the port, and search the frames of all protocols on the cable of the task's node."""
+    """Use the port, and search the frames of all protocols on the cable of the task's node.
+
+    A ring buffer copies each frame as it passes. A frame in an ordinary socket's queue shares its
+    memory with the packet, which the receiving host of the lab then decrypts in place.
+    """
     with in_netns(lab.state.underlay_netns):
-        packets.capture_start(port_name("w1"))
-    try:
+        capture = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+    layout = struct.pack("4I", FRAME_SIZE, MAX_FRAMES, FRAME_SIZE, MAX_FRAMES)
+    capture.setsockopt(SOL_PACKET, PACKET_RX_RING, layout)
+    with capture, mmap.mmap(capture.fileno(), FRAME_SIZE * MAX_FRAMES) as ring:
+        capture.bind((port_name("w1"), ETH_P_ALL))
         eventually(lambda: echoes(lab), True, seconds=20)
-    finally:
-        frames = packets.finish("capture")
-    assert len(frames) > 10
-    return any(SECRET in frame for frame in frames)
+        frames, dropped = struct.unpack("2I", capture.getsockopt(SOL_PACKET, PACKET_STATISTICS, 8))
+        assert frames > 0
+        assert dropped == 0
+        return ring.find(SECRET) >= 0
 
 
 def replace_ingress(lab, remove, create):
