@@ -1,17 +1,22 @@
 """The library shared by the manager, the agent and the ``swarm`` command.
 
-- ``model``: the cluster's objects (nodes, networks, tasks, ...) as dataclasses; ``errors``; ``contract``: shared constants.
-- ``specs``: typed accessors for specs; ``release``: version checks; ``features``: what a node supports.
-- ``balancing``, ``addressing``, ``network_options``, ``policy``: our own labels and driver options; ``flows``: recorded connections.
-- ``api``: code generated from ``proto/``, and the conversion between it and the model.
-- ``client``: a gRPC client for the local daemon; ``daemon_socket``: the path of its socket.
+Start reading at ``model``, which defines the cluster's objects (nodes, networks, tasks, ...).
+
+- ``specs``: typed accessors for the serialized parts of specs.
+- ``errors`` and ``contract``: the exceptions and constants that all processes share.
+- ``release`` and ``features``: version checks, and the features that a node supports.
+- ``settings``: Overswarm's own labels and driver options.
+- ``reports``: diagnostic data, such as node facts and recorded flows.
+- ``api``: code generated from ``proto/``, and conversion between it and the model.
+- ``client``: a gRPC client for the local daemon.
 - ``scheduler``: the library for external schedulers.
-- ``identity``: node ids, join tokens and certificates; ``net``: TLS connections.
-- ``docker``: Docker's JSON, its templates, and a client for container engines.
+- ``identity``: node IDs, join tokens and certificates.
+- ``net``: TLS connections.
+- ``docker``: Docker's JSON and templates, and a client for container engines.
 - ``linux``: network namespaces, nftables and system calls.
-- ``facts``: what a node reports to the diagnostic commands; ``routes``: the subnets that it can reach.
-- ``notify``, ``footprint``: readiness notifications and memory use of daemons.
-- ``backoff``, ``lookup``, ``files``, ``ip``, ``log``, ``text``, ``untrusted``: small helpers; ``aliases``: old import paths.
+- ``process``: logging, readiness notifications and memory tuning.
+- ``util``: general-purpose helpers.
+- ``aliases``: deprecated import paths.
 
 ``manager``, ``agent`` and ``swarmctl`` import this package, which imports none of them.
 """

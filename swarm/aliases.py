@@ -1,7 +1,8 @@
-"""Deprecated import paths, names and arguments.
+"""Keeps deprecated import paths, names and keyword arguments working.
 
-Using one issues a :class:`DeprecationWarning` and gives its replacement. ``python -m`` works with old paths, too.
-Every process loads this module, so it imports as little as possible.
+Compatibility with 0.4 and earlier: using an old name issues a :class:`DeprecationWarning` and
+resolves to its replacement. ``python -m`` also works with old paths. Every process loads this
+module, so it imports as little as possible.
 """
 
 from __future__ import annotations
@@ -157,16 +158,19 @@ MOVED = {
     "manager.cluster.client_lists": "manager.cluster.allowlists",
     "swarmctl.diagnose.client_lists": "swarmctl.diagnose.allowlists",
 }
-"""Old and new paths. The entry of a package covers its modules, and its result is looked up again."""
+"""Maps deprecated import paths to their replacements.
+
+A package's entry also applies to its modules, whose new paths are then looked up again.
+"""
 
 RENAMED = {
     "swarm.net.limiter": {"Places": "ConnectionLimiter", "PlaceLimits": "ConnectionLimits"},
     "swarm.net.pacer": {"Turns": "Pacer"},
 }
-"""Old and new names in modules that have moved."""
+"""For each moved module, a mapping from deprecated attribute names to current ones."""
 
 _PUBLIC = ("swarm.api.", "swarm.client", "swarm.identity.certs", "swarm.model", "swarm.scheduler")
-"""Modules that start with one of these get their lost names from ``swarmctl.compat.NAMES``."""
+"""Prefixes of the public modules whose removed names are provided by ``swarmctl.compat.NAMES``."""
 
 
 def renamed_arguments(**new_names: str) -> Callable[[F], F]:
@@ -216,7 +220,7 @@ def current_path(name: str) -> str:
 
 
 class _Importer:
-    """Loads modules under their old paths, and gives public modules their lost names."""
+    """An import hook that resolves deprecated module paths and attribute names."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, *_: object) -> ModuleSpec | None:
         current = current_path(name)
@@ -246,12 +250,13 @@ class _Importer:
         sys.modules[name] = module
 
     def get_code(self, name: str) -> CodeType:
-        """Return what ``python -m`` runs."""
+        """Return code that runs the new module when ``python -m`` is given a deprecated path."""
         source = f"import runpy; runpy.run_module({current_path(name)!r}, run_name='__main__', alter_sys=True)"
         return compile(source, name, "exec")
 
 
 def install() -> None:
-    """Make the old paths importable."""
-    # First in the list: the standard finder would load a second copy of each module of a moved package.
+    """Install the import hook for deprecated module paths."""
+    # First in the list: the standard finder would load a second copy of each module of a moved
+    # package.
     sys.meta_path.insert(0, _Importer())

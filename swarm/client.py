@@ -1,7 +1,7 @@
 """The client of the daemon's local API, used by the command line and the lab.
 
-:func:`connect` opens the daemon's unix socket. Failed calls raise a :class:`swarm.errors.SwarmError` of the same class as
-in the daemon.
+:func:`connect` opens the daemon's unix socket. Failed calls raise a
+:class:`swarm.errors.SwarmError` of the same class as in the daemon.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class CommandNotStartedError(errors.SwarmError):
 
 
 class Client:
-    """The stubs of the local API, and the calls for the cluster's objects."""
+    """A client for the daemon's local API: gRPC stubs, and helpers for the cluster's objects."""
 
     def __init__(
         self,
@@ -62,7 +62,10 @@ class Client:
         keys: KeysStub | None = None,
         clients: ClientCertificatesStub | None = None,
     ) -> None:
-        """Create the stubs on a channel. Without one, all five stubs must be given, and the client has only those."""
+        """Create the gRPC stubs on ``channel``.
+
+        Without a channel, all five stub arguments are required, and no other stubs exist.
+        """
         if channel is None and None in (local, control, ca, keys, clients):
             raise TypeError(
                 "Client needs a channel, or all of local, control, ca, keys and clients"
@@ -110,7 +113,7 @@ class Client:
         return [codec.decode(Task, each) for each in answer.tasks]
 
     def networks(self) -> list[Network]:
-        """Return the cluster's networks; on a worker, those in use on this host."""
+        """Return all networks if this host is a manager, or only the locally used ones if not."""
         if self.info().manager:
             answer = self.control.ListNetworks(control_pb2.ListNetworksRequest())
             return [codec.decode(Network, each) for each in answer.networks]
@@ -133,10 +136,11 @@ def connect(host: str | None = None) -> Iterator[Client]:
         try:
             yield Client(grpc.intercept_channel(channel, _UnaryCalls(path)), path)
         except KeyboardInterrupt:
-            # An interrupted start of a stream would block this for ever.
+            # Close the channel in a thread, because that blocks forever if the start of a stream
+            # was interrupted.
             Thread(target=stack.pop_all().close, daemon=True).start()
             raise
-        except grpc.RpcError as error:  # of a stream
+        except grpc.RpcError as error:  # Errors of streaming calls are not translated yet.
             raise translate_error(error, path) from error
 
 
@@ -158,7 +162,7 @@ class _UnaryCalls(grpc.UnaryUnaryClientInterceptor):
 
 
 def translate_error(error: Any, path: str) -> errors.SwarmError:
-    """Return the error for a failed call to the daemon at ``path``."""
+    """Convert a gRPC error from the daemon socket at ``path`` to a :class:`SwarmError`."""
     code, details = error.code(), explain(error, "the daemon")
     if code is grpc.StatusCode.UNAVAILABLE and not _is_listening(path):
         return DaemonUnreachableError.at(path)
@@ -169,7 +173,10 @@ def translate_error(error: Any, path: str) -> errors.SwarmError:
 
 
 def _is_listening(path: str) -> bool:
-    """Distinguish a daemon that is down from one that cannot reach a manager; gRPC reports both as UNAVAILABLE."""
+    """Return whether a daemon accepts connections on the socket at ``path``.
+
+    gRPC reports UNAVAILABLE both if the daemon is down and if it cannot reach a manager.
+    """
     with socket.socket(socket.AF_UNIX) as probe:
         probe.settimeout(1)
         try:

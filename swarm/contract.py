@@ -1,7 +1,8 @@
-"""Names and codes that several processes must spell the same way.
+"""Constants that the agent, the manager and the command line must agree on.
 
-The agent, the manager and the command line talk to each other but may not import each other, so what they
-agree on beyond the protobuf definitions is defined here, once. Short commands import this module, so it needs no other.
+These programs communicate but must not import each other, so everything that they share beyond the
+protobuf definitions is defined here. This module imports nothing from the project, which keeps
+short commands fast.
 """
 
 from __future__ import annotations
@@ -21,16 +22,16 @@ STATE_DIR: Final = "/var/lib/swarm"
 RUN_DIR: Final = "/run/swarm"
 DAEMON_CONFIG: Final = "/etc/swarm/daemon.toml"
 DAEMON_SOCKET: Final = "swarm.sock"
-"""The daemon's local API, in the run directory."""
+"""File name of the daemon's local API socket, in the run directory."""
 
 DOCKER_SOCKET: Final = "docker.sock"
-"""Docker's API for the swarm and this host's engine, in the run directory."""
+"""File name of the Docker API socket for the swarm and the local engine, in the run directory."""
 
 SOCKET_GROUP: Final = "swarm"
-"""Members of this group may use the local API."""
+"""The Unix group whose members may use the local API."""
 
 MANAGER_SOCKET: Final = "manager/control.sock"
-"""The manager's API for the agent on the same host, in the run directory."""
+"""Path of the manager's socket for the local agent, relative to the run directory."""
 
 MANAGER_CONFIG: Final = "manager.json"
 """The manager's configuration, written by the agent into the state directory."""
@@ -42,13 +43,16 @@ RAFT: Final = "raft"
 """Directory of the manager's log in the state directory."""
 
 ETCD_STATE: Final = "etcd.json"
-"""File in that directory if the log is in etcd."""
+"""File in the ``raft`` directory that holds a manager's local state when the log is in etcd."""
 
 ETCD_CERTIFICATES: Final = ("ca.pem", "cert.pem", "key.pem")
-"""Files in the directory of ``--log-cert``: etcd's CA, and the managers' certificate with its key."""
+"""File names in the ``--log-cert`` directory: etcd's CA, a client certificate and its key."""
 
 BACKUP: Final = "backup"
-"""State of a cluster in the state directory, which the agent decrypts and the manager restores and deletes."""
+"""Name of the decrypted backup in the state directory.
+
+The agent writes it. The manager restores the cluster from it and then deletes it.
+"""
 
 
 class ManagerExit(IntEnum):
@@ -64,97 +68,124 @@ class ManagerExit(IntEnum):
 # Environment variables
 
 SWARM_HOST: Final = "SWARM_HOST"
-"""Address of the daemon that the command line talks to."""
+"""Environment variable that sets the daemon address for the command line."""
 SWARM_CONFIG: Final = "SWARM_CONFIG"
-"""The daemon's configuration file, if it is not ``DAEMON_CONFIG``."""
+"""Environment variable that overrides the path of the daemon's configuration file."""
 
 SWARM_LAB: Final = "SWARM_LAB"
-"""Name of the lab that ``swarm lab`` uses."""
+"""Environment variable that selects the test cluster on which ``swarm lab`` operates."""
 
 # gRPC
 
 MAX_MESSAGE: Final = (1 << 31) - 1
-"""Largest message of a manager or the local API, in bytes: the limit of protobuf itself.
+"""Maximum size of a gRPC message, in bytes. This is protobuf's own limit.
 
-A list or a backup can be as large as the swarm's state, which the managers limit instead."""
+A list response or a backup can be as large as the swarm's state, so the managers limit the size of
+that state instead.
+"""
 
 REQUEST_ID_KEY: Final = "request-id"
-"""Request metadata: a retried call with the same id takes effect only once."""
+"""gRPC metadata key for a request ID. Retries with the same ID take effect only once."""
 
 VERSION_KEY: Final = "overswarm-version"
-"""Request metadata: the version of a node or manager that joins; Docker engines send none."""
+"""gRPC metadata key for the Overswarm version of a joining node. Docker engines omit it."""
 
 INPUT_WINDOW: Final = 16
-"""Messages with input that a client of ``Exec.Run`` may send before the first is acknowledged."""
+"""Maximum number of unacknowledged input messages from a client of ``Exec.Run``."""
 
 EXIT_CODE_KEY: Final = "exit-code"
-"""Trailing metadata: exit code for a container command that could not be started (126 or 127)."""
+"""gRPC trailer with the exit code (126 or 127) of a container command that failed to start."""
 
 FROM_MANAGER_KEY: Final = "overswarm-again"
-"""Trailing metadata of every error a manager returns; ``true`` asks the caller to retry with the new leader."""
+"""gRPC trailer that marks an error as coming from a manager.
+
+The value ``true`` means that the caller should retry with the new leader.
+"""
 
 RETRY_AFTER_KEY: Final = "overswarm-retry-after"
-"""Trailing metadata of a busy manager's error: the seconds after which the node should call again."""
+"""gRPC trailer with the number of seconds to wait before retrying a call to a busy manager."""
 
 # Labels and driver options
 
 WORN_KEY_LABEL: Final = "overswarm.worn-key"
-"""Engine label of a node that asks for a key rotation: the Lamport time of the IPsec key in use."""
+"""Engine label by which a node requests the rotation of an exhausted IPsec key.
+
+The value is the key's Lamport time.
+"""
 
 ENGINE_PROBLEM_LABEL: Final = "overswarm.engine-problem"
-"""Engine label of a node whose container engine is down: since when, and what to do."""
+"""Engine label that reports a container engine outage, with its start time and a remedy."""
 ENGINE_PROBLEM_PREFIX: Final = "the container engine at "
-"""Begins that text, which is also a part of the daemon's error."""
+"""Prefix of the engine outage message, both in the node's label and in the daemon's error."""
 
 REFUSED_PREFIX: Final = "refused: "
-"""Begins the status message of a node that gets no session because it lacks a feature in use."""
+"""Prefix of a node's status message when it is refused for lacking a feature that is in use."""
 
 CLONE_PREFIX: Final = "a clone with the same node id is refused at "
-"""Begins the status message of a node whose identity other hosts use too. Their addresses and the remedy follow."""
+"""Prefix of a node's status message when other hosts use the same node ID.
+
+It is followed by their addresses and a remedy.
+"""
 
 CLONE_REFUSAL: Final = "this host is a clone of node "
-"""Begins the error with which managers refuse the session of such a host."""
+"""Prefix of the error that managers return to a host that uses another node's identity."""
 
 AGENT_VERSION_LABEL: Final = "overswarm.version"
 """Engine label that distinguishes our agent from a Docker engine.
 
-Our agent waits for a task's addresses itself; for an engine the managers must hold the task back until then."""
+Our agent waits for a task's addresses itself; for an engine the managers must hold the task back
+until then.
+"""
 
 RUNTIME_PLUGIN: Final = "Runtime"
-"""Type of the plugins by which our agent reports what it can run: ``container`` (images) or a kind of generic task."""
+"""Plugin type under which an agent lists the task runtimes that it supports.
+
+The plugin's name is ``container`` for images, or the kind of a generic task.
+"""
 
 ENCRYPT_NETWORKS_LABEL: Final = "overswarm.encrypt-networks"
 """Boolean cluster label that makes new overlay networks encrypted by default."""
 
 SCHEDULER_LABEL: Final = "overswarm.scheduler"
-"""Label of a service, or of the cluster, that leaves tasks to another scheduler than the built-in one."""
+"""Service or cluster label that delegates task placement to an external scheduler."""
 
 STICKY_LABEL: Final = "overswarm.sticky"
-"""On a service: ``true`` keeps each slot on the node that has its data, and ``false`` says that it may move."""
+"""Service label that, if ``true``, keeps each replica on the node that has its data.
+
+``false`` explicitly allows replicas to move.
+"""
 
 SCHEDULE_LABEL: Final = "overswarm.schedule"
 TIMEZONE_LABEL: Final = "overswarm.schedule.timezone"
-"""On a job: a cron expression, and the time zone in which it is read."""
+"""Job label that sets the time zone of the job's cron schedule."""
 
 TIMEOUT_LABEL: Final = "overswarm.schedule.timeout"
 PAUSED_LABEL: Final = "overswarm.schedule.paused"
-"""On a scheduled job: the time limit of a run, and whether runs are suspended."""
+"""Label that suspends the runs of a scheduled job."""
 
 UPDATABLE_LABEL: Final = "overswarm.updatable"
-"""On a secret or config: ``true`` lets its content change, by a rolling update of the services that use it."""
+"""Label that, if ``true``, allows the content of a secret or config to be changed.
+
+A change triggers a rolling update of the services that use it.
+"""
 
 AVAILABILITY_LABEL: Final = "overswarm.migrate.availability"
-"""Label of a node that a migration has paused or drained: its availability before."""
+"""Node label that saves the original availability while a migration pauses or drains the node."""
 
 FORMER_MANAGER_LABEL: Final = "overswarm.migrate.manager"
-"""Label of a manager that a takeover has demoted. Constraints count it as a manager until it is promoted again."""
+"""Node label that marks a manager as temporarily demoted during a migration from Docker.
+
+Placement constraints still treat the node as a manager.
+"""
 
 REPLACE_SUFFIX: Final = ".replace"
-"""Ends the name of a task's container that the agent must create again instead of adopting it."""
+"""Name suffix that marks a task's container to be recreated by the agent instead of adopted."""
 
 DERIVED_MAC_OPTION: Final = "overswarm.derived-mac"
-"""Driver option of a migrated endpoint: its MAC address follows from its IP address, as in Docker's
-overlay driver. Containers on Docker's nodes have cached that one."""
+"""Driver option that derives a migrated endpoint's MAC address from its IP address.
+
+Docker's overlay driver does the same, so containers on Docker nodes have cached that MAC address.
+"""
 
 PREDEFINED_LABEL: Final = "com.docker.swarm.predefined"
 """Label of networks that every engine has by default."""
@@ -163,14 +194,17 @@ VNI_OPTION: Final = "com.docker.network.driver.overlay.vxlanid_list"
 """Driver option with a network's VNIs: decimal, separated by commas, one per IPv4 subnet."""
 
 MAX_SUBNETS: Final = 64
-"""Subnets of a network; each IPv4 subnet has a VXLAN device on every node."""
+"""Maximum number of subnets per network. Each IPv4 subnet needs a VXLAN device on every node."""
 
 MTU_OPTION: Final = "com.docker.network.driver.mtu"
-"""Driver option with the MTU of the underlay; containers get what the tunnel headers leave of it."""
+"""Driver option that sets the underlay MTU. Containers get this minus the tunnel overhead."""
 
 ENCRYPTED_OPTION: Final = "encrypted"
-"""Driver option of encrypted networks. Nodes check only whether it is present, as Docker engines do, so managers
-remove it when its value means no."""
+"""Driver option that enables encryption on an overlay network.
+
+Like Docker engines, nodes check only for its presence. Managers therefore remove the option if its
+value is false.
+"""
 
 LAYER2_OPTION: Final = "overswarm.l2"
 
@@ -185,4 +219,7 @@ KEY_SUBSYSTEMS: Final = (GOSSIP_KEYS, IPSEC_KEYS)
 """Subsystems that managers distribute encryption keys for."""
 
 KEYS_PER_SUBSYSTEM: Final = 3
-"""The oldest key only decrypts, the middle one encrypts, and the newest is distributed in advance."""
+"""Number of encryption keys that are kept for gossip, and likewise for IPsec.
+
+The oldest key only decrypts, the middle one encrypts, and the newest is distributed in advance.
+"""

@@ -7,7 +7,7 @@ from typing import ClassVar, Final
 
 
 class SwarmError(Exception):
-    """Base class; the message is one sentence for users."""
+    """Base class of Overswarm's errors. The message is a single sentence meant for users."""
 
     status: ClassVar[str] = "UNKNOWN"
     """Name of the gRPC status that API calls return for this error."""
@@ -119,7 +119,10 @@ def error_of(status: str, text: str) -> SwarmError:
 
 
 def first_error(error: BaseException) -> SwarmError | None:
-    """Return a SwarmError itself, or the first of a group; None if there are exceptions of other kinds."""
+    """Extract the first SwarmError from an exception or exception group.
+
+    Returns None if there is any exception of another type.
+    """
     if isinstance(error, BaseExceptionGroup):
         others = error.split(SwarmError)[1]
         return first_error(error.exceptions[0]) if others is None else None

@@ -1,7 +1,8 @@
 """The features that a node supports beyond Docker's.
 
-Nodes report them in an engine label, which managers of any release store: ``fixed-addresses,multicast``. Docker engines
-and release 0.1.0 report none. The names are part of the protocol and never change.
+Nodes report them in an engine label, which managers of any release store:
+``fixed-addresses,multicast``. Docker engines and release 0.1.0 report none. The names are part of
+the protocol and never change.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ FEATURES_LABEL: Final = "overswarm.features"
 
 
 class Feature(StrEnum):
-    """A setting that some nodes may be unable to honour."""
+    """An optional capability that Docker engines and older nodes may lack."""
 
     PUBLISH_ADDRESSES = "publish-addresses"
     FIXED_ADDRESSES = "fixed-addresses"
@@ -22,20 +23,20 @@ class Feature(StrEnum):
     FLOATING_ADDRESSES = "floating-addresses"
     GATEWAYS = "gateways"
     SCHEDULING = "scheduling"
-    """Sticky slots, scheduled jobs, and updates of secrets and configs."""
+    """Support for sticky services, scheduled jobs, and updatable secrets and configs."""
     POLICY = "policy"
     MULTICAST_FLOWS = "multicast-flows"
-    """Flows include the multicast and broadcast packets that a rule allows."""
+    """Support for recording permitted multicast and broadcast traffic as flows."""
     OUTBOUND_NAMES = "outbound-names"
-    """Outbound rules may have host names."""
+    """Support for host names in outbound rules."""
     EXEC = "exec"
     DEVICES = "devices"
     JOB_CONTROLS = "job-controls"
-    """Sticky jobs, and schedules with a time limit, a pause or a name such as ``@daily``."""
+    """Support for sticky jobs, schedule timeouts, pausing, and shorthands such as ``@daily``."""
     BOOLEANS = "booleans"
-    """Labels may have ``yes``, ``True`` and the like in place of ``true``."""
+    """Support for other spellings of boolean label values, such as ``yes`` and ``True``."""
     CLIENT_LISTS = "client-lists"
 
 
 SUPPORTED: Final = ",".join(sorted(Feature))
-"""The label of a node that runs this release."""
+"""The value of the features label on nodes that run this release."""

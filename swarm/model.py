@@ -1,11 +1,13 @@
 """The cluster's objects as frozen dataclasses, with the fields of ``proto/docker/swarmkit``.
 
-A spec is what users ask for; the cluster copies it and never edits it. The managers store objects
-(:class:`Cluster`, :class:`Node`, :class:`Network`, :class:`Service`, :class:`Task`): a spec and what the
-cluster made of it. ``swarm.api.codec`` converts to and from protobuf.
+A spec is the desired state as a user submitted it, and the cluster never edits it. The managers
+store objects (:class:`Cluster`, :class:`Node`, :class:`Network`, :class:`Service`, :class:`Task`),
+which combine a spec with allocated resources and observed state. ``swarm.api.codec`` converts to
+and from protobuf.
 
-Times are nanoseconds since the epoch and durations are nanoseconds; both are None when absent. ``bytes``
-in place of a message are the serialized message; :mod:`swarm.specs` has typed accessors for those of a spec.
+Times are nanoseconds since the epoch and durations are nanoseconds; both are None when absent.
+``bytes`` in place of a message are the serialized message; :mod:`swarm.specs` has typed accessors
+for those of a spec.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ class NodeMembership(IntEnum):
 
 
 class NodeAvailability(IntEnum):
-    """PAUSE: no new tasks; DRAIN: no tasks at all."""
+    """Whether a node accepts tasks. PAUSE blocks new tasks, and DRAIN also evicts running ones."""
 
     ACTIVE = 0
     PAUSE = 1
@@ -63,7 +65,7 @@ class PortProtocol(IntEnum):
 
 
 class PublishMode(IntEnum):
-    """INGRESS: on every node, by the routing mesh; HOST: on the node that runs the task."""
+    """Where a port is published: on every node (INGRESS) or only on the task's node (HOST)."""
 
     INGRESS = 0
     HOST = 1
@@ -154,7 +156,7 @@ class Annotations:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Platform:
-    """Such as ``x86_64`` and ``linux``."""
+    """A CPU architecture and an operating system, such as ``x86_64`` and ``linux``."""
 
     architecture: str = ""
     os: str = ""
@@ -162,7 +164,7 @@ class Platform:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PluginDescription:
-    """Such as type ``Network``, name ``overlay``."""
+    """A plugin of a node's engine, such as the ``Network`` plugin ``overlay``."""
 
     type: str = ""
     name: str = ""
@@ -177,13 +179,13 @@ class EngineDescription:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeTLSInfo:
-    """Who signed a node's certificate: root (PEM), issuer's subject and public key (DER)."""
+    """A node's trusted root (PEM), and its certificate issuer's subject and public key (DER)."""
 
     trust_root: bytes = b""
     cert_issuer_subject: bytes = b""
     cert_issuer_public_key: bytes = b""
 
-    # The names in the first release's result of ``tls_info()``.
+    # Compatibility with the first release: the result of tls_info() had these attributes.
     issuer_subject = property(lambda self: self.cert_issuer_subject)
     issuer_public_key = property(lambda self: self.cert_issuer_public_key)
 
@@ -217,7 +219,7 @@ class Resources:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeDescription:
-    """What a node reports about itself when it opens a session."""
+    """The properties that a node reports when it opens a session with a manager."""
 
     hostname: str = ""
     platform: Platform | None = None
@@ -230,7 +232,7 @@ class NodeDescription:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeStatus:
-    """What the managers observe; ``addr`` has no port."""
+    """A node's state as observed by the managers. ``addr`` is an address without a port."""
 
     state: NodeState = NodeState.UNKNOWN
     message: str = ""
@@ -239,7 +241,7 @@ class NodeStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ManagerStatus:
-    """Computed when a node is read, never stored."""
+    """A manager's Raft status. It is computed when the node is read, and is never stored."""
 
     raft_id: int = 0
     addr: str = ""
@@ -305,7 +307,7 @@ class VirtualIP:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Endpoint:
-    """What was allocated to a service."""
+    """The published ports and virtual addresses that are allocated to a service."""
 
     spec: EndpointSpec | None = None
     ports: tuple[PortConfig, ...] = ()
@@ -328,7 +330,7 @@ class PortStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpdateStatus:
-    """How the last update of a service went; the managers set it."""
+    """The progress or outcome of a service's most recent update."""
 
     state: UpdateState = UpdateState.UNKNOWN
     started_at: int | None = None
@@ -350,7 +352,7 @@ class TaskStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Peer:
-    """A manager as agents reach it."""
+    """The node ID of a manager, and the address at which agents can reach it."""
 
     node_id: str = ""
     addr: str = ""
@@ -358,7 +360,7 @@ class Peer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WeightedPeer:
-    """Agents choose managers in proportion to their weight, usually 10."""
+    """A manager with a weight, usually 10. Agents choose managers in proportion to weight."""
 
     peer: Peer = Peer()
     weight: int = 0
@@ -383,7 +385,10 @@ class Certificate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EncryptionKey:
-    """A key of one subsystem; ``lamport_time`` orders and identifies it in the cluster."""
+    """An encryption key for a subsystem such as gossip or IPsec.
+
+    ``lamport_time`` identifies the key and orders it among the cluster's keys.
+    """
 
     subsystem: str = ""
     algorithm: EncryptionAlgorithm = EncryptionAlgorithm.AES_128_GCM
@@ -474,7 +479,7 @@ class BlacklistedCertificate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogManager:
-    """A manager that moves to another log."""
+    """A manager that takes part in a migration of the replicated log between Raft and etcd."""
 
     raft_id: int = 0
     node_id: str = ""
@@ -483,10 +488,10 @@ class LogManager:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogMove:
-    """The log to which the managers are moving. The old one takes no more changes."""
+    """A migration of the replicated log to another backend. The old log accepts no more writes."""
 
     access: bytes = field(default=b"", repr=False)
-    """What managers need to use it; empty for Raft."""
+    """The connection details for the new log. They are empty for Raft."""
     managers: tuple[LogManager, ...] = ()
 
 
@@ -539,7 +544,10 @@ class NetworkSpec:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SecretSpec:
-    """Data that only the tasks that need it can read; drivers are plugins that provide or complete it."""
+    """The spec of a secret: sensitive data that only the tasks that use it can read.
+
+    ``driver`` names a plugin that provides the data, and ``templating`` one that expands it.
+    """
 
     annotations: Annotations = Annotations()
     data: bytes = field(default=b"", repr=False)
@@ -563,7 +571,7 @@ class NetworkAttachmentSpec:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GenericRuntimeSpec:
-    """A workload of another runtime; ``payload`` is a ``google.protobuf.Any``."""
+    """A workload for a non-container runtime. ``payload`` is a ``google.protobuf.Any``."""
 
     kind: str = ""
     payload: bytes | None = None
@@ -571,7 +579,10 @@ class GenericRuntimeSpec:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskSpec:
-    """At most one of container, attachment and generic is set."""
+    """A task's workload and the settings with which it runs.
+
+    At most one of ``container``, ``attachment`` and ``generic`` is set.
+    """
 
     container: bytes | None = None
     attachment: NetworkAttachmentSpec | None = None
@@ -615,7 +626,7 @@ class ServiceSpec:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Network:
-    """``driver_state`` and ``ipam`` hold what was allocated: VNIs, subnets, gateways."""
+    """A swarm network. ``driver_state`` and ``ipam`` hold its VNIs, subnets and gateways."""
 
     id: str = ""
     meta: Meta = Meta()
@@ -638,7 +649,7 @@ class NetworkAttachment:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Node:
-    """``attachments`` holds the address of the node's load balancer on each network."""
+    """A member of the cluster. ``attachments`` holds its load-balancer address on each network."""
 
     id: str = ""
     meta: Meta = Meta()
@@ -654,12 +665,12 @@ class Node:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobStatus:
-    """How often a job has been updated; its tasks run once for each iteration."""
+    """The execution status of a job. Each update starts a new iteration, which reruns it."""
 
     job_iteration: Version = Version()
     last_execution: int | None = None
     next_execution: int | None = None
-    """Only a job with a schedule has this field and the following ones."""
+    """The time of the job's next run. This and the following fields require a schedule."""
     running: bool = False
     last_result: str = ""
     last_error: str = ""
@@ -713,7 +724,7 @@ class Config:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SlotState:
-    """What the built-in scheduler remembers about a slot; ``objects.proto`` describes the fields."""
+    """The built-in scheduler's state for one replica of a service. See ``objects.proto``."""
 
     node_id: str = ""
     start_at: int | None = None
@@ -756,7 +767,10 @@ class Task:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SlotHome:
-    """The node that has the data of a sticky service's slot; none if the slot was released."""
+    """The node to which a replica of a sticky service is pinned, because its data is there.
+
+    ``node_id`` is empty if the slot was released.
+    """
 
     service: str = ""
     slot: int = 0
@@ -780,6 +794,6 @@ class Cluster:
     vxlan_udp_port: int = 0
     client_certificates: tuple[ClientCertificate, ...] = ()
     exposed_key_clock: int = 0
-    """A removed node knows all network keys with a lower Lamport time; 0 if no node was removed."""
+    """The Lamport time below which network keys are known to a removed node, or 0 if none are."""
     log_move: LogMove | None = None
     slot_homes: tuple[SlotHome, ...] = ()

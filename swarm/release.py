@@ -1,9 +1,10 @@
 """Release compatibility: each release works with the ones directly before and after it.
 
-So a cluster can be upgraded one node at a time, from each minor release to the next. Managers and nodes check
-this when they connect. Docker engines have no such version.
+This allows a cluster to be upgraded one node at a time, from each minor release to the next.
+Managers and nodes check versions when they connect. Docker engines are exempt.
 
-A release that needs something new in the log, in gossip or in a call reads it first; only the next one writes it.
+A new format in the log, in gossip or in an RPC takes two releases to introduce. The first release
+can read it, and only the second writes it.
 """
 
 from __future__ import annotations
@@ -13,10 +14,13 @@ import re
 from swarm.errors import PreconditionError
 
 VERSION = "0.5.0"
-"""The package gets its version from here. Reading it from the package would cost every process 1 MiB."""
+"""The version of Overswarm, from which the package metadata is generated.
+
+Reading it from that metadata instead would cost every process 1 MiB.
+"""
 
 _OLDEST = {(0, 3): 1, (0, 4): 1, (0, 5): 1}
-"""The oldest minor release that a release accepts, where that is not the one before it."""
+"""The oldest compatible minor version, for releases that accept more than their predecessor."""
 
 
 def version() -> str:
@@ -28,7 +32,7 @@ def require_compatible(who: str, theirs: str, ours: str = "") -> None:
     """Check that another node's version works with ours; ``who`` names the node in the error.
 
     Raises:
-        PreconditionError: it does not, or it is no version.
+        PreconditionError: the version is incompatible or malformed.
     """
     ours = ours or version()
     major, minor = _release_untrusted(ours)

@@ -1,7 +1,8 @@
 """Typed access to the parts of a spec that :mod:`swarm.model` keeps as protobuf bytes.
 
-The bytes preserve fields that this release does not know. These functions are the only place that parses them, and
-they apply Docker's defaults. Durations are nanoseconds. All raise :class:`~swarm.errors.WireError` for malformed bytes.
+The bytes preserve fields that this release does not know. These functions are the only place that
+parses them, and they apply Docker's defaults. Durations are nanoseconds. All raise
+:class:`~swarm.errors.WireError` for malformed bytes.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ M = TypeVar("M", bound=Message)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResourceRequirements:
-    """What a task may use and what it reserves; 0 is no limit or no reservation."""
+    """A task's resource limits and reservations. Zero means no limit or no reservation."""
 
     limits: Resources
     reservations: Resources
@@ -36,7 +37,10 @@ class ResourceRequirements:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestartPolicy:
-    """When an ended task is replaced; 0 is no limit for ``max_attempts`` and ``window``."""
+    """The rules for replacing a task that has exited.
+
+    For ``max_attempts`` and ``window``, zero means no limit.
+    """
 
     after_failure: bool = True
     after_success: bool = True
@@ -47,7 +51,7 @@ class RestartPolicy:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Placement:
-    """Where tasks may run; ``spread`` has the keys of the placement preferences."""
+    """The rules for where tasks may run. ``spread`` lists the keys of placement preferences."""
 
     constraints: tuple[str, ...] = ()
     spread: tuple[str, ...] = ()
@@ -57,7 +61,10 @@ class Placement:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpdateConfig:
-    """How tasks are replaced; ``failure_action`` is ``pause``, ``continue`` or ``rollback``."""
+    """The settings of a rolling update or rollback.
+
+    ``failure_action`` is ``pause``, ``continue`` or ``rollback``.
+    """
 
     parallelism: int = 1
     delay: int = 0
@@ -77,7 +84,7 @@ def parse(message: M, data: bytes | None) -> M:
 
 
 def container_of(spec: TaskSpec) -> specs_pb2.ContainerSpec:
-    """Return the container as a new message that the caller may change; empty if the task has none."""
+    """Return a mutable copy of a task's container spec, which is empty if the task has none."""
     return parse(specs_pb2.ContainerSpec(), spec.container)
 
 
@@ -107,7 +114,7 @@ def assigned_resources_of(task: Task) -> tuple[GenericResource, ...]:
 
 
 def serialize_resources(resources: Iterable[GenericResource]) -> tuple[bytes, ...]:
-    """Return the value of ``Task.assigned_generic_resources``."""
+    """Serialize generic resources for storage in ``Task.assigned_generic_resources``."""
     return tuple(map(codec.dumps, resources))
 
 
@@ -127,7 +134,7 @@ def parse_placement(data: bytes | None) -> Placement:
 def _resources(data: bytes | None) -> ResourceRequirements:
     message = parse(types_pb2.ResourceRequirements(), data)
     has_swappiness = message.HasField("memory_swappiness")
-    reserved = message.reservations  # a negative amount would enlarge the node
+    reserved = message.reservations  # A negative reservation would add to the node's capacity.
     reserved.nano_cpus = max(reserved.nano_cpus, 0)
     reserved.memory_bytes = max(reserved.memory_bytes, 0)
     return ResourceRequirements(

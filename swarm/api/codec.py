@@ -1,4 +1,4 @@
-"""Converts between protobuf messages and dataclasses, mainly SwarmKit's and those of ``swarm.model``.
+"""Converts between protobuf messages and dataclasses, such as those in ``swarm.model``.
 
 A dataclass has the same name and the same field names as its message; a trailing underscore avoids
 Python keywords. The conversion of each class is therefore derived from the two definitions, once:
@@ -26,11 +26,14 @@ from swarm.api.docker.swarmkit import control_pb2, dispatcher_pb2
 from swarm.errors import InvariantError, WireError
 
 PACKAGES = ("docker.swarmkit.v1", "overswarm.v1")
-"""Where to look for a message, in this order."""
+"""Protobuf packages that are searched, in order, for the message named after a dataclass."""
 _LOADED = (control_pb2, dispatcher_pb2)  # importing these registers all messages of the model
 _TIMES = frozenset({"google.protobuf.Timestamp", "google.protobuf.Duration"})
 _SHARED = frozenset({"Network", "TaskSpec", "Endpoint"})
-"""Parts of which many objects have the same one, such as all tasks of a service. Each is encoded once."""
+"""Message types whose encodings are cached, because many objects share one instance.
+
+For example, all tasks of a service share a ``TaskSpec``.
+"""
 _MAX_SHARED = 256
 _SECOND = 1_000_000_000
 _FIRST_SECOND, _LAST_SECOND = -62_135_596_800, 253_402_300_799
@@ -78,7 +81,7 @@ def decode(kind: type[T], message: Message, **known: Any) -> T:
 
 
 def dumps(value: object) -> bytes:
-    """Return a model object as bytes; equal objects give equal bytes."""
+    """Serialize a model object deterministically, so that equal objects produce equal bytes."""
     data: bytes = encode(value).SerializeToString(deterministic=True)
     return data
 
@@ -99,15 +102,15 @@ def loads(kind: type[T], data: bytes) -> T:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Table:
-    """How to convert one class."""
+    """The precomputed conversion between one dataclass and its protobuf message."""
 
     message: Callable[[], Message]
     writers: list[tuple[str, Any, _Write]]
-    """Attribute, the value that is not written, and how to write others into the message."""
+    """An (attribute name, value to omit, write function) tuple for each field."""
     readers: dict[int, tuple[str, _Read]]
-    """Field number to attribute, and how to read its value."""
+    """The attribute name and read function for each protobuf field number."""
     required: dict[str, Any]
-    """Values of absent fields for attributes without a default."""
+    """Values for required dataclass attributes whose field is absent from the message."""
 
 
 _tables: dict[type[Any], _Table] = {}
@@ -145,7 +148,7 @@ def _find_message(name: str) -> Descriptor:
 
 
 def _convert_field(field: FieldDescriptor, hint: Any) -> tuple[_Write, _Read, Any]:
-    """Return how to write and read a field, and the value that an absent field stands for."""
+    """Return a protobuf field's write function, read function and value when absent."""
     name, message_type = field.name, field.message_type
     if field.is_repeated:
         is_map = message_type is not None and message_type.GetOptions().map_entry
@@ -182,7 +185,7 @@ def _convert_enum(kind: type[IntEnum]) -> _Read:
 
 
 def _convert_message(message_type: Descriptor, kind: Any) -> tuple[_Write, _Read]:
-    """Return how to fill an empty message from a value, and how to read one."""
+    """Return the functions that write a value into a nested message and read it back."""
     if message_type.full_name in _TIMES:
         return _fill_time, _read_time
     if kind is bytes:
@@ -194,7 +197,10 @@ def _convert_message(message_type: Descriptor, kind: Any) -> tuple[_Write, _Read
 
 
 _shared: dict[int, tuple[object, Any]] = {}
-"""The encoded message for the ``id`` of a part. The part is kept, so that no other gets the same one."""
+"""Cache of (model object, encoded message) pairs, keyed by the object's ``id()``.
+
+Keeping a reference to the object prevents its ID from being reused.
+"""
 
 
 def _fill_shared(message: Any, value: object) -> None:
@@ -211,7 +217,7 @@ def _fill_time(message: Any, value: int) -> None:
 
 
 def _read_time(message: Any) -> int:
-    """Return nanoseconds; refuse times and durations that protobuf does not allow and nothing can show."""
+    """Convert a Timestamp or Duration to nanoseconds. Raise WireError if it is out of range."""
     nanoseconds: int = message.seconds * _SECOND + message.nanos
     if not _FIRST_SECOND <= nanoseconds // _SECOND <= _LAST_SECOND:
         raise WireError(f"timestamp {message.seconds} is out of range")

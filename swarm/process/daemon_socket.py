@@ -1,4 +1,4 @@
-"""Where the daemon of this host listens. Both clients use this: :mod:`swarm.client` and :mod:`swarmctl.cli.api`."""
+"""Locates the local daemon's socket, for :mod:`swarm.client` and :mod:`swarmctl.cli.api`."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from swarm.errors import InvalidArgumentError, UnavailableError
 
 
 class DaemonUnreachableError(UnavailableError):
-    """No daemon answers on its socket."""
+    """The client cannot connect to the daemon's socket."""
 
     @classmethod
     def at(cls, path: str) -> DaemonUnreachableError:
-        """Say what to do about a socket on which nobody answers."""
+        """Create the error for an unreachable socket at ``path``, with advice on how to fix it."""
         if os.access(path, os.F_OK) and not os.access(path, os.R_OK | os.W_OK):
             return cls(
                 f"permission denied on the daemon's socket {path}: "
@@ -25,10 +25,10 @@ class DaemonUnreachableError(UnavailableError):
 
 
 def socket_path(host: str | None = None) -> str:
-    """Return the socket in ``unix:///path``, which may also come from ``SWARM_HOST``.
+    """Return the daemon's socket path from ``host``, ``SWARM_HOST`` or the default.
 
     Raises:
-        InvalidArgumentError: the address has another form.
+        InvalidArgumentError: the address is neither ``unix:///path`` nor an absolute path.
     """
     host = host or os.environ.get(SWARM_HOST) or f"{RUN_DIR}/{DAEMON_SOCKET}"
     path = host.removeprefix("unix://")

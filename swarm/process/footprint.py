@@ -8,21 +8,25 @@ import sys
 from typing import Any, Final
 
 GC_THRESHOLDS: Final = (50_000, 20, 50)
-"""The store and gossip create many long-lived objects without cycles. With Python's defaults, searching them
-for cycles takes a quarter of the time of a write. The same is true of imports."""
+"""Garbage collection thresholds for daemons, which are higher than Python's defaults.
+
+The store, gossip and imports create many long-lived objects without cycles. With the defaults,
+scanning them takes a quarter of the time of a write.
+"""
 
 
 def prepare() -> None:
-    """Call this before other modules are imported."""
+    """Tune the garbage collector and disable unused library features. Call before importing."""
     gc.set_threshold(*GC_THRESHOLDS)
     modules: dict[str, Any] = sys.modules
     modules["rich"] = None  # structlog would import it to colour tracebacks, which takes 4 MiB
-    # gRPC reads this when it is imported. Its fork handlers are not needed, because children only call exec.
+    # gRPC reads this when it is imported. Its fork handlers are not needed, because children only
+    # call exec.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 
 def imported() -> None:
-    """Call this when all modules have been imported: the garbage collector ignores them from now on."""
+    """Exclude all existing objects from future garbage collections. Call after all imports."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)

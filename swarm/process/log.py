@@ -43,7 +43,7 @@ def configure(*, level: str = "info", stream: TextIO | None = None) -> None:
 
 
 class _Writer:
-    """Writes log lines, and drops them if it cannot: a full disk must not end what was being logged."""
+    """A log writer that ignores I/O errors, so that a full disk does not break the caller."""
 
     def __init__(self, out: TextIO) -> None:
         self._logger = structlog.WriteLogger(out)
@@ -56,7 +56,10 @@ class _Writer:
 
 
 def _tracebacks(out: TextIO) -> list[structlog.types.Processor]:
-    """Leave local variables out of tracebacks: they may hold keys and tokens."""
+    """Return the log processors that make events safe to write to ``out``.
+
+    Tracebacks omit local variables, which may hold keys and tokens.
+    """
     if out.isatty():
         return [_printable]
     without_locals = ExceptionDictTransformer(show_locals=False, max_frames=_MAX_FRAMES)
@@ -64,7 +67,7 @@ def _tracebacks(out: TextIO) -> list[structlog.types.Processor]:
 
 
 def _printable(_: object, __: str, event: structlog.types.EventDict) -> structlog.types.EventDict:
-    """Replace control characters, with which names of other nodes could change the terminal."""
+    """Replace control characters in a log event, so that remote input cannot alter a terminal."""
     return {
         key: "".join(each if each.isprintable() else "?" for each in value)
         if isinstance(value, str)

@@ -17,7 +17,7 @@ MAX_STATUS: Final = 4096
 
 
 class Notifier:
-    """Sends notifications to a unix socket, or nowhere if ``address`` is None.
+    """Sends sd_notify messages to a unix socket. Does nothing if ``address`` is None.
 
     ``address`` is a path, or ``@`` and the name of an abstract socket.
     """
@@ -36,7 +36,7 @@ class Notifier:
         self._send(f"STATUS={_one_line(text)}")
 
     def failed(self, text: str) -> None:
-        """Say why this process no longer works, before it has ended."""
+        """Report a fatal error to the service manager before this process exits."""
         self._send(f"STATUS={_one_line(text)}\nERRNO={errno.EIO}")
 
     def stopping(self) -> None:

@@ -1,7 +1,7 @@
-"""A library for schedulers.
+"""A library for writing external schedulers.
 
-A scheduler decides which task runs on which node. The managers give the task its addresses, names and ports, send it to
-the node, and explain what they refuse::
+A scheduler decides which task runs on which node. The managers give the task its addresses, names
+and ports, send it to the node, and explain what they refuse::
 
     async with connect(managers, load_credentials(directory), directory=sockets) as client:
         web = await client.create_service(spec)
@@ -12,10 +12,9 @@ the node, and explain what they refuse::
         async for update in client.watch():
             cluster.apply(update)
 
-``client`` connects to the managers, ``model`` defines the messages, and ``codec`` converts them. ``state`` keeps a
-local copy of the cluster's objects, and ``constraints`` evaluates placement constraints.
-``deploy/examples/spread.py`` is a complete scheduler. The managers have one of their own (``manager.scheduler``), which can be
-turned off. See ``docs/reference/scheduler.md``.
+Start reading at ``client``, which connects to the managers. ``model`` defines the messages, and
+``codec`` converts them. ``state`` keeps a local copy of the cluster's objects, and ``constraints``
+evaluates placement constraints.
 """
 
 from swarm.scheduler.client import (

@@ -1,7 +1,7 @@
-"""A scheduler's connection to the cluster: to any manager over TLS, or to the socket on this host.
+"""The scheduler API client, which connects to managers over TLS or through a local socket.
 
-Calls are retried, if necessary with another manager, until they are answered or the time is up. Each call has a request
-id, so it takes effect only once.
+Calls are retried, if necessary with another manager, until they are answered or the time is up.
+Each call has a request id, so it takes effect only once.
 """
 
 from __future__ import annotations
@@ -46,15 +46,15 @@ from swarm.util import text
 from swarm.util.backoff import Backoff
 
 CALL_TIMEOUT: Final = 30.0
-"""Seconds a call is retried for; an election takes one or two."""
+"""Default total time for a call and its retries, in seconds. An election takes one or two."""
 
 ATTEMPT_TIMEOUT: Final = 10.0
 MIN_PAUSE: Final = 0.2
 MAX_PAUSE: Final = 2.0
-"""Seconds between two attempts; the pause doubles each time."""
+"""Maximum delay between retries, in seconds. The delay doubles after each attempt."""
 
 MAX_PLACEMENTS: Final = 1000
-"""Placements in one request; managers accept no more."""
+"""Maximum number of task placements that managers accept in one request."""
 
 _RETRYABLE: Final = frozenset(
     {
@@ -68,7 +68,9 @@ _CHANNEL_OPTIONS: Final = grpc_options.client()
 
 
 class SchedulerClient:
-    """Created by :func:`connect` or :func:`connect_local`.
+    """A client for the managers' scheduler API, with automatic retries and failover.
+
+    Create one with :func:`connect` or :func:`connect_local`.
 
     Args:
         targets: managers, tried in turn.
@@ -102,12 +104,13 @@ class SchedulerClient:
         Args:
             placements: the tasks.
             atomic: create either all of them or none.
-            request_id: pass the same id after a restart of the scheduler to repeat a request safely.
+            request_id: pass the same id after a restart of the scheduler to repeat a request
+                safely.
 
         Raises:
             InvalidArgumentError: the request is malformed.
-            UnavailableError: no manager has answered in time. The tasks may have been created; repeat the request with
-                the same request id to find out.
+            UnavailableError: no manager has answered in time. The tasks may have been created;
+                repeat the request with the same request id to find out.
             SwarmError: the whole request was refused.
         """
         request = scheduler_pb2.CreateTasksRequest(
@@ -118,7 +121,7 @@ class SchedulerClient:
         return decode_create_tasks(await self._call(SchedulerStub, "CreateTasks", request))
 
     async def explain(self, placements: Iterable[TaskPlacement]) -> tuple[PlacementResult, ...]:
-        """Return what :meth:`create_tasks` would do now, and raise the same errors."""
+        """Perform a dry run of :meth:`create_tasks`, with the same results and errors."""
         request = scheduler_pb2.ExplainRequest(placements=map(codec.encode, placements))
         answer = await self._call(SchedulerStub, "Explain", request)
         return tuple(map(decode_result, answer.results))
@@ -126,7 +129,10 @@ class SchedulerClient:
     async def set_desired_state(
         self, task_ids: Iterable[str], state: TaskState, *, request_id: str = ""
     ) -> tuple[Refusal, ...]:
-        """Advance the desired state of tasks; return refusals. Raises as :meth:`create_tasks`."""
+        """Advance the desired state of tasks, and return any refusals.
+
+        The exceptions are those of :meth:`create_tasks`.
+        """
         request = scheduler_pb2.SetDesiredStateRequest(
             request_id=request_id or secrets.token_hex(16),
             task_ids=task_ids,
@@ -138,9 +144,10 @@ class SchedulerClient:
     async def release(
         self, task_ids: Iterable[str], *, force: bool = False, request_id: str = ""
     ) -> int:
-        """Shut down and delete tasks; return the version in which that is visible. Raises as :meth:`create_tasks`.
+        """Shut down and delete tasks. Return the store version that includes the change.
 
-        With ``force`` the tasks are deleted at once; the caller must be sure that they do not run.
+        With ``force``, the tasks are deleted immediately, so the caller must be sure that they are
+        not running. The exceptions are those of :meth:`create_tasks`.
         """
         request = scheduler_pb2.ReleaseRequest(
             request_id=request_id or secrets.token_hex(16), task_ids=task_ids, force=force
@@ -151,7 +158,7 @@ class SchedulerClient:
     async def watch(
         self, *, since: int = 0, kinds: Iterable[WatchKind] = (), services: Iterable[str] = ()
     ) -> AsyncIterator[WatchUpdate]:
-        """Yield the cluster's state and then its changes, also across changes of leader.
+        """Yield the cluster's state and then its changes, resuming after a change of leader.
 
         Args:
             since: yield only changes after this version, if the managers still have them.
@@ -218,7 +225,7 @@ class SchedulerClient:
         await self._call(ControlStub, "RemoveService", request)
 
     async def services(self, *names: str) -> tuple[Service, ...]:
-        """Return the services with these names, or all."""
+        """Return the services with the given names, or all services if no names are given."""
         request = control_pb2.ListServicesRequest()
         request.filters.names.extend(names)
         answer = await self._call(ControlStub, "ListServices", request)
@@ -311,7 +318,7 @@ async def connect(
 async def connect_local(
     path: Path, *, call_timeout: float = CALL_TIMEOUT
 ) -> AsyncIterator[SchedulerClient]:
-    """Connect to the socket of the daemon or of the manager on a manager node, as root."""
+    """Connect to the daemon's or manager's unix socket on a manager node. This requires root."""
     client = SchedulerClient(
         [f"unix:{path}"],
         lambda target: grpc.aio.insecure_channel(target, options=_CHANNEL_OPTIONS),
@@ -324,7 +331,7 @@ async def connect_local(
 
 
 def load_credentials(directory: Path) -> Credentials:
-    """Read the certificate that ``swarm client-cert create`` wrote: ``ca.pem``, ``cert.pem``, ``key.pem``.
+    """Load ``ca.pem``, ``cert.pem`` and ``key.pem``, written by ``swarm client-cert create``.
 
     Raises:
         HostError: a file is missing or cannot be read.

@@ -1,4 +1,4 @@
-"""Converts between the protobuf messages of ``overswarm.v1.Scheduler`` and :mod:`swarm.scheduler.model`."""
+"""Converts between the scheduler API's protobuf messages and :mod:`swarm.scheduler.model`."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def encode_update(update: WatchUpdate) -> scheduler_pb2.WatchResponse:
 
 
 def decode_update(message: scheduler_pb2.WatchResponse) -> WatchUpdate:
-    """Objects of kinds that only a newer manager knows are left out."""
+    """Decode a watch response, skipping object types that this release does not recognize."""
     changes = []
     for change in message.changes:
         name = change.WhichOneof("object")

@@ -19,7 +19,7 @@ from swarm.util.caching import bytes_cache
 from swarm.util.ip import IPAddress
 
 MAX_PREFERENCES: Final = 16
-"""Of one service. The cost of ranking a node grows with the square of their number."""
+"""Maximum number of placement preferences per service. Ranking cost grows quadratically."""
 
 _FORM: Final = re.compile(r"\s*([a-zA-Z0-9_.\-/]+)\s*(==|!=)\s*(\S(?:.*\S)?)\s*")
 _DOCKER_KEY: Final = re.compile(r"[a-zA-Z_][a-zA-Z0-9\-_.]+")
@@ -49,7 +49,7 @@ def parse(text: str) -> tuple[str, bool, str]:
 
 
 def check_constraints(placement: bytes | None) -> None:
-    """Raise InvalidArgumentError for a constraint that no node can satisfy, if Docker refuses it too.
+    """Raise InvalidArgumentError for a malformed placement constraint that Docker also rejects.
 
     Docker accepts unknown keys, but fewer characters than we do.
     """
@@ -66,7 +66,10 @@ def check_constraints(placement: bytes | None) -> None:
 
 
 def is_well_formed(placement: bytes | None) -> bool:
-    """Return whether all constraints have a key, an operator and a value; 0.1.0 also stored others."""
+    """Return whether all placement constraints have a key, an operator and a value.
+
+    Compatibility with 0.1 and earlier: malformed constraints could be stored.
+    """
     return _is_well_formed(placement)  # the cache takes no keyword arguments
 
 
@@ -76,18 +79,18 @@ def _is_well_formed(placement: bytes | None) -> bool:
 
 
 def is_key(text: str) -> bool:
-    """Return whether constraints and preferences know this key, in any letter case."""
+    """Return whether ``text`` is a valid key for constraints and preferences, ignoring case."""
     return text.lower() in _KEYS or text.lower().startswith((_NODE_LABEL, _ENGINE_LABEL))
 
 
 def satisfies(placement: bytes | None, node: Node) -> bool:
-    """Return whether a node satisfies the constraints of a placement; none satisfies an invalid one."""
+    """Return whether a node satisfies all placement constraints. Invalid ones never match."""
     conditions = _conditions(placement)
     return conditions is not None and all(condition.holds(node) for condition in conditions)
 
 
 def spread_keys(placement: bytes | None) -> tuple[str, ...]:
-    """Return the keys over whose values tasks are to be spread, the most important one first.
+    """Return the node attributes to spread tasks over, in order of priority.
 
     Unknown keys are skipped, as Docker's managers do.
     """
@@ -103,7 +106,7 @@ def check_preferences(placement: bytes | None) -> None:
 
 
 def has_platform(placement: bytes | None, node: Node) -> bool:
-    """Return whether a node has one of the platforms of a placement, which are those of the image."""
+    """Return whether a node's platform is among those that the task's image supports."""
     wanted = parse_placement(placement).platforms
     actual = (node.description.platform if node.description else None) or Platform()
     return not wanted or any(
@@ -114,13 +117,13 @@ def has_platform(placement: bytes | None, node: Node) -> bool:
 
 
 def _architecture(platform: Platform) -> str:
-    """Return an architecture as images name it."""
+    """Return a platform's architecture in the form that images use, such as ``amd64``."""
     return _ARCHITECTURES.get(platform.architecture, platform.architecture)
 
 
 @dataclass(slots=True)
 class _Condition:
-    """All constraints on one key. Testing a node takes the same time however many there are."""
+    """All placement constraints on one key, merged so that a node is tested in constant time."""
 
     key: str
     required: set[object] = field(default_factory=set)
@@ -157,7 +160,7 @@ def _prefix(address: IPAddress, length: int) -> tuple[int, str]:
 
 @bytes_cache(maxsize=1024)
 def _conditions(placement: bytes | None) -> tuple[_Condition, ...] | None:
-    """Return None if a constraint is invalid."""
+    """Group placement constraints by key. Return None if any constraint is invalid."""
     conditions: dict[str, _Condition] = {}
     try:
         for spelling, equal, value in map(parse, parse_placement(placement).constraints):
@@ -169,7 +172,10 @@ def _conditions(placement: bytes | None) -> tuple[_Condition, ...] | None:
 
 
 def value_of(node: Node, key: str) -> str:
-    """Return a node's value for a key such as ``node.labels.disk``; only label names are case-sensitive."""
+    """Return a node's value for a constraint key such as ``node.labels.disk``.
+
+    Only label names are case-sensitive.
+    """
     description, folded = node.description, key.lower()
     if folded.startswith(_NODE_LABEL):
         return node.spec.annotations.labels.get(key[len(_NODE_LABEL) :], "")

@@ -1,4 +1,4 @@
-"""The messages of ``overswarm.v1.Scheduler`` as frozen dataclasses, under the names they have there."""
+"""Frozen dataclasses for the messages of ``overswarm.v1.Scheduler``."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class RefusalReason(IntEnum):
 
     @classmethod
     def _missing_(cls, _: object) -> RefusalReason:
-        return cls.UNKNOWN  # of a newer manager
+        return cls.UNKNOWN  # A newer manager may send other values.
 
 
 class WatchKind(IntEnum):
@@ -63,19 +63,20 @@ class EventKind(IntEnum):
 
     @classmethod
     def _missing_(cls, _: object) -> EventKind:
-        return cls.UNKNOWN  # of a newer manager
+        return cls.UNKNOWN  # A newer manager may send other values.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskPlacement:
-    """A task to create.
+    """A scheduler's request to create a task on a particular node.
 
     Attributes:
         node_id: the node that runs it.
-        service_id: the service, which says what the task runs.
+        service_id: the service that defines what the task runs.
         slot: number of the replica, from 1; 0 for tasks of global services.
         networks: addresses on networks of the service.
-        annotations: name and labels; a name begins with the service's and a dot. The default is ``service.slot.id``.
+        annotations: name and labels; a name begins with the service's and a dot. The default is
+            ``service.slot.id``.
         desired_state: RUNNING, or READY to only prepare the task.
     """
 
@@ -124,19 +125,22 @@ class Refusal:
 
 
 PlacementResult: TypeAlias = PlacedTask | Refusal | None
-"""None: the task could have been created, but the atomic request was refused because of another one."""
+"""The outcome of one task placement.
+
+None means that the placement was valid, but another one caused the atomic request to be refused.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CreateTasksResult:
     results: tuple[PlacementResult, ...]
-    """One for each placement, in order."""
+    """The result of each placement, in request order."""
     committed: bool
-    """Tasks were created, now or by an earlier call with the same request id."""
+    """Whether tasks were created, by this call or an earlier one with the same request ID."""
     repeated: bool = False
-    """They were created by an earlier call."""
+    """Whether the tasks were created by an earlier call with the same request ID."""
     version: int = 0
-    """A watch shows the tasks from this version on."""
+    """The first store version at which a watch includes the new tasks."""
 
     @property
     def placed(self) -> tuple[PlacedTask, ...]:
@@ -157,7 +161,7 @@ class WatchChange:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Allocation:
-    """Number of used addresses in a subnet; ``removed`` if the network was removed."""
+    """The address usage of a subnet. ``removed`` is true if its network has been removed."""
 
     network_id: str
     subnet: str
@@ -168,7 +172,7 @@ class Allocation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """A state change or refusal; ``time`` in nanoseconds since the epoch."""
+    """A node or task state change, or a refused placement. ``time`` is in Unix nanoseconds."""
 
     kind: EventKind
     time: int
@@ -182,12 +186,12 @@ class Event:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchUpdate:
-    """One message of a watch.
+    """A batch of cluster changes, delivered by a watch stream.
 
     Attributes:
         version: a watch can resume from here; 0 if more changes of the same version follow.
-        reset: forget all objects. This and the following updates, up to the first one with a version, contain the
-            complete state.
+        reset: forget all objects. This and the following updates, up to the first one with a
+            version, contain the complete state.
     """
 
     version: int = 0

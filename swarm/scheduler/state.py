@@ -1,4 +1,4 @@
-"""The cluster's objects, kept up to date by a watch. No I/O."""
+"""A local copy of the cluster's objects, updated from a watch. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from swarm.scheduler.model import Allocation, WatchUpdate
 
 
 class ClusterState:
-    """Apply every update of a watch in order; objects are found by id, allocations by network id and subnet.
+    """A local copy of the cluster's objects, built by applying watch updates in order.
 
-    ``version`` is the version of the state; 0 while it is incomplete.
+    Objects are keyed by ID, and allocations by network ID and subnet. ``version`` is 0 while the
+    copy is incomplete.
     """
 
     def __init__(self) -> None:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 
 class Backoff:
-    """Delays between attempts, in seconds: ``first``, then doubling each time, up to ``longest``."""
+    """Exponential retry delays that start at ``first`` seconds and double up to ``longest``."""
 
     def __init__(self, first: float, longest: float) -> None:
         self._first = min(first, longest)
         self._longest = longest
         self.pause = self._first
-        """The pause after the next failure."""
+        """The delay that will follow the next failure, in seconds."""
 
     def failed(self) -> float:
         """Count a failure, and return how long to wait before the next attempt."""

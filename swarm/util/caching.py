@@ -1,4 +1,4 @@
-"""A cache for functions of encoded objects, whose size the user chooses."""
+"""A memory-bounded cache for functions whose ``bytes`` arguments can be large."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 MAX_CACHED_BYTES: Final = 32 * 1024 * 1024
-"""Bytes in the arguments of one function's cached calls."""
+"""Maximum total size of the ``bytes`` arguments in one function's cache."""
 
 
 def bytes_cache(maxsize: int) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Like ``lru_cache``, but the cache is emptied whenever it has taken in ``MAX_CACHED_BYTES``.
+    """Like ``lru_cache``, but clear the cache once its arguments exceed ``MAX_CACHED_BYTES``.
 
     A limit on the number of entries alone would let a few thousand large specs take gigabytes.
     """

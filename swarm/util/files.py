@@ -1,6 +1,7 @@
 """Small state files, each replaced atomically: a crash leaves the old or the new content.
 
-:func:`write_json` and :func:`load` store a typed value as JSON. Keys that a later release has added are ignored.
+:func:`write_json` and :func:`load` store a typed value as JSON. Keys that a later release has added
+are ignored.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ T = TypeVar("T")
 
 
 def replace_file(path: Path, content: bytes, *, durable: bool = False, mode: int = 0o600) -> None:
-    """Replace a file.
+    """Atomically replace the content of a file.
 
     Args:
-        path: of the file; ``.NAME.new`` beside it is used meanwhile.
-        content: of the new file.
+        path: the destination. The content is first written to ``.NAME.new`` in the same directory.
+        content: the new content.
         durable: sync file and directory, so that the change survives a power failure.
-        mode: of the file; by default only its owner may read it.
+        mode: the file's permissions. By default, only the owner has access.
 
     Raises:
         HostError: it cannot be written.
@@ -65,14 +66,14 @@ def sync_directory(path: Path) -> None:
 
 
 def write_json(path: Path, value: object, *, durable: bool = False, indent: int | None = 1) -> None:
-    """Replace a file with a value of a type that :func:`from_json` knows; see :func:`replace_file`."""
+    """Atomically write a value as JSON. See :func:`from_json` for the supported types."""
     separators = (",", ":") if indent is None else None
     text = json.dumps(value, indent=indent, separators=separators, default=_encode)
     replace_file(path, text.encode() + b"\n", durable=durable)
 
 
 def load(kind: type[T], path: Path) -> T | None:
-    """Read what :func:`write_json` has written; None if the file does not exist.
+    """Load a value of type ``kind`` from a JSON file. Return None if the file does not exist.
 
     Raises:
         HostError: it is unreadable, too large or damaged.
@@ -121,7 +122,10 @@ def read_texts(directory: Path, names: Iterable[str]) -> tuple[str, ...]:
 
 
 def from_json(kind: type[T], content: Any) -> T:
-    """Build a dataclass, named tuple, tuple, mapping, enumeration, optional value, scalar, or bytes from base64.
+    """Convert parsed JSON to an instance of ``kind``, checking the type of every value.
+
+    The supported types are dataclasses, tuples, named tuples, mappings, enums, optional values,
+    scalars and base64-encoded bytes.
 
     Raises:
         TypeError, ValueError: a key is missing, or a value has another type.
@@ -140,6 +144,7 @@ def _encode(value: Any) -> object:
 
 @functools.cache
 def _decoder(kind: Any) -> Callable[[Any], Any]:
+    """Build a function that converts parsed JSON to the type ``kind``."""
     origin, arguments = get_origin(kind), get_args(kind)
     if origin in {Union, types.UnionType}:
         (inner,) = (_decoder(each) for each in arguments if each is not types.NoneType)
@@ -185,7 +190,11 @@ def memory_dir(run_dir: Path) -> Path:
 
 
 def legacy_memory_dir(run_dir: Path) -> Path:
-    """Return where releases before 0.4.0 kept those files. Any user can create this path."""
+    """Return the former directory for secrets, below ``/dev/shm``.
+
+    Compatibility with 0.3 and earlier: those releases stored secrets here. Do not trust the path,
+    because any user can create it.
+    """
     return Path("/dev/shm") / str(run_dir).strip("/").replace("/", "-")  # noqa: S108
 
 

@@ -13,9 +13,10 @@ T = TypeVar("T")
 def lookup(
     kind: str, reference: str, objects: Iterable[T], id_and_name: Callable[[T], tuple[str, str]]
 ) -> T | None:
-    """Return the object with this id, else with this name, else with this id prefix, as dockerd does.
+    """Find an object by full ID, then by name, then by ID prefix, as dockerd does.
 
-    An empty reference matches nothing. ``kind`` names the objects in the error, such as ``network``.
+    An empty reference matches nothing. ``kind`` names the objects in the error, such as
+    ``network``.
 
     Raises:
         InvalidArgumentError: several objects match equally well.

@@ -11,7 +11,7 @@ from swarm.errors import InvalidArgumentError
 
 BOM: Final = "\ufeff"
 MAX_LINE: Final = 64 << 10
-"""Bytes of a file that are searched for a passphrase, token or key."""
+"""Maximum number of bytes read from a file that holds a passphrase, token or key."""
 
 _WIDE: Final = (
     (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark it starts with
@@ -24,10 +24,10 @@ _QUOTES: Final = "'\"`\u2018\u2019\u201c\u201d"
 
 
 def decode(data: bytes, name: str) -> str:
-    """Decode UTF-8, or UTF-16 or UTF-32 with a byte order mark; the mark is not part of the result.
+    """Decode UTF-8, or UTF-16 or UTF-32 with a byte order mark. The mark is stripped.
 
     Raises:
-        InvalidArgumentError: the data is none of these; ``name`` says where it is from.
+        InvalidArgumentError: the data cannot be decoded. ``name`` identifies it in the message.
     """
     encoding = next((each for mark, each in _WIDE if data.startswith(mark)), "utf-8-sig")
     try:
@@ -37,10 +37,13 @@ def decode(data: bytes, name: str) -> str:
 
 
 def first_line(file: IO[bytes], name: str) -> str:
-    """Return the first line that is not blank, without its end. A pipe need not be closed after it.
+    """Return a file's first non-blank line, without the line ending.
+
+    With UTF-8 input, this does not wait for a pipe to be closed.
 
     Raises:
-        InvalidArgumentError: as :func:`decode`, or there is no such line within :data:`MAX_LINE` bytes.
+        InvalidArgumentError: as :func:`decode`, or there is no such line within :data:`MAX_LINE`
+            bytes.
     """
     data = b""
     while chunk := file.readline(MAX_LINE - len(data)):
@@ -58,7 +61,7 @@ def first_line(file: IO[bytes], name: str) -> str:
 
 
 def unwrap(text: str) -> str:
-    """Return a token or key without the quotes, spaces and invisible characters that copying adds."""
+    """Strip quotes, whitespace and invisible characters from a pasted token or key."""
     visible = (each for each in text if not each.isspace() and unicodedata.category(each) != "Cf")
     return "".join(visible).strip(_QUOTES)
 

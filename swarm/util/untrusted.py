@@ -7,11 +7,14 @@ import json
 from typing import Any, Final
 
 MAX_OBJECTS: Final = 1 << 17
-"""Objects in one document, each of which is slow to convert. No valid spec has room for more."""
+"""Maximum number of objects in an untrusted JSON document.
+
+Objects are slow to convert, and no valid spec can contain more than this.
+"""
 
 
 def json_untrusted(data: str | bytes | bytearray) -> Any:
-    """Parse JSON.
+    """Parse JSON from an untrusted source, limiting its complexity and rejecting bad Unicode.
 
     Raises:
         ValueError: it is malformed, too large or too deep, or contains an unpaired surrogate.
