@@ -190,10 +190,11 @@ def renamed_arguments(**new_names: str) -> Callable[[F], F]:
     return decorate
 
 
-def _lost_name(module: str, name: str) -> Any:
-    if name.startswith("_") or name not in (
-        names := import_module("swarmctl.compat").NAMES.get(module, ())
-    ):
+def _deprecated_attribute(module: str, name: str) -> Any:
+    names: dict[str, str] = {}
+    if not name.startswith("_"):
+        names = import_module("swarmctl.compat").NAMES.get(module, {})
+    if name not in names:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     _warn(f"{module}.{name} is deprecated; see docs/reference/compatibility.md")
     home, _, current = names[name].partition(":")
@@ -206,7 +207,7 @@ def _warn(message: str) -> None:
 
 def _extend(execute: Callable[[ModuleType], None], module: ModuleType) -> None:
     execute(module)
-    vars(module)["__getattr__"] = partial(_lost_name, module.__name__)
+    vars(module)["__getattr__"] = partial(_deprecated_attribute, module.__name__)
     if module.__name__ == "swarm.model":  # it was a package
         module.__path__ = []
 
@@ -225,10 +226,13 @@ class _Importer:
     def find_spec(self, name: str, path: Sequence[str] | None, *_: object) -> ModuleSpec | None:
         current = current_path(name)
         if current == name:
-            spec: Any = name.startswith(_PUBLIC) and PathFinder.find_spec(name, path)
+            if not name.startswith(_PUBLIC):
+                return None
+            spec = PathFinder.find_spec(name, path)
             if spec and spec.loader:
-                spec.loader.exec_module = partial(_extend, spec.loader.exec_module)
-            return spec or None
+                loader: Any = spec.loader
+                loader.exec_module = partial(_extend, loader.exec_module)
+            return spec
         from importlib.util import find_spec
 
         target = find_spec(current)
@@ -251,7 +255,8 @@ class _Importer:
 
     def get_code(self, name: str) -> CodeType:
         """Return code that runs the new module when ``python -m`` is given a deprecated path."""
-        source = f"import runpy; runpy.run_module({current_path(name)!r}, run_name='__main__', alter_sys=True)"
+        current = current_path(name)
+        source = f"import runpy; runpy.run_module({current!r}, run_name='__main__', alter_sys=True)"
         return compile(source, name, "exec")
 
 

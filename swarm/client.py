@@ -70,13 +70,13 @@ class Client:
             raise TypeError(
                 "Client needs a channel, or all of local, control, ca, keys and clients"
             )
-        on = cast("grpc.Channel", channel)
+        stub_channel = cast("grpc.Channel", channel)
         self.path = Path(path)
-        self.local = local or LocalStub(on)
-        self.control = control or ControlStub(on)
-        self.ca = ca or CAStub(on)
-        self.keys = keys or KeysStub(on)
-        self.client_certificates = self.clients = clients or ClientCertificatesStub(on)
+        self.local = local or LocalStub(stub_channel)
+        self.control = control or ControlStub(stub_channel)
+        self.ca = ca or CAStub(stub_channel)
+        self.keys = keys or KeysStub(stub_channel)
+        self.client_certificates = self.clients = clients or ClientCertificatesStub(stub_channel)
         if channel is not None:
             self.logs = LogsStub(channel)
             self.log = LogStub(channel)
@@ -100,25 +100,25 @@ class Client:
         self.control.UpdateCluster(request)
 
     def nodes(self) -> list[Node]:
-        answer = self.control.ListNodes(control_pb2.ListNodesRequest())
-        return [codec.decode(Node, each) for each in answer.nodes]
+        response = self.control.ListNodes(control_pb2.ListNodesRequest())
+        return [codec.decode(Node, node) for node in response.nodes]
 
     def services(self) -> list[Service]:
-        answer = self.control.ListServices(control_pb2.ListServicesRequest())
-        return [codec.decode(Service, each) for each in answer.services]
+        response = self.control.ListServices(control_pb2.ListServicesRequest())
+        return [codec.decode(Service, service) for service in response.services]
 
     def tasks(self, *, service_ids: Iterable[str] = (), node_ids: Iterable[str] = ()) -> list[Task]:
         filters = control_pb2.ListTasksRequest.Filters(service_ids=service_ids, node_ids=node_ids)
-        answer = self.control.ListTasks(control_pb2.ListTasksRequest(filters=filters))
-        return [codec.decode(Task, each) for each in answer.tasks]
+        response = self.control.ListTasks(control_pb2.ListTasksRequest(filters=filters))
+        return [codec.decode(Task, task) for task in response.tasks]
 
     def networks(self) -> list[Network]:
         """Return all networks if this host is a manager, or only the locally used ones if not."""
         if self.info().manager:
-            answer = self.control.ListNetworks(control_pb2.ListNetworksRequest())
-            return [codec.decode(Network, each) for each in answer.networks]
+            response = self.control.ListNetworks(control_pb2.ListNetworksRequest())
+            return [codec.decode(Network, entry) for entry in response.networks]
         local = self.local.ListLocalNetworks(local_pb2.ListLocalNetworksRequest())
-        return [codec.decode(Network, each.network) for each in local.networks]
+        return [codec.decode(Network, entry.network) for entry in local.networks]
 
 
 @contextmanager
@@ -163,7 +163,8 @@ class _UnaryCalls(grpc.UnaryUnaryClientInterceptor):
 
 def translate_error(error: Any, path: str) -> errors.SwarmError:
     """Convert a gRPC error from the daemon socket at ``path`` to a :class:`SwarmError`."""
-    code, details = error.code(), explain(error, "the daemon")
+    code = error.code()
+    details = explain(error, "the daemon")
     if code is grpc.StatusCode.UNAVAILABLE and not _is_listening(path):
         return DaemonUnreachableError.at(path)
     exit_code = dict(error.trailing_metadata() or ()).get(EXIT_CODE_KEY)

@@ -156,10 +156,12 @@ STICKY_LABEL: Final = "overswarm.sticky"
 """
 
 SCHEDULE_LABEL: Final = "overswarm.schedule"
+"""Job label that holds a cron expression."""
 TIMEZONE_LABEL: Final = "overswarm.schedule.timezone"
 """Job label that sets the time zone of the job's cron schedule."""
 
 TIMEOUT_LABEL: Final = "overswarm.schedule.timeout"
+"""Label that sets the time limit for each run of a scheduled job."""
 PAUSED_LABEL: Final = "overswarm.schedule.paused"
 """Label that suspends the runs of a scheduled job."""
 

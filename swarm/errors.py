@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING as TYPE_CHECKING  # noqa: PLC0414  # 0.3.0 exported it
+# Compatibility with 0.3 and earlier: this name was importable from here.
+from typing import TYPE_CHECKING as TYPE_CHECKING  # noqa: PLC0414
 from typing import ClassVar, Final
 
 
@@ -124,6 +125,8 @@ def first_error(error: BaseException) -> SwarmError | None:
     Returns None if there is any exception of another type.
     """
     if isinstance(error, BaseExceptionGroup):
-        others = error.split(SwarmError)[1]
-        return first_error(error.exceptions[0]) if others is None else None
+        _, others = error.split(SwarmError)
+        if others is not None:
+            return None
+        return first_error(error.exceptions[0])
     return error if isinstance(error, SwarmError) else None

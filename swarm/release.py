@@ -37,17 +37,19 @@ def require_compatible(who: str, theirs: str, ours: str = "") -> None:
     ours = ours or version()
     major, minor = _release_untrusted(ours)
     other_major, other_minor = _release_untrusted(theirs)
-    if other_major == major and _OLDEST.get((major, minor), minor - 1) <= other_minor <= minor + 1:
+    oldest_minor = _OLDEST.get((major, minor), minor - 1)
+    if other_major == major and oldest_minor <= other_minor <= minor + 1:
         return
-    older = min((major, minor), (other_major, other_minor))
+    older_major, older_minor = min((major, minor), (other_major, other_minor))
     raise PreconditionError(
         f"{who} has Overswarm {theirs}, which does not work with {ours}: "
-        f"upgrade the older one to {older[0]}.{older[1] + 1} first, and then to each further minor release"
+        f"upgrade the older one to {older_major}.{older_minor + 1} first, "
+        "and then to each further minor release"
     )
 
 
 def _release_untrusted(text: str) -> tuple[int, int]:
-    found = re.match(r"(\d{1,6})\.(\d{1,6})(?!\d)", text, re.ASCII)
-    if found is None:
+    match = re.match(r"(\d{1,6})\.(\d{1,6})(?!\d)", text, re.ASCII)
+    if match is None:
         raise PreconditionError(f"{text[:40]!r} is not a version of Overswarm")
-    return int(found[1]), int(found[2])
+    return int(match[1]), int(match[2])

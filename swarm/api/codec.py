@@ -36,8 +36,9 @@ For example, all tasks of a service share a ``TaskSpec``.
 """
 _MAX_SHARED = 256
 _SECOND = 1_000_000_000
-_FIRST_SECOND, _LAST_SECOND = -62_135_596_800, 253_402_300_799
-"""The years 1 to 9999, relative to 1970."""
+# The range of valid timestamps (the years 1 to 9999), in seconds since 1970.
+_FIRST_SECOND = -62_135_596_800
+_LAST_SECOND = 253_402_300_799
 
 T = TypeVar("T")
 _Write = Callable[[Any, Any], None]
@@ -75,8 +76,11 @@ def decode(kind: type[T], message: Message, **known: Any) -> T:
     values = {**table.required, **known}
     for field, content in message.ListFields():
         reader = table.readers.get(field.number)
-        if reader is not None and reader[0] not in known:
-            values[reader[0]] = reader[1](content)
+        if reader is None:
+            continue
+        attribute, read = reader
+        if attribute not in known:
+            values[attribute] = read(content)
     return kind(**values)
 
 
@@ -135,7 +139,8 @@ def _make_table(kind: type[Any]) -> _Table:
         write, read, absent = _convert_field(field, hints[name])
         table.writers.append((name, absent, write))
         table.readers[field.number] = name, read
-        if attribute.default is attribute.default_factory is dataclasses.MISSING:
+        missing = dataclasses.MISSING
+        if attribute.default is missing and attribute.default_factory is missing:
             table.required[name] = absent
     return table
 
@@ -149,12 +154,14 @@ def _find_message(name: str) -> Descriptor:
 
 def _convert_field(field: FieldDescriptor, hint: Any) -> tuple[_Write, _Read, Any]:
     """Return a protobuf field's write function, read function and value when absent."""
-    name, message_type = field.name, field.message_type
+    name = field.name
+    message_type = field.message_type
     if field.is_repeated:
         is_map = message_type is not None and message_type.GetOptions().map_entry
-        return (_convert_map if is_map else _convert_repeated)(field, typing.get_args(hint))
+        convert = _convert_map if is_map else _convert_repeated
+        return convert(field, typing.get_args(hint))
     if typing.get_origin(hint) in {typing.Union, types.UnionType}:  # X | None -> X
-        (hint,) = (each for each in typing.get_args(hint) if each is not type(None))
+        (hint,) = (option for option in typing.get_args(hint) if option is not type(None))
     if message_type is not None:
         fill_part, read = _convert_message(message_type, hint)
 
@@ -193,7 +200,8 @@ def _convert_message(message_type: Descriptor, kind: Any) -> tuple[_Write, _Read
             lambda message, value: message.MergeFromString(value),
             lambda message: message.SerializeToString(deterministic=True),  # to be compared
         )
-    return _fill_shared if kind.__name__ in _SHARED else fill, lambda message: decode(kind, message)
+    write: _Write = _fill_shared if kind.__name__ in _SHARED else fill
+    return write, lambda message: decode(kind, message)
 
 
 _shared: dict[int, tuple[object, Any]] = {}
@@ -209,7 +217,8 @@ def _fill_shared(message: Any, value: object) -> None:
         if len(_shared) >= _MAX_SHARED:
             _shared.clear()
         known = _shared[id(value)] = value, encode(value)
-    message.CopyFrom(known[1])
+    _, encoded = known
+    message.CopyFrom(encoded)
 
 
 def _fill_time(message: Any, value: int) -> None:

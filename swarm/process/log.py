@@ -23,11 +23,11 @@ def configure(*, level: str = "info", stream: TextIO | None = None) -> None:
         stream: the default is standard error.
     """
     out = sys.stderr if stream is None else stream
-    renderer: structlog.types.Processor = (
-        structlog.dev.ConsoleRenderer(exception_formatter=structlog.dev.plain_traceback)
-        if out.isatty()
-        else structlog.processors.JSONRenderer()
-    )
+    renderer: structlog.types.Processor
+    if out.isatty():
+        renderer = structlog.dev.ConsoleRenderer(exception_formatter=structlog.dev.plain_traceback)
+    else:
+        renderer = structlog.processors.JSONRenderer()
     structlog.configure(
         processors=[
             structlog.contextvars.merge_contextvars,
@@ -68,9 +68,8 @@ def _tracebacks(out: TextIO) -> list[structlog.types.Processor]:
 
 def _printable(_: object, __: str, event: structlog.types.EventDict) -> structlog.types.EventDict:
     """Replace control characters in a log event, so that remote input cannot alter a terminal."""
-    return {
-        key: "".join(each if each.isprintable() else "?" for each in value)
-        if isinstance(value, str)
-        else value
-        for key, value in event.items()
-    }
+    cleaned = dict(event)
+    for key, value in event.items():
+        if isinstance(value, str):
+            cleaned[key] = "".join(char if char.isprintable() else "?" for char in value)
+    return cleaned

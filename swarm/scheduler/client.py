@@ -139,7 +139,7 @@ class SchedulerClient:
             desired_state=int(state),  # type: ignore[arg-type]  # same numbers
         )
         answer = await self._call(SchedulerStub, "SetDesiredState", request)
-        return tuple(codec.decode(Refusal, each) for each in answer.refused)
+        return tuple(codec.decode(Refusal, refusal) for refusal in answer.refused)
 
     async def release(
         self, task_ids: Iterable[str], *, force: bool = False, request_id: str = ""
@@ -168,7 +168,8 @@ class SchedulerClient:
         Raises:
             SwarmError: the managers refuse the watch.
         """
-        kinds, services = tuple(kinds), tuple(services)
+        kinds = tuple(kinds)
+        services = tuple(services)
         backoff = Backoff(MIN_PAUSE, MAX_PAUSE)
         while True:
             request = scheduler_pb2.WatchRequest(
@@ -182,7 +183,10 @@ class SchedulerClient:
                 async for message in call:
                     update = decode_update(message)
                     # A watch can only resume after a complete reset.
-                    since = update.version or (0 if update.reset else since)
+                    if update.version:
+                        since = update.version
+                    elif update.reset:
+                        since = 0
                     backoff.reset()
                     yield update
             except grpc.aio.AioRpcError as error:
@@ -229,15 +233,15 @@ class SchedulerClient:
         request = control_pb2.ListServicesRequest()
         request.filters.names.extend(names)
         answer = await self._call(ControlStub, "ListServices", request)
-        return tuple(codec.decode(Service, each) for each in answer.services)
+        return tuple(codec.decode(Service, service) for service in answer.services)
 
     async def nodes(self) -> tuple[Node, ...]:
         answer = await self._call(ControlStub, "ListNodes", control_pb2.ListNodesRequest())
-        return tuple(codec.decode(Node, each) for each in answer.nodes)
+        return tuple(codec.decode(Node, node) for node in answer.nodes)
 
     async def networks(self) -> tuple[Network, ...]:
         answer = await self._call(ControlStub, "ListNetworks", control_pb2.ListNetworksRequest())
-        return tuple(codec.decode(Network, each) for each in answer.networks)
+        return tuple(codec.decode(Network, network) for network in answer.networks)
 
     async def close(self) -> None:
         for channel in self._channels.values():
@@ -260,7 +264,8 @@ class SchedulerClient:
         self, stub: Callable[[grpc.aio.Channel], Any], method: str, request: Any
     ) -> Any:
         loop = asyncio.get_running_loop()
-        deadline, backoff = loop.time() + self._call_timeout, Backoff(MIN_PAUSE, MAX_PAUSE)
+        deadline = loop.time() + self._call_timeout
+        backoff = Backoff(MIN_PAUSE, MAX_PAUSE)
         metadata = ((REQUEST_ID_KEY, secrets.token_hex(12)),)
         while True:
             left = deadline - loop.time()

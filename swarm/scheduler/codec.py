@@ -42,7 +42,7 @@ def encode_result(result: PlacementResult) -> scheduler_pb2.PlacementResult:
 def decode_result(message: scheduler_pb2.PlacementResult) -> PlacementResult:
     match message.WhichOneof("result"):
         case "placed":
-            networks = {each.network_id: tuple(each.addresses) for each in message.placed.networks}
+            networks = {net.network_id: tuple(net.addresses) for net in message.placed.networks}
             return codec.decode(PlacedTask, message.placed, networks=networks)
         case "refused":
             return codec.decode(Refusal, message.refused)
@@ -89,7 +89,7 @@ def decode_update(message: scheduler_pb2.WatchResponse) -> WatchUpdate:
         reset=message.reset,
         changes=tuple(changes),
         allocations=tuple(
-            codec.decode(Allocation, each, size=int(each.size)) for each in message.allocations
+            codec.decode(Allocation, entry, size=int(entry.size)) for entry in message.allocations
         ),
-        events=tuple(codec.decode(Event, each) for each in message.events),
+        events=tuple(codec.decode(Event, entry) for entry in message.events),
     )

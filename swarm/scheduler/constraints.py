@@ -21,7 +21,7 @@ from swarm.util.ip import IPAddress
 MAX_PREFERENCES: Final = 16
 """Maximum number of placement preferences per service. Ranking cost grows quadratically."""
 
-_FORM: Final = re.compile(r"\s*([a-zA-Z0-9_.\-/]+)\s*(==|!=)\s*(\S(?:.*\S)?)\s*")
+_FORM: Final = re.compile(r"\s*(?P<key>[a-zA-Z0-9_.\-/]+)\s*(==|!=)\s*(\S(?:.*\S)?)\s*")
 _DOCKER_KEY: Final = re.compile(r"[a-zA-Z_][a-zA-Z0-9\-_.]+")
 _DOCKER_VALUE: Final = re.compile(r"[a-zA-Z0-9:\-_\s.*()?+\[\]\\^$|/]+", re.ASCII)
 _KEYS: Final = frozenset(
@@ -39,10 +39,10 @@ def parse(text: str) -> tuple[str, bool, str]:
     Raises:
         InvalidArgumentError: it is malformed, or its key is unknown.
     """
-    found = _FORM.fullmatch(text)
-    if found is None:
+    match = _FORM.fullmatch(text)
+    if match is None:
         raise InvalidArgumentError(f"constraint {text!r} is not of the form key==value, key!=value")
-    key, operator, value = found.groups()
+    key, operator, value = match.groups()
     if not is_key(key):
         raise InvalidArgumentError(f"constraint {text!r} has the unknown key {key}")
     return key, operator == "==", value
@@ -54,7 +54,8 @@ def check_constraints(placement: bytes | None) -> None:
     Docker accepts unknown keys, but fewer characters than we do.
     """
     for text in parse_placement(placement).constraints:
-        if (found := _FORM.fullmatch(text)) and is_key(found[1]):
+        match = _FORM.fullmatch(text)
+        if match and is_key(match["key"]):
             continue
         key, operator, value = text.partition("==" if "==" in text else "!=")
         if not operator:
@@ -108,12 +109,16 @@ def check_preferences(placement: bytes | None) -> None:
 def has_platform(placement: bytes | None, node: Node) -> bool:
     """Return whether a node's platform is among those that the task's image supports."""
     wanted = parse_placement(placement).platforms
-    actual = (node.description.platform if node.description else None) or Platform()
-    return not wanted or any(
-        platform.os in {"", actual.os}
-        and (not platform.architecture or _architecture(platform) == _architecture(actual))
-        for platform in wanted
-    )
+    if not wanted:
+        return True
+    reported = node.description.platform if node.description else None
+    actual = reported or Platform()
+    for platform in wanted:
+        if platform.os not in {"", actual.os}:
+            continue
+        if not platform.architecture or _architecture(platform) == _architecture(actual):
+            return True
+    return False
 
 
 def _architecture(platform: Platform) -> str:
@@ -176,7 +181,8 @@ def value_of(node: Node, key: str) -> str:
 
     Only label names are case-sensitive.
     """
-    description, folded = node.description, key.lower()
+    description = node.description
+    folded = key.lower()
     if folded.startswith(_NODE_LABEL):
         return node.spec.annotations.labels.get(key[len(_NODE_LABEL) :], "")
     if folded.startswith(_ENGINE_LABEL):

@@ -144,11 +144,11 @@ class CreateTasksResult:
 
     @property
     def placed(self) -> tuple[PlacedTask, ...]:
-        return tuple(each for each in self.results if isinstance(each, PlacedTask))
+        return tuple(result for result in self.results if isinstance(result, PlacedTask))
 
     @property
     def refused(self) -> tuple[Refusal, ...]:
-        return tuple(each for each in self.results if isinstance(each, Refusal))
+        return tuple(result for result in self.results if isinstance(result, Refusal))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

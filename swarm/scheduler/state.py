@@ -38,39 +38,41 @@ class ClusterState:
             for table in self._tables.values():
                 table.clear()
         for change in update.changes:
-            item, objects = change.item, self._tables[type(change.item)]
+            item = change.item
+            objects = self._tables[type(item)]
             if change.removed:
                 objects.pop(item.id, None)
             else:
                 objects[item.id] = item
             if isinstance(item, Task):
                 self._index(item, removed=change.removed)
-        for each in update.allocations:
-            key = each.network_id, each.subnet
-            if each.removed:
+        for allocation in update.allocations:
+            key = allocation.network_id, allocation.subnet
+            if allocation.removed:
                 self.allocations.pop(key, None)
             else:
-                self.allocations[key] = each
+                self.allocations[key] = allocation
         self.version = update.version or self.version
 
     def tasks_of(self, service_id: str) -> tuple[Task, ...]:
         """Return a service's tasks, oldest first."""
-        found = self._tasks_by_service.get(service_id, {}).values()
-        return tuple(sorted(found, key=lambda task: (task.meta.created_at or 0, task.id)))
+        tasks = self._tasks_by_service.get(service_id, {}).values()
+        return tuple(sorted(tasks, key=lambda task: (task.meta.created_at or 0, task.id)))
 
     def service(self, name: str) -> Service | None:
-        return next(
-            (each for each in self.services.values() if each.spec.annotations.name == name), None
-        )
+        for service in self.services.values():
+            if service.spec.annotations.name == name:
+                return service
+        return None
 
     def available_nodes(self) -> tuple[Node, ...]:
         """Return the nodes that accept new tasks, ordered by id."""
-        return tuple(
-            node
-            for _, node in sorted(self.nodes.items())
-            if node.status.state is NodeState.READY
-            and node.spec.availability is NodeAvailability.ACTIVE
-        )
+        available = []
+        for _, node in sorted(self.nodes.items()):
+            is_ready = node.status.state is NodeState.READY
+            if is_ready and node.spec.availability is NodeAvailability.ACTIVE:
+                available.append(node)
+        return tuple(available)
 
     def _index(self, task: Task, *, removed: bool) -> None:
         tasks = self._tasks_by_service.setdefault(task.service_id, {})

@@ -14,7 +14,8 @@ class Backoff:
 
     def failed(self) -> float:
         """Count a failure, and return how long to wait before the next attempt."""
-        pause, self.pause = self.pause, min(2 * self.pause, self._longest)
+        pause = self.pause
+        self.pause = min(2 * pause, self._longest)
         return pause
 
     def reset(self) -> None:

@@ -25,7 +25,7 @@ def bytes_cache(maxsize: int) -> Callable[[Callable[P, T]], Callable[P, T]]:
         @wraps(function)
         def on_miss(*args: P.args, **kwargs: P.kwargs) -> T:
             nonlocal taken
-            size = sum(len(each) for each in (*args, *kwargs.values()) if isinstance(each, bytes))
+            size = sum(len(arg) for arg in (*args, *kwargs.values()) if isinstance(arg, bytes))
             taken += size
             if taken > MAX_CACHED_BYTES:
                 cached.cache_clear()

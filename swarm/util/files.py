@@ -139,43 +139,53 @@ def _encode(value: Any) -> object:
         return base64.b64encode(value).decode()
     if isinstance(value, Mapping):
         return dict(value)
-    return {each.name: getattr(value, each.name) for each in dataclasses.fields(value)}
+    return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
 
 
 @functools.cache
 def _decoder(kind: Any) -> Callable[[Any], Any]:
     """Build a function that converts parsed JSON to the type ``kind``."""
-    origin, arguments = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    arguments = get_args(kind)
     if origin in {Union, types.UnionType}:
-        (inner,) = (_decoder(each) for each in arguments if each is not types.NoneType)
+        (inner,) = (_decoder(item) for item in arguments if item is not types.NoneType)
         return lambda value: None if value is None else inner(value)
     if origin in {dict, Mapping}:
-        inner = _decoder(arguments[1])
-        return lambda value: {key: inner(each) for key, each in _checked(value, dict).items()}
+        _, value_type = arguments
+        inner = _decoder(value_type)
+        return lambda value: {key: inner(item) for key, item in _checked(value, dict).items()}
     if origin is tuple and arguments[-1] is ...:
         inner = _decoder(arguments[0])
         return lambda value: tuple(map(inner, _checked(value, list)))
     if origin is tuple or hasattr(kind, "_make"):
-        parts = [_decoder(each) for each in arguments or get_type_hints(kind).values()]
+        item_types = arguments or get_type_hints(kind).values()
+        decoders = [_decoder(item_type) for item_type in item_types]
         make = tuple if origin else kind._make
-        return lambda value: make(
-            part(each) for part, each in zip(parts, _checked(value, list), strict=True)
-        )
+
+        def decode_tuple(value: Any) -> Any:
+            pairs = zip(decoders, _checked(value, list), strict=True)
+            return make(decode(item) for decode, item in pairs)
+
+        return decode_tuple
     if isinstance(kind, type) and dataclasses.is_dataclass(kind):
         hints = get_type_hints(kind)
-        fields = {each.name: _decoder(hints[each.name]) for each in dataclasses.fields(kind)}
-        return lambda value: kind(
-            **{
-                key: fields[key](each)
-                for key, each in _checked(value, dict).items()
-                if key in fields
-            }
-        )
+        fields = {field.name: _decoder(hints[field.name]) for field in dataclasses.fields(kind)}
+
+        def decode_dataclass(value: Any) -> Any:
+            attributes = {}
+            for key, item in _checked(value, dict).items():
+                if key in fields:
+                    attributes[key] = fields[key](item)
+            return kind(**attributes)
+
+        return decode_dataclass
     if kind is bytes:
         return lambda value: base64.b64decode(_checked(value, str), validate=True)
     if issubclass(kind, enum.Enum):
         return cast(Callable[[Any], Any], kind)
-    return lambda value: _checked(value, *((float, int) if kind is float else (kind,)))
+    if kind is float:
+        return lambda value: _checked(value, float, int)
+    return lambda value: _checked(value, kind)
 
 
 def _checked(value: Any, *kinds: type) -> Any:

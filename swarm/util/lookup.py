@@ -23,7 +23,8 @@ def lookup(
     """
     if not reference:
         return None
-    by_name, by_prefix = [], []
+    by_name = []
+    by_prefix = []
     for item in objects:
         id_, name = id_and_name(item)
         if id_ == reference:

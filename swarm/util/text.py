@@ -29,7 +29,11 @@ def decode(data: bytes, name: str) -> str:
     Raises:
         InvalidArgumentError: the data cannot be decoded. ``name`` identifies it in the message.
     """
-    encoding = next((each for mark, each in _WIDE if data.startswith(mark)), "utf-8-sig")
+    encoding = "utf-8-sig"
+    for mark, wide_encoding in _WIDE:
+        if data.startswith(mark):
+            encoding = wide_encoding
+            break
     try:
         return data.decode(encoding)
     except UnicodeDecodeError as error:
@@ -62,7 +66,7 @@ def first_line(file: IO[bytes], name: str) -> str:
 
 def unwrap(text: str) -> str:
     """Strip quotes, whitespace and invisible characters from a pasted token or key."""
-    visible = (each for each in text if not each.isspace() and unicodedata.category(each) != "Cf")
+    visible = (char for char in text if not char.isspace() and unicodedata.category(char) != "Cf")
     return "".join(visible).strip(_QUOTES)
 
 
@@ -74,13 +78,17 @@ def pem(data: bytes, name: str) -> bytes:
     """
     text = decode(data, name) if data.startswith(_WIDE_MARKS) else data.decode("latin-1")
     blocks = re.findall(r"-----BEGIN [^-]+-----.*?-----END [^-]+-----", text, re.DOTALL)
-    lines = [line.strip() for block in blocks for line in re.split(r"[\r\n]", block)]
+    lines = []
+    for block in blocks:
+        lines += [line.strip() for line in re.split(r"[\r\n]", block)]
     if not lines or not all(map(str.isascii, lines)):
         raise InvalidArgumentError(
             f"{name} is not in PEM format: it needs lines from '-----BEGIN' to '-----END'"
         )
-    # An empty line ends the headers of an encrypted key.
-    kept = (
-        f"{line}\n\n" if line.startswith("DEK-Info:") else f"{line}\n" for line in lines if line
-    )
+    kept = []
+    for line in lines:
+        if line:
+            kept.append(f"{line}\n")
+        if line.startswith("DEK-Info:"):
+            kept.append("\n")  # An empty line ends the headers of an encrypted key.
     return "".join(kept).encode()
