@@ -1,8 +1,9 @@
 """Gossip on port 7946: which nodes are alive, and the endpoint tables of the networks.
 
 Both protocols are those of stock Docker engines: SWIM with Lifeguard, as in memberlist
-(:mod:`agent.gossip.swim`), and NetworkDB on top of it (:mod:`agent.gossip.networkdb`). Neither has I/O or a
-clock of its own. :class:`~agent.gossip.node.GossipNode` combines them, and :class:`Gossip` adds sockets and time::
+(:mod:`agent.gossip.swim`), and NetworkDB on top of it (:mod:`agent.gossip.networkdb`). Neither has
+I/O or a clock of its own. :class:`~agent.gossip.node.GossipNode` combines them, and :class:`Gossip`
+adds sockets and time::
 
     gossip = Gossip(GossipConfig(advertise_host="192.0.2.10"), keys=keys, rng=rng, on_change=print)
     async with asyncio.TaskGroup() as tasks:
@@ -15,10 +16,12 @@ clock of its own. :class:`~agent.gossip.node.GossipNode` combines them, and :cla
         await gossip.leave(timeout=5.0)
         running.cancel()
 
-- ``service`` defines :class:`Gossip`, ``streams`` handles its TCP connections, and ``timers`` schedules the node's
-  deadlines.
-- ``records``: the values stored in the tables; ``config``: settings.
-- ``status``, ``rejects``: what operators see, and why input is rejected.
+Start reading at ``service``.
+
+- ``service`` defines :class:`Gossip`, and ``streams`` handles its TCP connections.
+- ``node`` combines the two protocols, and ``timers`` schedules their deadlines.
+- ``records`` encodes the values in the tables, and ``config`` defines the settings.
+- ``status`` builds reports for operators, and ``rejects`` lists the reasons for rejecting input.
 
 See ``docs/internals/gossip.md``.
 """

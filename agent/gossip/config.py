@@ -11,17 +11,20 @@ class Timing:
     """Gossip timing, in seconds. Members may use different values.
 
     Attributes:
-        probe_interval: one member is probed per interval; the time to detect a failure scales with it.
+        probe_interval: one member is probed per interval; the time to detect a failure scales with
+            it.
         probe_timeout: wait for a direct ack before indirect pings; at least the network's 99th
             percentile round trip.
         indirect_checks: members asked to ping on our behalf.
         suspicion_mult: minimum suspicion timeout = mult * max(1, log10 n) * probe_interval.
         suspicion_max_mult: maximum suspicion timeout = this * the minimum.
-        awareness_max: upper limit (exclusive) of the health score; 1 disables longer probe intervals.
+        awareness_max: upper limit (exclusive) of the health score; 1 disables longer probe
+            intervals.
         gossip_interval: pause between two rounds of membership gossip.
         gossip_nodes: members that each round sends to.
         gossip_to_dead: how long dead members still get gossip and stay in the member list.
-        retransmit_mult: a broadcast is sent mult * ceil(log10(n + 1)) times, or more often in small clusters.
+        retransmit_mult: a broadcast is sent mult * ceil(log10(n + 1)) times, or more often in small
+            clusters.
         push_pull_interval: pause between two push/pulls; longer above 32 members.
         stream_timeout: for one stream, from connecting to the end of the reply.
         packet_size: maximum payload of a datagram in bytes.
@@ -41,7 +44,7 @@ class Timing:
         reannounce_delay: requests to announce everything again are coalesced within this time.
         republish_backoff: first pause between two repairs of a network's entries that a peer lacks;
             doubles while entries keep getting lost, up to ``republish_max``.
-        republish_max: see above.
+        republish_max: the longest pause between two such repairs.
     """
 
     probe_interval: float = 1.0
@@ -76,7 +79,7 @@ class Timing:
 
 
 LAN: Final = Timing()
-"""As in stock engines; right for a cluster."""
+"""The default gossip timing, which matches that of Docker engines."""
 
 LOCAL: Final = Timing(
     probe_interval=0.5,
@@ -90,21 +93,21 @@ LOCAL: Final = Timing(
     rejoin_interval=5.0,
     rejoin_jitter=0.2,
 )
-"""Faster, for several nodes on one machine."""
+"""Faster gossip timing, for test clusters whose nodes share one machine."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GossipConfig:
-    """Settings of one node.
+    """The gossip addresses, name and timing of one node.
 
     Attributes:
         advertise_host: IPv4 or IPv6 address at which others reach this node.
         advertise_port: the port they use; stock engines look for managers on 7946 only.
-        bind_host: where to listen.
-        bind_port: where to listen, for datagrams and streams.
+        bind_host: the address to listen on.
+        bind_port: the UDP and TCP port to listen on.
         node_name: None for a random name of 12 hexadecimal digits. Only a node that also keeps its
             incarnation may keep its name over a restart.
-        incarnation: the first one; above all that were used under the same name.
+        incarnation: the initial incarnation. It must exceed all earlier ones of the same name.
         timing: see :class:`Timing`.
     """
 

@@ -1,6 +1,7 @@
 """One gossip node without sockets or a clock: SWIM, NetworkDB, and the seeds to join.
 
-The caller passes in everything that arrives, with the time, then takes what the node wants to send::
+The caller passes in everything that arrives, with the time, then takes what the node wants to
+send::
 
     node.start(now)
     node.receive_packet(data, host, port, now)
@@ -32,14 +33,16 @@ from agent.gossip.swim.transport import Frame, GossipTransport, Output, StreamRe
 from agent.gossip.timers import Timer, Timers
 from swarm.errors import InvalidArgumentError
 
-WORK_SLICE: Final = 64  # messages, which take a few milliseconds
+WORK_SLICE: Final = 64  # Messages processed per call of work(), which takes a few milliseconds.
 MIN_SEED_PAUSE: Final = (
     1.0  # seconds until missing seeds are tried again; doubles with each attempt
 )
-MAX_SEED_PAUSE_ALONE: Final = 10.0  # while this node has reached nobody
+MAX_SEED_PAUSE_ALONE: Final = 10.0  # Upper limit of that delay while this node has no peers.
 
 
 class GossipNode:
+    """The gossip state machine of one node. The caller supplies the network and the clock."""
+
     def __init__(
         self,
         config: GossipConfig,
@@ -79,13 +82,13 @@ class GossipNode:
         self._join_seeds()
 
     def tick(self, now: float) -> None:
-        """Do everything that is due."""
+        """Advance the clock to ``now`` and run all timers that are due."""
         self.timers.advance(now)
         if self._started:
             self.timers.run_due()
 
     def work(self, now: float) -> bool:
-        """Process a part of the waiting messages; return whether there are more."""
+        """Process a batch of queued messages, and return whether more remain."""
         self.timers.advance(now)
         messages = self.swim.work(WORK_SLICE)
         events = self.db.work()
@@ -96,7 +99,7 @@ class GossipNode:
         return self.timers.next_deadline()
 
     def receive_packet(self, data: bytes, host: str, port: int, now: float) -> None:
-        """Handle a datagram. Acks are among the outputs at once."""
+        """Handle a received datagram. Acks are added to the outputs immediately."""
         self.timers.advance(now)
         self.swim.receive_packet(data, host, port)
 
@@ -113,7 +116,7 @@ class GossipNode:
         self.transport.finish_request(request, reply, error)
 
     def take_outputs(self) -> list[Output]:
-        """Return what is to be sent and logged since the last call."""
+        """Return the packets, stream requests and log events queued since the last call."""
         outputs, self.transport.outputs = self.transport.outputs, []
         return outputs
 
@@ -121,7 +124,7 @@ class GossipNode:
         return self.db.state.tables.take_changes()
 
     def send_direct(self, member: str, body: bytes) -> None:
-        """Send a datagram to one member, even if it counts as dead. It may be lost or repeated."""
+        """Send an unreliable datagram to one member, even if it is considered dead."""
         self.swim.send_user_message(member, encode(DirectMessage(body)))
 
     def take_direct(self) -> list[bytes]:
@@ -131,12 +134,12 @@ class GossipNode:
     # -- seeds -----------------------------------------------------------------------------
 
     def set_seeds(self, seeds: Iterable[tuple[str, int]]) -> None:
-        """Replace the addresses that should be members; those that are not are joined soon.
+        """Set the seed addresses, and schedule joins to those that are not members yet.
 
         Setting the same seeds again starts a new attempt to join those that are missing.
 
         Raises:
-            InvalidArgumentError: a host is no IP address, or a port is out of range.
+            InvalidArgumentError: a host is not an IP address, or a port is out of range.
         """
         addresses = set()
         for host, port in seeds:
@@ -152,7 +155,7 @@ class GossipNode:
             self._join_seeds()
 
     def is_known_host(self, host: str) -> bool:
-        """Tell whether a member or seed is, or was recently, at an IP address."""
+        """Return whether an IP address belongs to a seed, or to a current or recent member."""
         return bool(self.db.state.nodes.at_host(host)) or any(
             host == seed for seed, _ in self.seeds
         )
@@ -162,7 +165,7 @@ class GossipNode:
         return [seed for seed in self.seeds if seed not in members]
 
     def _join_seeds(self) -> None:
-        """Join the seeds that are no members. Try again soon at first, then less and less often."""
+        """Contact the seeds that are not members yet, retrying with exponential backoff."""
         if self._seed_timer is not None:
             self._seed_timer.cancel()
         missing = self._missing_seeds()

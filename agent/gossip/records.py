@@ -1,7 +1,7 @@
-"""Values of the two tables that every engine writes: endpoints and peers.
+"""Encodes and decodes the records in Docker's two gossip tables: endpoints and peers.
 
-As in libnetwork, ``endpoint_ip`` has a prefix length in a peer record and none in an endpoint record, and a missing
-virtual address is the string ``<nil>``.
+As in libnetwork, ``endpoint_ip`` has a prefix length in a peer record and none in an endpoint
+record, and a missing virtual address is the string ``<nil>``.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ ENDPOINT_TABLE: Final = "endpoint_table"
 PEER_TABLE: Final = "overlay_peer_table"
 NO_VIRTUAL_IP: Final = "<nil>"
 MAX_LIST: Final = 1024  # aliases or ports in one record
-MAX_LABELS: Final = 48  # of a standalone container, so that its record fits into a packet
+# Maximum number of labels of a standalone container, so that its record fits into a packet.
+MAX_LABELS: Final = 48
 MAX_TEXT: Final = 1024  # characters of a name
 _DISABLED_TAG: Final = b"\x48"  # field 9 as a varint
 _MAC = re.compile(r"(?:[0-9a-fA-F]{2}:){5}[0-9a-fA-F]{2}")
@@ -33,7 +34,7 @@ _M = TypeVar("_M", bound=Message)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestrictedPorts:
-    """Ports that nodes publish only on their addresses in some prefixes; there is at least one."""
+    """Ports that are published only on host addresses within one or more given prefixes."""
 
     prefixes: tuple[IPNetwork, ...]
     ports: tuple[PortConfig, ...]
@@ -54,7 +55,8 @@ class EndpointRecord:
         task_aliases: additional names of this endpoint.
         service_disabled: draining: it gets no new connections, but still exists.
         balancing: None for the default; engines neither write nor read it.
-        restricted_ports: further ingress ports, which nodes that do not know this field leave closed.
+        restricted_ports: further ingress ports, which nodes that do not know this field leave
+            closed.
         named_ports: for SRV records.
         starting: the task does not serve yet, but has names; ``service_disabled`` is set too.
     """
@@ -105,10 +107,11 @@ class EndpointRecord:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Owner:
-    """Who has an address, for network policies.
+    """The service or standalone container that owns an address, as used by network policies.
 
     Attributes:
-        service_id: of a task, whose identity and rules come from the managers. It has no other field.
+        service_id: set only for a task, whose identity and rules come from the managers. The other
+            fields are then empty.
         container: the name of a standalone container.
         labels: the digests of its labels.
         allow: its own rules; empty if it has none.
@@ -122,7 +125,7 @@ class Owner:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerRecord:
-    """Where to send frames for an endpoint.
+    """Maps an endpoint's IP and MAC addresses to the VXLAN tunnel address of its host.
 
     Attributes:
         endpoint_ip: with prefix length.
@@ -214,10 +217,10 @@ def decode_peer_untrusted(value: bytes) -> PeerRecord:
 
 
 def is_draining(table: str, value: bytes) -> bool:
-    """Tell whether an entry is a draining endpoint, which engines up to version 28 must get as an update.
+    """Return whether a table entry is a draining endpoint, which accepts no new connections.
 
-    They enable a draining backend again when it arrives as a created entry, and ignore all other updates. Newer
-    engines ignore the type of the event.
+    Such an entry must be sent as an update. Docker 28 and earlier re-enable the backend if it
+    arrives as a create event, and ignore all other updates. Newer engines ignore the event type.
     """
     if table != ENDPOINT_TABLE or _DISABLED_TAG not in value:
         return False

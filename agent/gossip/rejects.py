@@ -21,6 +21,6 @@ class GossipReject(StrEnum):
     MEMBERS_FULL = "members_full"
     RELAYS_FULL = "relays_full"  # too many concurrent indirect pings
     PEER_ERROR = "peer_error"  # the peer answered with an error
-    UNKNOWN_NODE = "unknown_node"  # an event of a node that is no active member
+    UNKNOWN_NODE = "unknown_node"  # an event from a node that is not an active member
     NOT_ATTACHED = "not_attached"  # a table event of a node that is not on the network
     TABLE_FULL = "table_full"

@@ -1,7 +1,7 @@
-"""Sockets and a clock for one :class:`~agent.gossip.node.GossipNode`.
+"""Runs a :class:`~agent.gossip.node.GossipNode` on real sockets and the event loop's clock.
 
-One task drives the node. Datagrams are passed to it as they arrive, so that probes are answered at once. Each
-stream has a task of its own.
+One task drives the node. Datagrams are passed to it as they arrive, so that probes are answered at
+once. Each stream has a task of its own.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ RECEIVE_BUFFER: Final = 4 << 20
 REPORT_INTERVAL: Final = 60.0
 LINGER: Final = 1.0  # seconds in which a node that has left still answers
 _ROUNDING: Final = 0.00049
-"""uvloop rounds delays to milliseconds. After a timer that is early, the driver would spin until its deadline."""
+"""Margin added to timer deadlines, in seconds, because uvloop rounds them to milliseconds.
+
+If a timer fired early, the main loop would spin until the deadline.
+"""
 
 HARMLESS: Final = {
     GossipReject.UNKNOWN_NODE,
@@ -45,13 +48,13 @@ HARMLESS: Final = {
     GossipReject.WRONG_NODE,
     GossipReject.UNFINISHED,
 }
-"""Consequences of reordered messages and restarted nodes, which are no reason for a warning."""
+"""Rejection reasons that need no warning, because reordering and restarts routinely cause them."""
 
 log = structlog.get_logger(component="agent/gossip")
 
 
 class Gossip:
-    """The gossip of one node; ``run`` owns its sockets and tasks.
+    """The gossip service of one node. :meth:`run` owns its sockets and tasks.
 
     Attributes:
         members_changed: set when a member has come or gone; the caller clears it.
@@ -67,14 +70,14 @@ class Gossip:
         rng: random.Random,
         on_change: Callable[[TableChange], None],
     ) -> None:
-        """Prepare; :meth:`run` starts.
+        """Initialize the gossip service. Call :meth:`run` to start it.
 
         Args:
             config: addresses and timing.
             keys: exactly three; the middle one by Lamport time encrypts.
             rng: for random choices, but not for nonces.
-            on_change: called in :meth:`run` for each change of a visible entry. It must not block, and an
-                exception ends ``run``.
+            on_change: called in :meth:`run` for each change of a visible entry. It must not block,
+                and an exception ends ``run``.
 
         Raises:
             InvalidArgumentError: the keys or the address are invalid.
@@ -106,7 +109,7 @@ class Gossip:
     # -- life ------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Run until cancelled.
+        """Bind the gossip sockets and run the protocol until cancelled.
 
         Raises:
             HostError: an address cannot be bound.
@@ -149,11 +152,12 @@ class Gossip:
         await self._ready.wait()
 
     async def leave(self, timeout: float, *, last_seed: bool = False) -> None:  # noqa: ASYNC109  # it is divided here
-        """Announce that this node leaves, and wait until others know or ``timeout`` seconds have passed.
+        """Announce that this node is leaving, and wait up to ``timeout`` seconds for delivery.
 
-        The node still answers until :meth:`run` is cancelled. The ``last_seed`` leaves only the membership protocol, so
-        that engines count it as failed and keep calling its address. A manager that follows it there knows no other
-        node, and depends on these calls.
+        The node keeps responding until :meth:`run` is cancelled. With ``last_seed``, it leaves only
+        the membership protocol, so Docker engines consider it failed and keep contacting its
+        address. The manager that replaces it at that address knows no other node, and depends on
+        these attempts.
         """
         start = self._now()
         if not last_seed:
@@ -167,7 +171,7 @@ class Gossip:
     # -- control ---------------------------------------------------------------------------
 
     def set_keys(self, keys: Iterable[GossipKey]) -> None:
-        """Install a new key set, however many rotations it is ahead.
+        """Install a new set of gossip keys, which may be any number of rotations ahead.
 
         Raises:
             InvalidArgumentError: not exactly three distinct valid keys; nothing changed.
@@ -207,7 +211,7 @@ class Gossip:
         return {ip_address(member.addr) for member in self._node.swim.members.living()}
 
     def failed_host(self, name: str) -> str | None:
-        """Return the address of a member that has failed, and has neither returned, left nor been replaced since."""
+        """Return a member's address if it is currently marked as failed, or None otherwise."""
         node = self._node.db.state.nodes.get(name)
         return node.host if node is not None and node.state is NodeRecordState.FAILED else None
 
@@ -232,7 +236,7 @@ class Gossip:
         return asyncio.get_running_loop().time()
 
     def _act(self, action: Callable[[], None]) -> None:
-        """Change the node, and wake the task that drives it."""
+        """Run an action on the gossip state machine, then wake the main loop."""
         if self._group is not None:
             self._node.timers.advance(self._now())
         action()
@@ -249,7 +253,7 @@ class Gossip:
             self._set_timer()
 
     def _node_changed(self) -> None:
-        """Send answers at once, and let the driver do the rest."""
+        """Send pending replies immediately, and wake the main loop for the remaining work."""
         self._send_outputs()
         self._wake.set()
 
@@ -277,7 +281,7 @@ class Gossip:
             await self._wake.take()
 
     def _set_timer(self) -> None:
-        """Have the driver woken at the node's next deadline."""
+        """Schedule a wakeup of the main loop at the gossip node's next deadline."""
         if self._timer is not None:
             self._timer.cancel()
         if (deadline := self._node.next_deadline()) is not None:
@@ -304,7 +308,7 @@ class Gossip:
             self._log.debug("gossip.datagram.unsendable", reason=str(error))
 
     async def _wait(self, done: Callable[[], bool], deadline: float) -> None:
-        """Poll the node until something is sent; it has no signal for that."""
+        """Poll until ``done`` returns true, the deadline passes or gossip stops."""
         while not done() and self._now() < deadline and self._group is not None:  # noqa: ASYNC110
             await asyncio.sleep(self._node.config.timing.gossip_interval / 4)
 
@@ -324,7 +328,7 @@ class Gossip:
                 )
 
     def _spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None] | None:
-        """Start a task; return None if gossip is about to end."""
+        """Start a background task, or return None if gossip is shutting down."""
         try:
             if self._group is not None:
                 return self._group.create_task(work)
@@ -335,7 +339,7 @@ class Gossip:
 
 
 class _DatagramProtocol(asyncio.DatagramProtocol):
-    """Ignores errors of single datagrams, such as a closed port."""
+    """Passes received datagrams to a callback, ignoring errors such as an unreachable port."""
 
     def __init__(self, receive: Callable[[bytes, str, int], None]) -> None:
         self._receive = receive

@@ -1,4 +1,4 @@
-"""What operators see of a node's gossip: members, networks, tables and counters."""
+"""Builds gossip status reports for operators: members, networks, tables and counters."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from agent.gossip.swim.wire import MemberState
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GossipMember:
-    """A node of the cluster, including this one.
+    """The status of a gossip member, which may be the local node.
 
     Attributes:
-        networks: how many it is on.
+        networks: the number of networks that the member has joined.
         compared: seconds since the last bulk sync with it; None if there was none.
         entries: number of this node's entries at that time.
         lacking: how many of them it did not have; they were published again.
@@ -45,7 +45,7 @@ class TableStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkStatus:
-    """A network that this node is on.
+    """The gossip status of a network that this node has joined.
 
     Attributes:
         peers: active nodes on it besides this one.
@@ -65,11 +65,12 @@ class NetworkStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GossipStats:
-    """Counters of a node.
+    """A node's gossip statistics, such as queue lengths, rejected input and traffic.
 
     Attributes:
-        queues: waiting messages: ``membership`` and ``events`` (node and network events) are piggybacked,
-            ``own`` and ``relayed`` are table events, ``early`` ones wait until their node is known.
+        queues: waiting messages: ``membership`` and ``events`` (node and network events) are
+            piggybacked, ``own`` and ``relayed`` are table events, ``early`` ones wait until their
+            node is known.
         refused: rejected input by :class:`~agent.gossip.rejects.GossipReject`.
         health: Lifeguard's health score; 0 is healthy.
         keys: fingerprints of the previous, the current and the next key.
@@ -96,7 +97,7 @@ class GossipStats:
 
 
 def missing_hosts(known: Sequence[GossipMember]) -> tuple[str, ...]:
-    """Return the addresses at which a member has failed, and no other is alive.
+    """Return the host addresses that have a suspect or dead member but no alive one.
 
     After a reboot or a migration, a host has a new name, and its old one stays known for a while.
     """
@@ -107,7 +108,7 @@ def missing_hosts(known: Sequence[GossipMember]) -> tuple[str, ...]:
 
 
 def members(node: GossipNode) -> tuple[GossipMember, ...]:
-    """Return all known members by name."""
+    """Return the status of all known members, sorted by name."""
     found = []
     for member in sorted(node.swim.members, key=lambda member: member.name):
         record = node.db.state.nodes.get(member.name)
@@ -134,7 +135,7 @@ def members(node: GossipNode) -> tuple[GossipMember, ...]:
 
 
 def tables(node: GossipNode) -> tuple[TableStatus, ...]:
-    """Return the sizes of all tables of all networks, which takes a walk over all entries."""
+    """Count the entries of each table on each network. This iterates over all entries."""
     found: dict[tuple[str, str], TableStatus] = {}
     for network, key, entry in node.db.state.tables.items():
         counts = found.setdefault((network, key.table), TableStatus(network, key.table))

@@ -1,11 +1,11 @@
-"""Streams (TCP): one request per connection, and at most one reply.
+"""Gossip over TCP. Each connection carries one request and at most one reply.
 
-Nothing is known about a sender before its whole frame has arrived and was decrypted. These limits keep unknown
-hosts (those with no current or recent member or seed) from starving members:
+Nothing is known about a sender before its whole frame has arrived and was decrypted. These limits
+keep unknown hosts (those with no current or recent member or seed) from starving members:
 
 - each host has at most ``MAX_STREAMS_PER_HOST`` connections;
-- unknown hosts have at most ``MAX_UNREAD_UNKNOWN`` connections without a complete request; one more closes the
-  oldest;
+- unknown hosts have at most ``MAX_UNREAD_UNKNOWN`` connections without a complete request; one more
+  closes the oldest;
 - hosts send frames above ``LARGE`` bytes one after the other; all unknown hosts count as one host.
 """
 
@@ -25,10 +25,10 @@ from agent.gossip.swim import security
 from agent.gossip.swim.transport import Frame, StreamRequest
 from swarm.errors import WireError
 
-MAX_STREAMS: Final = 128  # served at the same time; and as many requests of this node
+MAX_STREAMS: Final = 128  # Maximum number of concurrent streams in each direction.
 MAX_STREAMS_PER_HOST: Final = 16
 MAX_UNREAD_UNKNOWN: Final = 64
-MAX_LARGE_FRAMES: Final = 4  # read from known hosts at the same time
+MAX_LARGE_FRAMES: Final = 4  # Maximum number of large frames read concurrently from known hosts.
 LARGE: Final = 1 << 20
 THREADED: Final = 64 << 10  # larger frames are decrypted in a thread
 SIZE_WARNING: Final = 12 << 20  # engines refuse frames above 20 MiB
@@ -38,7 +38,7 @@ log = structlog.get_logger(component="agent/gossip")
 
 
 class GossipStreams:
-    """Serves streams and sends requests.
+    """Handles the incoming and outgoing TCP connections of a gossip node.
 
     Attributes:
         traffic: number of streams and their bytes by direction.
@@ -53,13 +53,13 @@ class GossipStreams:
         spawn: Callable[[Coroutine[None, None, None]], asyncio.Task[None] | None],
         node_changed: Callable[[], None],
     ) -> None:
-        """Prepare.
+        """Initialize the TCP stream handler for a gossip node.
 
         Args:
             node: handles requests and replies.
             traffic: shared with the datagrams.
             spawn: starts a task, or returns None when gossip is about to end.
-            node_changed: called after the node was given something.
+            node_changed: called after a request or reply has been passed to the node.
         """
         self.traffic = traffic
         self.largest_frame = 0
@@ -98,7 +98,7 @@ class GossipStreams:
         if not known:
             self._unread_unknown[task] = None
 
-        # Not in the task itself, which never runs if it is cancelled before its first step.
+        # Clean up in a callback, because a task that is cancelled before it starts never runs.
         def ended(_: asyncio.Task[None]) -> None:
             self._unread_unknown.pop(task, None)
             self._open[host] -= 1
@@ -186,7 +186,7 @@ class GossipStreams:
 
     @asynccontextmanager
     async def _large_frame(self, host: str) -> AsyncIterator[None]:
-        """Wait until a large frame of a host may be read."""
+        """Acquire a slot for reading a large frame from ``host``, which bounds memory use."""
         known = self._node.is_known_host(host)
         user = host if known else _UNKNOWN_HOSTS
         self._large_users[user] += 1

@@ -1,8 +1,9 @@
 """Timers on a clock that neither jumps nor runs backwards.
 
-When a process was stopped or a machine slept, all its deadlines are overdue at once: every suspicion would
-end in a death although no member had a chance to refute it. So this clock advances by at most ``MAX_STEP``
-between two readings of the caller's clock, and stands still when that one is set back.
+When a process was stopped or a machine slept, all its deadlines are overdue at once: every
+suspicion would end in a death although no member had a chance to refute it. So this clock advances
+by at most ``MAX_STEP`` between two readings of the caller's clock, and stands still when that one
+is set back.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from typing import Final
 
 MAX_STEP: Final = 2.0  # seconds; well above MAX_SLEEP
 MAX_SLEEP: Final = 1.0  # seconds between two ticks while no round is needed
-TOLERANCE: Final = 1e-6  # seconds; deadlines this close are due, whatever rounding says
+TOLERANCE: Final = 1e-6  # Deadlines within this many seconds are due, to allow for rounding.
 
 
 class Timer:
-    """One deadline; a cancelled one stays in the heap until it is due."""
+    """A cancellable scheduled action. A cancelled timer is removed from the heap lazily."""
 
     __slots__ = ("action",)
 
@@ -31,7 +32,7 @@ class Timer:
 
 @dataclass(slots=True)
 class _Rounds:
-    """See :meth:`Timers.every`."""
+    """A periodic action that was registered with :meth:`Timers.every`."""
 
     due: float
     interval: float
@@ -77,7 +78,10 @@ class Timers:
         first: float,
         needed: Callable[[], bool],
     ) -> None:
-        """Repeat an action, beginning after ``first`` seconds. An idle node sleeps through rounds that are not needed."""
+        """Run an action periodically, starting after ``first`` seconds.
+
+        Rounds are skipped while ``needed`` returns False, so that an idle node is not woken.
+        """
         self._rounds.append(_Rounds(self.now + first, seconds, action, needed))
 
     def after(self, seconds: float, action: Callable[[], None]) -> Timer:
@@ -101,7 +105,7 @@ class Timers:
                 action()
 
     def next_deadline(self) -> float | None:
-        """Return when ``run_due`` has something to do, on the caller's clock."""
+        """Return the next time to call :meth:`run_due`, on the caller's clock."""
         while self._heap and self._heap[0][2].action is None:
             heapq.heappop(self._heap)
         due = [each.due if each.needed() else self.now + MAX_SLEEP for each in self._rounds]

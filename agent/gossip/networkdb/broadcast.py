@@ -1,7 +1,7 @@
 """Gossip of table events, directly between the nodes of a network.
 
-A local change is sent to some peers at once. Every ``table_interval``, waiting events go to a few random
-peers of the network, this node's own ones first.
+A local change is sent to some peers at once. Every ``table_interval``, waiting events go to a few
+random peers of the network, this node's own ones first.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from agent.gossip.networkdb.wire import COMPOUND_HEADER, COMPOUND_PART, compound
 from agent.gossip.timers import Timer
 
 GOSSIP_PEERS: Final = 3
-OVERSIZE_PEERS: Final = 16  # get a local event over a stream when it does not fit a datagram
+# Number of peers that receive a local event over TCP if it is too large for a datagram.
+OVERSIZE_PEERS: Final = 16
 MAX_PACKETS: Final = 4  # datagrams per round and peer
 MAX_ROUND_EVENTS: Final = 1024
 
@@ -25,6 +26,8 @@ _T = TypeVar("_T")
 
 
 class TableBroadcaster:
+    """Queues table events and gossips them to random peers on their network."""
+
     def __init__(self, state: NetworkDBState) -> None:
         self._state = state
         self._room = state.swim.packet_room - COMPOUND_HEADER - 1  # the type of the user message
@@ -39,7 +42,7 @@ class TableBroadcaster:
         )
 
     def _has_events(self) -> bool:
-        """Return whether there are events to send, and somebody to send them to."""
+        """Return whether any network has both queued events and an active peer."""
         return any(
             (network.local_events or network.relayed_events) and self._state.nodes.has_active(name)
             for name, network in self._state.networks.items()
@@ -62,7 +65,7 @@ class TableBroadcaster:
             self._flush_timer = state.timers.at(due, self._flush)
 
     def relay(self, network: ThisNodeNetwork, key: TableKey, event: bytes) -> None:
-        """Gossip another node's event. Events that fit no datagram are left to bulk syncs."""
+        """Queue another node's event for gossip. Oversized events are left to bulk syncs."""
         if len(event) + COMPOUND_PART <= self._room:
             network.relayed_events.put(str(key), event)
 
@@ -100,18 +103,18 @@ class TableBroadcaster:
 
 
 def transmissions(nodes: int) -> int:
-    """Return how often a node sends each event to a peer.
+    """Return how many times to transmit each table event on a network with ``nodes`` nodes.
 
     A node to which ``n`` others send an event ``c`` times each at random misses it with probability
-    exp(-c). With c = ln(n) + 7 transmissions that arrive, one event in a thousand misses some node; the
-    divisor allows for the loss of a fifth of all datagrams. Engines send about twice as many, but only one
-    datagram per round, which limits a thousand nodes to four events per second.
+    exp(-c). With c = ln(n) + 7 transmissions that arrive, one event in a thousand misses some node;
+    the divisor allows for the loss of a fifth of all datagrams. Engines send about twice as many,
+    but only one datagram per round, which limits a thousand nodes to four events per second.
     """
     return math.ceil((math.log(nodes) + 7.0) / 0.8)
 
 
 def split_events(events: list[bytes], room: int) -> list[list[bytes]]:
-    """Return events, in order, in groups that fit a datagram."""
+    """Split events into consecutive groups that each fit into a datagram of ``room`` bytes."""
     groups: list[list[bytes]] = []
     left = 0
     for event in events:

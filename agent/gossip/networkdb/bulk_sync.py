@@ -1,7 +1,7 @@
-"""Bulk syncs: two nodes exchange all entries of the networks they share, to repair what gossip lost.
+"""Bulk syncs, in which two nodes exchange all entries of their networks to repair lost gossip.
 
-Several bulk syncs may run at the same time; replies are recognized by their Lamport time. The reply also shows
-which of this node's entries the peer lacks. Those are published again.
+Several bulk syncs may run at the same time; replies are recognized by their Lamport time. The reply
+also shows which of this node's entries the peer lacks. Those are published again.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ MAX_REPLIES: Final = 32  # concurrent replies to one peer
 JOIN_PEERS: Final = 8  # peers to sync with after joining a network
 DISCOVERED_PEERS: Final = 3  # peers to sync with when a push/pull reveals new ones on a network
 DISCOVERY_DELAY: Final = 0.1
-COMPARE_DELAY: Final = 1.0  # after the start of a reply, which may come in several messages
-SMALL_JOB: Final = 200  # events that are processed at once
+COMPARE_DELAY: Final = 1.0  # Seconds to wait for the remaining messages of a reply.
+SMALL_JOB: Final = 200  # Jobs with up to this many events are not queued.
 ENTRIES_PER_INTERVAL: Final = 2000
-"""Above this number of entries, the interval between bulk syncs grows with it."""
+"""The number of table entries above which the bulk sync interval grows proportionally."""
 SLICE: Final = 100  # events per slice of a larger job, which takes a few milliseconds
 MAX_JOBS: Final = 256
 
 
 class WorkQueue:
-    """Divides the work on large messages into slices, so that probes are answered in between."""
+    """Processes large messages in slices, so that probes can be answered in between."""
 
     def __init__(self, rejects: Counter[GossipReject]) -> None:
         self._rejects = rejects
@@ -44,7 +44,7 @@ class WorkQueue:
         return bool(self._jobs)
 
     def run(self, job: Iterator[None], size: int) -> None:
-        """Finish a small job now, queue a large one."""
+        """Run a job to completion if it is small. Otherwise queue it to run in slices."""
         if size <= SMALL_JOB:
             deque(job, maxlen=0)
         elif len(self._jobs) >= MAX_JOBS:
@@ -53,7 +53,7 @@ class WorkQueue:
             self._jobs.append(job)
 
     def work(self) -> bool:
-        """Process one slice; return whether there is more to do."""
+        """Run one slice of the next queued job, and return whether work remains."""
         if self._jobs:
             job = self._jobs.popleft()
             finished = next(job, True)
@@ -77,7 +77,7 @@ class PendingSync:
         joining: networks that are in sync once all their first bulk syncs are done.
         sent: this node's entries, with their times.
         received: this node's entries that the reply contains, with their times.
-        time: that of the request, once it is sent. A reply has a later one.
+        time: the Lamport time of the request, once it is sent. A reply has a later time.
         replied: the reply has begun to arrive.
     """
 
@@ -114,7 +114,7 @@ class BulkSyncs:
     def _tick(self) -> None:
         """Sync each network with one random peer; one bulk sync covers all shared networks.
 
-        It sends all entries, so it is rarer if there are many.
+        A bulk sync sends every entry, so the interval grows with the size of the tables.
         """
         state = self._state
         scale = max(1.0, state.tables.size / ENTRIES_PER_INTERVAL)
@@ -139,7 +139,7 @@ class BulkSyncs:
         local.in_sync = local.in_sync or not local.awaited_syncs
 
     def node_discovered(self, network: str, node: str) -> None:
-        """Sync soon with some of the nodes that a push/pull revealed on a network."""
+        """Schedule bulk syncs with some of the nodes newly discovered on a network."""
         if not self._discovered:
             self._state.timers.after(DISCOVERY_DELAY, self._sync_discovered)
         self._discovered.setdefault(network, set()).add(node)
@@ -210,7 +210,7 @@ class BulkSyncs:
     # -- replies ---------------------------------------------------------------------------
 
     def reply(self, node: NodeRecord, networks: Iterable[str]) -> Iterator[None]:
-        """Answer a bulk sync, unless more replies to the same node are under way than it can need."""
+        """Reply to a bulk sync, unless too many replies to that node are already in progress."""
         if self._replies[node.name] >= MAX_REPLIES:
             self._state.rejects[GossipReject.OVERFLOW] += 1
             return
@@ -221,12 +221,12 @@ class BulkSyncs:
             if not self._replies[node.name]:
                 del self._replies[node.name]
 
-        # Without a common network the reply is empty: an engine would wait 30 seconds for it.
+        # Reply even if no network is shared. Otherwise a Docker engine waits for 30 seconds.
         shared = [name for name in networks if self._state.joined(name) is not None]
         yield from self._send_tables(node, shared, None, sent)
 
     def reply_received(self, message: BulkSync) -> None:
-        """Handle the first or a further message of a reply."""
+        """Match a bulk sync reply, which may span several messages, to the pending requests."""
         for pending in self.pending:
             if pending.node == message.node and pending.time < message.time and not pending.replied:
                 pending.replied = True
@@ -234,7 +234,7 @@ class BulkSyncs:
                 self._compare_later(pending)
 
     def own_entry_received(self, node: str, network: str, key: TableKey, time: int) -> None:
-        """Remember that a node's reply contains an entry of this node."""
+        """Record that a peer's bulk sync reply contains one of this node's entries."""
         for pending in self.pending:
             if pending.node == node and pending.replied:
                 place = (network, key)
@@ -244,7 +244,7 @@ class BulkSyncs:
         self._state.timers.after(COMPARE_DELAY, lambda: self._compare(pending))
 
     def _compare(self, pending: PendingSync) -> None:
-        """Publish again the entries that the peer's reply did not contain."""
+        """Republish the local entries that were missing from a peer's bulk sync reply."""
         if self._work_queue:  # the reply may not be processed yet
             self._compare_later(pending)
             return
@@ -301,10 +301,11 @@ class BulkSyncs:
         pending: PendingSync | None,
         sent: Callable[[bool], None],
     ) -> Iterator[None]:
-        """Send all entries of some networks; ``pending`` awaits the reply, if one is wanted.
+        """Send all entries of ``networks`` to a node. Request a reply if ``pending`` is given.
 
-        Every message begins with the network events of the entries' owners, because a receiver rejects
-        entries of nodes that it does not know to be on the network. Only the last message asks for a reply.
+        Every message begins with the network events of the entries' owners, because a receiver
+        rejects entries of nodes that it does not know to be on the network. Only the last message
+        asks for a reply.
         """
         state = self._state
         header = self._network_events(node, networks)

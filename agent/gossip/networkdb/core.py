@@ -1,10 +1,12 @@
-"""NetworkDB: which node is on which network, and the entries of the networks' tables.
+"""The core of NetworkDB, which tracks network membership and replicates table entries.
 
-It handles the events of other nodes, nodes that join, fail, leave and return, and the user state of push/pulls.
-What is stored and relayed follows the engines, with these improvements:
+It handles the events of other nodes, nodes that join, fail, leave and return, and the user state of
+push/pulls. What is stored and relayed follows the engines, with these improvements:
 
-- bulk syncs carry network events ahead of the entries, and events that arrive too early are deferred;
-- a suspected node keeps its entries, those of a failed node are hidden, those of one that left are removed;
+- bulk syncs carry network events ahead of the entries, and events that arrive too early are
+  deferred;
+- a suspected node keeps its entries, those of a failed node are hidden, those of one that left are
+  removed;
 - a node publishes its entries again when others overwrite or lose them.
 """
 
@@ -47,9 +49,12 @@ MAX_ENTRIES: Final = 1 << 20  # of all networks, including tombstones
 MAX_NODES: Final = 1 << 15  # including those gone within the last day
 MAX_NODE_NETWORKS: Final = 1 << 14  # of one node
 MAX_PUSH_PULL: Final = 8 << 20  # bytes of network events in one push/pull; engines accept 20 MiB
-MAX_RELAY_BACKLOG: Final = 500  # above it, entries from bulk syncs are not relayed
-MIN_RELAYED_RESIDUAL: Final = 300  # seconds; older tombstones of unknown keys are not relayed
-LEAVE_GRACE: Final = 60.0  # a member that is still alive so long after its leave event has not left
+# Entries from bulk syncs are not relayed while the relay queue is longer than this.
+MAX_RELAY_BACKLOG: Final = 500
+# Tombstones of unknown keys are relayed only if they have more seconds left than this.
+MIN_RELAYED_RESIDUAL: Final = 300
+# Seconds after which a leave event is disregarded if the member is still alive.
+LEAVE_GRACE: Final = 60.0
 MIN_RETRY: Final = (
     3.0  # longest pause between two attempts to reach a failed node, in small clusters
 )
@@ -57,7 +62,7 @@ MAX_RETRY: Final = 30.0  # and in large ones, where many nodes try
 
 
 class NetworkDB:
-    """The tables of one node; the delegate of its :class:`Swim`.
+    """One node's replica of the gossip tables. It is the delegate of the node's :class:`Swim`.
 
     Attributes:
         publisher: for this node's own networks and entries.
@@ -84,7 +89,7 @@ class NetworkDB:
         swim.delegate = self
 
     def start(self) -> None:
-        """Start the periodic work, each part at a random moment."""
+        """Start the periodic tasks, each with a random initial delay."""
         state = self.state
         self._broadcaster.start()
         self.bulk_syncs.start()
@@ -94,18 +99,18 @@ class NetworkDB:
         )
 
     def work(self) -> bool:
-        """Process a part of large messages; return whether there is more to do."""
+        """Process one slice of the queued large messages, and return whether work remains."""
         return self._work_queue.work()
 
     def join(self, host: str, port: int) -> None:
-        """Join the cluster of the node at an address, or meet a failed node again."""
+        """Contact the node at an address, to join its cluster or reconnect after a failure."""
         if not self.state.swim.leaving:
             self.state.swim.join(
                 host, port, done=lambda: self.publisher.announce_node(joining=True)
             )
 
     def join_network(self, network: str) -> None:
-        """Join a network; nothing happens if this node is on it.
+        """Join a network, unless this node has already joined it.
 
         Raises:
             InvalidArgumentError: the name is empty, too long, or contains a slash.
@@ -124,7 +129,7 @@ class NetworkDB:
         self._work_queue.run(in_slices(events, self._apply), len(events))
 
     def _apply(self, data: bytes, sender: str | None = None) -> None:
-        """Apply an encoded event; ``sender`` is the node whose bulk sync contained it, if any."""
+        """Apply an encoded event. ``sender`` is set only if it arrived in a bulk sync."""
         if self.state.nodes.knows(data) or self.state.tables.knows(data):
             return
         try:
@@ -155,7 +160,7 @@ class NetworkDB:
             self._apply(event, sender)
 
     def _node_event(self, event: NodeEvent, data: bytes) -> None:
-        """Handle a node that leaves. Only SWIM decides whether a node has joined."""
+        """Apply and relay a node event. Only leaves change state, because SWIM detects joins."""
         self.state.network_clock.witness(event.time)
         node = self.state.nodes.get(event.node)
         if event.node == self.state.name or (node is not None and event.time <= node.time):
@@ -176,7 +181,7 @@ class NetworkDB:
             self.broadcasts.put(f"network/{event.node}/{event.network}", data)
 
     def _attach(self, event: NetworkEvent, data: bytes | None = None) -> bool:
-        """Record that a node joined or left a network; return False if that is not new."""
+        """Record that a node joined or left a network. Return False if the event is ignored."""
         state = self.state
         if event.node == state.name:
             self.publisher.check_network_event(event)
@@ -208,7 +213,7 @@ class NetworkDB:
         return True
 
     def _table_event(self, event: TableEvent, data: bytes, sender: str | None) -> None:
-        """Apply an event if it is newer than the entry; of equal times the first one wins."""
+        """Apply a table event if it is newer than the stored entry. On a tie, the entry is kept."""
         state = self.state
         state.table_clock.witness(event.time)
         local = state.joined(event.network)
@@ -261,7 +266,7 @@ class NetworkDB:
         elif hidden or deleted:
             age = self.state.timing.tombstone_age
             reap_at = self.state.timers.now + min(event.residual or age, age)
-        # Whether the event is exactly what a bulk sync says about the entry.
+        # Cache the encoded event only if a bulk sync would encode the entry identically.
         canonical = (
             event.action is TableAction.CREATE
             and not event.residual
@@ -315,7 +320,7 @@ class NetworkDB:
     # -- push/pull -------------------------------------------------------------------------
 
     def local_state(self, *, join: bool) -> bytes:
-        """Return which nodes are on which networks, for a push/pull."""
+        """Encode the network memberships of all nodes for a push/pull state exchange."""
         state = self.state
         if join:
             time = state.network_clock.increment()
@@ -395,7 +400,7 @@ class NetworkDB:
             self._node_failed(node)
 
     def notify_declared_dead(self) -> None:
-        """Publish everything again, because other nodes have dropped it."""
+        """Republish all local entries, which peers dropped when they declared this node dead."""
         self.publisher.announce_soon(entries=True)
 
     def _node_failed(self, node: NodeRecord) -> None:
@@ -454,7 +459,7 @@ class NetworkDB:
         if member is None or member.gone:
             if inactive > self.state.timing.node_age:
                 self._forget(node)
-        # It was replaced at its address, or has announced to leave, but SWIM still finds it alive.
+        # The node was replaced at its address or announced a leave, but SWIM still sees it alive.
         elif node.state is NodeRecordState.FAILED:
             self.state.nodes.set_state(node, NodeRecordState.ACTIVE, now)
             self._node_returned(node)
@@ -463,7 +468,7 @@ class NetworkDB:
             self.publisher.announce_soon(entries=False)
 
     def _reconnect_tick(self) -> None:
-        """Try to reach a failed node: often at first, then less and less."""
+        """Try to reconnect to one failed node, with exponential backoff for each node."""
         state = self.state
         state.timers.after(state.timing.reconnect_interval, self._reconnect_tick)
         now = state.timers.now
@@ -480,5 +485,5 @@ class NetworkDB:
 
 
 def _encoded_size(event: NetworkEvent) -> int:
-    """Return about how many bytes an event takes in a push/pull."""
+    """Estimate the size of a network event in a push/pull message, in bytes."""
     return len(event.node) + len(event.network) + 20

@@ -1,4 +1,4 @@
-"""Other nodes as NetworkDB knows them, and the networks they are attached to."""
+"""NetworkDB's records of other nodes and the networks that they are attached to."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ class NodeRecordState(Enum):
 
 @dataclass(slots=True, kw_only=True)
 class NodeAttachment:
-    """A node on a network. One that has left is remembered, so that older joins are rejected.
+    """A node's membership of a network. It is kept after a leave, to reject outdated joins.
 
     Attributes:
-        encoded: the network event that says so.
+        encoded: the network event that announced the join or leave.
     """
 
     time: int
@@ -32,7 +32,7 @@ class Comparison:
     """Result of the last bulk sync with a node.
 
     Attributes:
-        at: when it was.
+        at: the time of the comparison.
         entries: number of this node's entries.
         lacking: how many of them the other node did not have.
     """
@@ -44,7 +44,7 @@ class Comparison:
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class NodeRecord:
-    """One other node.
+    """NetworkDB's record of a remote node: its address, state and networks.
 
     Attributes:
         time: Lamport time of its newest node event.
@@ -70,7 +70,7 @@ class NodeRecord:
 
 
 class NodeRecords:
-    """Nodes by name, with indexes because there may be thousands.
+    """The records of all remote nodes, indexed by name, address and network.
 
     Attributes:
         inactive: nodes that failed or left, the longest inactive first.
@@ -147,7 +147,7 @@ class NodeRecords:
             self.detach(record, network)
 
     def detach(self, record: NodeRecord, network: str) -> None:
-        """Forget an attachment."""
+        """Delete the record of a node's membership of a network."""
         self._forget(record, network)
         self._index(record, network)
 
@@ -166,11 +166,11 @@ class NodeRecords:
                 del self._active_on[network]
 
     def knows(self, event: bytes) -> bool:
-        """Tell whether an encoded network event says exactly what is known already."""
+        """Return whether an encoded network event is identical to one that is already stored."""
         return event in self._known
 
     def network_events(self, network: str, *, exclude: NodeRecord) -> list[bytes]:
-        """Return the encoded attachments of all nodes but one to a network, including ended ones."""
+        """Return the latest join or leave event of each node on a network, except ``exclude``."""
         return [
             record.attachments[network].encoded
             for record in self._by_name.values()

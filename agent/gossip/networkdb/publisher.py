@@ -1,8 +1,8 @@
-"""This node's own networks and entries.
+"""Publishes this node's network memberships and table entries.
 
-What this node publishes is kept apart from the tables. Whenever another node holds something else under one of
-its keys (from before a restart, a forged tombstone, an entry of a dead node), the entry is published again with
-a new Lamport time.
+The published values are stored separately from the tables. A peer may hold a conflicting version of
+an entry, such as one from before a restart, a forged tombstone or a dead node's value. The entry is
+then republished with a new Lamport time.
 """
 
 from __future__ import annotations
@@ -29,8 +29,10 @@ from agent.gossip.swim.queue import TransmitLimitedQueue
 from agent.gossip.timers import Timer
 from swarm.errors import InvalidArgumentError, PreconditionError
 
-CONTEST_PAUSE: Final = 1.0  # seconds between two answers to other versions of one entry
-MAX_NETWORKS: Final = 1 << 14  # above it, false claims about this node's networks are not corrected
+# Minimum interval between republications of a conflicting entry, in seconds.
+CONTEST_PAUSE: Final = 1.0
+# Beyond this many known networks, false join events about this node are not corrected.
+MAX_NETWORKS: Final = 1 << 14
 MAX_BROADCASTS: Final = 1 << 14
 
 
@@ -52,7 +54,7 @@ class Publisher:
     # -- node and network events -----------------------------------------------------------
 
     def announce_node(self, *, joining: bool) -> None:
-        """Announce that this node has joined the cluster (as engines expect), or leaves it."""
+        """Announce that this node is joining or leaving the cluster, as Docker engines expect."""
         if not joining or self._node_event not in self.broadcasts:
             time = self._state.network_clock.increment()
             event = NodeEvent(joining=joining, time=time, node=self._state.name)
@@ -60,7 +62,7 @@ class Publisher:
 
     @property
     def leave_sent(self) -> bool:
-        """Whether the announced leave had all its transmissions, or there is nobody to tell."""
+        """Whether the leave event has been fully transmitted, or no peer is left to receive it."""
         return self._node_event not in self.broadcasts or not self._state.nodes.active_count
 
     def join_network(self, network: str) -> bool:
@@ -72,7 +74,7 @@ class Publisher:
         return True
 
     def leave_network(self, network: str) -> None:
-        """Leave a network: own entries become tombstones, those of others are removed."""
+        """Leave a network, turning local entries into tombstones and dropping remote ones."""
         if self._state.joined(network) is None:
             return
         for key, entry in list(self._state.tables.network(network).items()):
@@ -92,13 +94,13 @@ class Publisher:
         self.announce_network(network)
 
     def announce_network(self, network: str) -> None:
-        """Announce with a new time whether this node is on a network."""
+        """Broadcast this node's membership of a network with a new Lamport time."""
         self._state.networks[network].time = self._state.network_clock.increment()
         event = self._state.own_event(network)
         self.broadcasts.put(f"network/{self._state.name}/{network}", encode(event))
 
     def check_network_event(self, event: NetworkEvent) -> None:
-        """Correct an event about this node that is newer than its own, which only it may write."""
+        """Refute a received event that misrepresents this node's membership of a network."""
         local = self._state.networks.get(event.network)
         if local is not None and event.time < local.time:
             return
@@ -111,7 +113,7 @@ class Publisher:
             self._set_network(event.network, leaving=True)
 
     def announce_soon(self, *, entries: bool) -> None:
-        """Announce all networks again, and all entries if other nodes have dropped them."""
+        """Schedule a new announcement of all joined networks, and optionally of all entries."""
         self._announce_entries = self._announce_entries or entries
         if self._announce_timer is None:
             self._announce_timer = self._state.timers.after(
@@ -130,10 +132,11 @@ class Publisher:
     # -- entries ---------------------------------------------------------------------------
 
     def put(self, table: str, network: str, key: str, value: bytes) -> None:
-        """Publish an entry or its new value; the same value again changes nothing.
+        """Create or update a table entry. Nothing is sent if the value is unchanged.
 
         Raises:
-            InvalidArgumentError: a name is empty, too long or contains a slash; the value is too large.
+            InvalidArgumentError: a name is empty, too long or contains a slash; the value is too
+                large.
             PreconditionError: this node is not on the network.
         """
         _check_name(table)
@@ -160,10 +163,10 @@ class Publisher:
             self._broadcaster.send(network, place, [event])
 
     def publish(self, network: str, key: TableKey, value: bytes) -> None:
-        """Write an entry with a new time and gossip it.
+        """Write a table entry with a new Lamport time, and gossip it.
 
-        Engines up to version 28 act on the event's type: for them an update is always a drain, and any
-        other change has to be a delete with the old value followed by a create.
+        Engines up to version 28 act on the event's type: for them an update is always a drain, and
+        any other change has to be a delete with the old value followed by a create.
         """
         state = self._state
         events = []
@@ -185,7 +188,7 @@ class Publisher:
         return entry if own else None
 
     def _write_tombstone(self, network: str, key: TableKey, value: bytes) -> bytes:
-        """Replace an entry by a tombstone; return the event that says so."""
+        """Replace an entry with a tombstone, and return the encoded delete event."""
         event = self._event(TableAction.DELETE, network, key, value)
         tombstone = TableEntry(
             owner=self._state.name,
@@ -211,7 +214,7 @@ class Publisher:
         )
 
     def check_table_event(self, event: TableEvent, local: ThisNodeNetwork) -> None:
-        """Correct an event in this node's name that differs from what it wrote."""
+        """Refute a received table event that is attributed to this node but conflicts with it."""
         key = TableKey(event.table, event.key)
         deleted = event.action is TableAction.DELETE
         current = self._state.tables.get(event.network, key)
@@ -229,7 +232,7 @@ class Publisher:
             self._broadcaster.send(event.network, key, [tombstone])
 
     def _contest(self, network: str, key: TableKey, entry: PublishedEntry) -> None:
-        """Publish an entry again, but not more often than once a second."""
+        """Republish an entry to override a conflicting version, at most once per second."""
 
         def publish() -> None:
             local = self._state.networks.get(network)
@@ -244,7 +247,7 @@ class Publisher:
             self._state.timers.after(pause, publish)
 
     def take_over_from(self, node: NodeRecord) -> None:
-        """Publish again the entries that a failed or departed node had overwritten."""
+        """Republish the local entries that a failed or departed node had overwritten."""
         for network, local in self._state.networks.items():
             for key, entry in list(local.entries.items()):
                 current = self._state.tables.get(network, key)

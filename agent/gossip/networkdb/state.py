@@ -1,4 +1,4 @@
-"""What a node's NetworkDB holds, and what its parts share."""
+"""The state that NetworkDB's components share: clocks, networks, nodes and tables."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MAX_DEFERRED_BYTES: Final = 4 << 20
 
 
 class LamportClock:
-    """A counter that is ahead of every time seen. Source: Lamport, rules IR1 and IR2."""
+    """A logical clock that stays ahead of every time it has seen (Lamport's rules IR1 and IR2)."""
 
     def __init__(self) -> None:
         self.time = 0
@@ -88,8 +88,8 @@ class ThisNodeNetwork:
 class DeferredEvents:
     """Events that arrived before their node was known or attached to the network.
 
-    Datagrams can be reordered, and engines process theirs last in, first out. An event that is dropped
-    for this reason may never be sent again.
+    Datagrams can be reordered, and engines process theirs last in, first out. An event that is
+    dropped for this reason may never be sent again.
     """
 
     def __init__(self) -> None:
@@ -102,7 +102,7 @@ class DeferredEvents:
         return len(self._events)
 
     def add(self, node: str, event: bytes, *, sender: str | None, expires: float) -> None:
-        """Keep an event about a node; ``sender`` is whose bulk sync contained it, if any."""
+        """Defer an event about ``node``. ``sender`` is set only if it arrived in a bulk sync."""
         self._count += 1
         self._events[self._count] = (node, event, sender, expires)
         self._bytes += len(event)
@@ -125,7 +125,7 @@ class DeferredEvents:
 
 
 class NetworkDBState:
-    """Shared by the parts of NetworkDB."""
+    """The clocks, networks, nodes and tables that NetworkDB's components share."""
 
     def __init__(
         self,
@@ -152,13 +152,13 @@ class NetworkDBState:
         return [name for name, network in self.networks.items() if not network.leaving]
 
     def own_event(self, network: str) -> NetworkEvent:
-        """Return the event that says whether this node is on a network."""
+        """Return a join or leave event for this node's current membership of a network."""
         local = self.networks[network]
         return NetworkEvent(
             joining=not local.leaving, time=local.time, node=self.name, network=network
         )
 
     def joined(self, network: str) -> ThisNodeNetwork | None:
-        """Return a network if this node is on it."""
+        """Return the local state of a network, or None if this node is not on it."""
         local = self.networks.get(network)
         return None if local is None or local.leaving else local

@@ -19,7 +19,7 @@ class ChangeKind(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TableChange:
-    """A change of a visible entry, including this node's own ones.
+    """A notification that a visible table entry, local or remote, has changed.
 
     Attributes:
         owner: name of the node that wrote the value.
@@ -46,7 +46,7 @@ class TableKey(NamedTuple):
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class TableEntry:
-    """The newest known state of a key.
+    """The latest known version of an entry in a gossip table.
 
     Attributes:
         time: Lamport time at which the owner wrote it.
@@ -70,7 +70,7 @@ class TableEntry:
 
 
 class TableStore:
-    """Entries by network, table and key.
+    """Stores gossip table entries by network, table and key.
 
     Attributes:
         size: number of entries, including tombstones and hidden ones.
@@ -81,7 +81,7 @@ class TableStore:
         self._node = node
         self._networks: dict[str, dict[TableKey, TableEntry]] = {}
         self._owned: dict[str, set[tuple[str, TableKey]]] = {}
-        self._temporary: set[tuple[str, TableKey]] = set()  # those with a time to be reaped at
+        self._temporary: set[tuple[str, TableKey]] = set()  # Entries that have an expiry time.
         self._changes: list[TableChange] = []
         self._known: set[bytes] = set()
 
@@ -93,7 +93,7 @@ class TableStore:
         return self._networks.get(network, {})
 
     def items(self) -> Iterator[tuple[str, TableKey, TableEntry]]:
-        """Iterate over a copy, so that the caller may change the store meanwhile."""
+        """Iterate over a snapshot of the entries, so that the caller may modify the store."""
         for network, entries in list(self._networks.items()):
             for key, entry in list(entries.items()):
                 yield network, key, entry
@@ -126,7 +126,7 @@ class TableStore:
             del self._networks[network]
 
     def hide(self, network: str, key: TableKey, entry: TableEntry, reap_at: float) -> None:
-        """Hide a visible entry until its owner returns."""
+        """Hide an entry from readers until the failed node that owns it recovers."""
         self._forget_encoded(entry)
         entry.hidden, entry.reap_at = True, reap_at
         self._temporary.add((network, key))
@@ -138,7 +138,7 @@ class TableStore:
         self._notify(ChangeKind.CREATE, network, key, entry)
 
     def take_changes(self) -> list[TableChange]:
-        """Return what has changed for readers since the last call."""
+        """Return the changes to visible entries since the last call."""
         changes, self._changes = self._changes, []
         return changes
 
@@ -179,11 +179,11 @@ class TableStore:
             )
         )
 
-    # Gossip brings each event a dozen times, and every bulk sync brings all of them. Recognizing their bytes
-    # takes 2 ms per 1000 events, parsing them 15 ms (tests/bench/gossip_cost.py).
+    # Gossip brings each event a dozen times, and every bulk sync brings all of them. Recognizing
+    # their bytes takes 2 ms per 1000 events, parsing them 15 ms (tests/bench/gossip_cost.py).
 
     def knows(self, event: bytes) -> bool:
-        """Tell whether an encoded event of another node says exactly what is visible already."""
+        """Return whether an encoded event duplicates a visible entry of another node."""
         return event in self._known
 
     def encode(self, network: str, key: TableKey, entry: TableEntry, now: float) -> bytes:

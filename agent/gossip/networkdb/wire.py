@@ -1,4 +1,4 @@
-"""Messages of NetworkDB: protobuf on the wire, dataclasses inside. Times are Lamport times."""
+"""Encodes and decodes NetworkDB's protobuf messages. All times are Lamport times."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from agent.gossip.records import parse_untrusted
 from swarm.api.networkdb import networkdb_pb2 as pb
 from swarm.errors import WireError
 
-MAX_DEPTH: Final = 4  # compounds within compounds
+MAX_DEPTH: Final = 4  # Maximum nesting depth of compound messages.
 MAX_EVENTS: Final = 1 << 20  # events in one message, all compounds together
 MAX_NAME: Final = 255  # characters of a node, network or table name
 MAX_KEY: Final = 1024
@@ -21,14 +21,14 @@ MAX_VALUE: Final = 256 << 10  # bytes of an entry
 MAX_TIME: Final = 1 << 63  # higher Lamport times could overflow a peer's clock
 MAX_NETWORKS: Final = 1 << 16  # named in one bulk sync
 MAX_NETWORK_EVENTS: Final = 1 << 18  # in one push/pull
-COMPOUND_HEADER: Final = 5  # bytes around a compound below 16 KiB
-COMPOUND_PART: Final = 6  # bytes around one event in it
+COMPOUND_HEADER: Final = 5  # Overhead of a compound message below 16 KiB, in bytes.
+COMPOUND_PART: Final = 6  # Overhead of each event in a compound message, in bytes.
 
 _COMPOUND_START = b"\x08\x05"  # the type field, which every writer puts first
 
 
 class TableAction(IntEnum):
-    """What an event says it does. Receivers decide by what they hold."""
+    """The operation that a table event declares. Its effect depends on the receiver's state."""
 
     CREATE = 1
     UPDATE = 2
@@ -37,7 +37,7 @@ class TableAction(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeEvent:
-    """A node has joined the cluster, or leaves it."""
+    """An announcement that a node is joining or leaving the cluster."""
 
     joining: bool
     time: int
@@ -46,7 +46,7 @@ class NodeEvent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkEvent:
-    """A node has joined a network, or left it."""
+    """An announcement that a node has joined or left a network."""
 
     joining: bool
     time: int
@@ -56,7 +56,7 @@ class NetworkEvent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TableEvent:
-    """The current state of a table entry; ``residual`` is how many seconds a tombstone has left."""
+    """A new version of a table entry. ``residual`` is a tombstone's remaining life in seconds."""
 
     action: TableAction
     time: int
@@ -70,7 +70,7 @@ class TableEvent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BulkSync:
-    """All entries of some networks; an unsolicited one asks for the same in return."""
+    """A message with all entries of some networks. If ``unsolicited``, it requests a reply."""
 
     time: int
     unsolicited: bool
@@ -81,7 +81,7 @@ class BulkSync:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkPushPull:
-    """Which node is on which network; the user state of a push/pull."""
+    """The network memberships of all nodes, which are sent in a push/pull state exchange."""
 
     time: int
     node: str
@@ -90,7 +90,7 @@ class NetworkPushPull:
 
 @dataclass(frozen=True, slots=True)
 class DirectMessage:
-    """For one node only: it is neither stored nor passed on. Engines do not have this type."""
+    """A message to a single node that is neither stored nor relayed. Docker does not use it."""
 
     body: bytes
 
@@ -157,7 +157,7 @@ def encode(message: GossipMessage) -> bytes:
 
 
 def compound(parts: Iterable[bytes]) -> bytes:
-    """Return encoded messages as one."""
+    """Combine encoded messages into one compound message."""
     simple = pb.CompoundMessage.SimpleMessage
     body = pb.CompoundMessage(messages=[simple(payload=part) for part in parts])
     return pb.GossipMessage(
@@ -190,7 +190,7 @@ def _split(data: bytes, depth: int, messages: list[bytes]) -> None:
 
 
 def decode_untrusted(data: bytes) -> GossipMessage:
-    """Return the message in ``data``, which is no compound.
+    """Decode a single NetworkDB message. Compound messages must be split first.
 
     Raises:
         WireError: the type is unknown, the message malformed, or a limit exceeded.

@@ -1,7 +1,9 @@
 """SWIM membership with Lifeguard, wire compatible with hashicorp/memberlist protocol 2.
 
-- ``core`` implements the protocol, with ``members`` (the member list), ``queue`` (pending broadcasts) and
-  ``lifeguard``.
+Start reading at ``core``.
+
+- ``core`` implements the protocol, using ``members`` (the member list), ``queue`` (pending
+  broadcasts) and ``lifeguard`` (adaptive timeouts).
 - ``transport`` encrypts packets and streams, with the keys and the cipher in ``security``.
 - ``wire`` encodes the messages, and ``lzw`` decompresses them.
 """

@@ -1,12 +1,12 @@
 """SWIM with Lifeguard, compatible with memberlist protocol 2.
 
-Every second a node pings one member. Without an ack it asks three others to ping the same member, and tries
-a stream. A member that stays silent is suspected; unless it refutes with a higher incarnation, it is declared
-dead when the suspicion timeout ends. Messages about members are gossiped, and push/pulls over streams
-compare the whole member list now and then.
+Every second a node pings one member. Without an ack it asks three others to ping the same member,
+and tries a stream. A member that stays silent is suspected; unless it refutes with a higher
+incarnation, it is declared dead when the suspicion timeout ends. Messages about members are
+gossiped, and push/pulls over streams compare the whole member list now and then.
 
-Sources: Das, Gupta, Motivala, "SWIM"; Dadgar, Phillips, Currey, "Lifeguard"; memberlist 0.2 to 0.6 for all
-details.
+Sources: Das, Gupta, Motivala, "SWIM"; Dadgar, Phillips, Currey, "Lifeguard"; memberlist 0.2 to 0.6
+for all details.
 """
 
 from __future__ import annotations
@@ -44,31 +44,31 @@ MAX_RELAYS: Final = 1024  # concurrent indirect pings for others
 MAX_INCARNATION: Final = 0xFFFFFFFF
 _PROBE_KINDS: Final = {wire.Kind.PING, wire.Kind.INDIRECT_PING, wire.Kind.ACK, wire.Kind.NACK}
 
-# The lowest protocol versions that understand these.
+# The lowest protocol version that supports each feature.
 _STREAM_PING_VERSION: Final = 3
 _NACK_VERSION: Final = 4
 _CRC_VERSION: Final = 5
 
 
 class Delegate(Protocol):
-    """The layer above: memberlist's Delegate and EventDelegate, here implemented by NetworkDB."""
+    """Callbacks from SWIM to NetworkDB, like memberlist's Delegate and EventDelegate."""
 
     broadcasts: TransmitLimitedQueue
-    """Messages that are piggybacked after those about members."""
+    """Application messages to piggyback on SWIM packets, after the membership messages."""
 
     def notify_join(self, member: SwimMember) -> None:
-        """Handle a member that is new, or was dead or gone, and is now alive."""
+        """Handle a member that has joined, or has come back after dying or leaving."""
 
     def notify_leave(self, member: SwimMember) -> None:
         """Handle a member that is now dead or has left."""
 
     def notify_declared_dead(self) -> None:
-        """Handle that other members had declared this node dead."""
+        """Handle the discovery that other members have declared this node dead."""
 
     def notify_message(self, message: bytes) -> None: ...
 
     def local_state(self, *, join: bool) -> bytes:
-        """Return the user state for a push/pull."""
+        """Return the application state to include in a push/pull state exchange."""
 
     def merge_remote_state(self, state: bytes) -> None: ...
 
@@ -76,16 +76,16 @@ class Delegate(Protocol):
 @dataclass(slots=True)
 class _Probe:
     member: SwimMember
-    incarnation: int  # at the start: a refutation since then outdates the result
+    incarnation: int  # As of the probe's start. A later refutation invalidates the result.
     ends: float
     expected_nacks: int = 0
     nacks: int = 0
     stream_ack: bool = False
-    timers: tuple[Timer, ...] = ()  # an ack cancels them, so that an idle node sleeps on
+    timers: tuple[Timer, ...] = ()  # Cancelled by an ack, so that an idle node is not woken.
 
 
 class Swim:
-    """One node's view of the cluster's members.
+    """The SWIM membership and failure detection protocol for one node.
 
     Attributes:
         delegate: set by NetworkDB before the start.
@@ -139,7 +139,7 @@ class Swim:
         self._suspicions: dict[str, tuple[Suspicion, Timer]] = {}
 
     def start(self) -> None:
-        """Announce this node and start the periodic work, each part at a random moment."""
+        """Announce this node and start the periodic tasks, each with a random initial delay."""
         self._broadcast_alive(self.me)
         timers, timing, random = self._timers, self.timing, self._rng.random
         timers.after(random() * timing.probe_interval, self._probe_tick)
@@ -152,13 +152,13 @@ class Swim:
         timers.after(random() * self._push_pull_interval(), self._push_pull_tick)
 
     def leave(self) -> None:
-        """Announce that this node leaves. It still answers until it is stopped."""
+        """Announce that this node is leaving. It keeps responding until it is stopped."""
         self.leaving = True
         self._dead(wire.Dead(incarnation=self.me.incarnation, node=self.name, from_=self.name))
 
     @property
     def leave_sent(self) -> bool:
-        """Whether the announced leave had all its transmissions, or there is nobody to tell."""
+        """Whether the leave message has been fully transmitted, or no peer is left to get it."""
         return self.name not in self.broadcasts or not any(
             member is not self.me for member in self.members.living()
         )
@@ -166,7 +166,7 @@ class Swim:
     # -- receiving -------------------------------------------------------------------------
 
     def receive_packet(self, data: bytes, host: str, port: int) -> None:
-        """Handle a datagram: probes at once, everything else in :meth:`work`."""
+        """Handle a datagram's probe messages immediately, and queue the rest for :meth:`work`."""
         for message in self.transport.open_packet(data):
             if message[0] in _PROBE_KINDS:
                 self._handle(message, host, port)
@@ -177,7 +177,7 @@ class Swim:
 
     @property
     def has_work(self) -> bool:
-        """Whether messages wait for :meth:`work`."""
+        """Whether any received messages are queued for :meth:`work`."""
         return bool(self._inbox)
 
     def work(self, limit: int) -> bool:
@@ -231,7 +231,10 @@ class Swim:
         return None
 
     def _is_for_me(self, ping: wire.Ping) -> bool:
-        """Answering a ping for the name this node had before a restart would keep that name alive."""
+        """Return whether a ping is addressed to this node's current name.
+
+        Answering a ping for a name from before a restart would keep that name alive.
+        """
         if ping.node in {"", self.name}:
             return True
         self._rejects[GossipReject.WRONG_NODE] += 1
@@ -240,13 +243,13 @@ class Swim:
     # -- sending ---------------------------------------------------------------------------
 
     def send_user_message(self, node: str, body: bytes) -> None:
-        """Send a message of NetworkDB in a datagram of its own."""
+        """Send a NetworkDB message to a member in a separate datagram."""
         member = self.members.get(node)
         if member is not None:
             self._send_to_member(member, [bytes((wire.Kind.USER,)) + body])
 
     def send_user_stream(self, node: str, body: bytes, sent: Callable[[bool], None]) -> None:
-        """Send a message of NetworkDB over a stream; ``sent`` is called with whether it worked."""
+        """Send a NetworkDB message over TCP, then call ``sent`` with whether that succeeded."""
         member = self.members.get(node)
         if member is None:
             self._timers.after(0.0, lambda: sent(False))
@@ -261,7 +264,7 @@ class Swim:
         )
 
     def _send(self, message: wire.PacketMessage, host: str, port: int) -> None:
-        """Send a message with as many broadcasts as fit the datagram."""
+        """Send a message, piggybacking as many broadcasts as fit into the datagram."""
         parts = self._with_broadcasts([wire.encode_packet(message)])
         self.transport.send_packet(wire.compound(parts), host, port)
 
@@ -326,7 +329,7 @@ class Swim:
         )
 
     def _probe_indirectly(self, seq_no: int) -> None:
-        """Without an ack, ask other members to ping the same one, and try a stream."""
+        """Retry an unanswered ping indirectly through other members, and directly over TCP."""
         probe = self._probes.get(seq_no)
         if probe is None:
             return
@@ -389,7 +392,7 @@ class Swim:
             self._send(wire.Ack(seq_no=their_seq_no), host, port)
 
     def _relay_ping(self, request: wire.IndirectPing, host: str, port: int) -> None:
-        """Ping a member for another one, and pass on its ack."""
+        """Ping a member on behalf of another member, and forward the ack."""
         if valid_address(request.source_addr, request.source_port):
             host, port = format_address(request.source_addr), request.source_port
         if not valid_address(request.target, request.port):
@@ -464,7 +467,7 @@ class Swim:
         return member
 
     def _alive_about_me(self, alive: wire.Alive) -> None:
-        """Refute what is left of an earlier process of the same name."""
+        """Refute a stale alive message that an earlier process sent under this node's name."""
         if self.leaving:
             return
         if (alive.addr, alive.port) != (self.me.addr, self.me.port):
@@ -534,7 +537,7 @@ class Swim:
             self.delegate.notify_leave(member)
 
     def _refute(self, incarnation: int, *, dead: bool) -> None:
-        """Announce this node with a higher incarnation than that of a suspect or dead message."""
+        """Refute a report about this node by announcing it as alive with a higher incarnation."""
         if incarnation >= MAX_INCARNATION:
             self._rejects[GossipReject.INCARNATION] += 1
             return
@@ -573,7 +576,7 @@ class Swim:
                 self._send_to_member(member, parts)
 
     def _push_pull_interval(self) -> float:
-        """Return a longer interval for larger clusters: each push/pull names every member."""
+        """Return the interval between full state exchanges, which grows with the cluster's size."""
         count = len(self.members)
         scale = 1 if count <= 32 else math.ceil(math.log2(count) - 5) + 1
         return self.timing.push_pull_interval * scale
@@ -586,7 +589,7 @@ class Swim:
             self._push_pull(member.host, member.port, join=False, done=lambda: None)
 
     def join(self, host: str, port: int, done: Callable[[], None]) -> None:
-        """Push/pull with the node at an address; call ``done`` if that worked."""
+        """Exchange member lists with the node at an address, and call ``done`` on success."""
         self._push_pull(host, port, join=True, done=done)
 
     def _push_pull(self, host: str, port: int, *, join: bool, done: Callable[[], None]) -> None:
@@ -619,10 +622,10 @@ class Swim:
         )
 
     def _replaced(self, newcomers: Iterable[wire.PushNodeState]) -> set[str]:
-        """Return the members whose address now belongs to a newer name.
+        """Return the names of members whose address has been taken over by a newer member.
 
-        They are processes that were killed and restarted before anybody noticed. A restarted engine that is
-        told that its former name is alive waits 30 seconds for a bulk sync with it.
+        They are processes that were killed and restarted before anybody noticed. A restarted engine
+        that is told that its former name is alive waits 30 seconds for a bulk sync with it.
         """
         newest: dict[tuple[bytes, int], SwimMember] = {}
         for member in self.members.living():
@@ -645,7 +648,7 @@ class Swim:
         }
 
     def _merge(self, remote: wire.PushPull) -> None:
-        """Merge another node's member list: those it declares dead are only suspected here."""
+        """Merge a peer's member list. Members that it reports as dead are only marked suspect."""
         for node in remote.nodes:
             match node.state:
                 case MemberState.ALIVE:

@@ -1,7 +1,7 @@
 """Lifeguard: more accurate failure detection on a node that may itself be slow.
 
-Source: Dadgar, Phillips, Currey, "Lifeguard: Local Health Awareness for More Accurate Failure Detection",
-section IV; the arithmetic is memberlist's.
+Source: Dadgar, Phillips, Currey, "Lifeguard: Local Health Awareness for More Accurate Failure
+Detection", section IV; the arithmetic is memberlist's.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from agent.gossip.config import Timing
 class Awareness:
     """This node's health score: 0 is healthy, ``awareness_max - 1`` the worst.
 
-    It rises when probes fail without a nack and when this node has to refute a suspicion. A high score
-    means that this node rather than the others is at fault, so it probes more slowly.
+    It rises when probes fail without a nack and when this node has to refute a suspicion. A high
+    score means that this node rather than the others is at fault, so it probes more slowly.
     """
 
     def __init__(self, maximum: int) -> None:
@@ -26,15 +26,16 @@ class Awareness:
         self.score = max(0, min(self._maximum - 1, self.score + delta))
 
     def scale(self, seconds: float) -> float:
-        """Return an interval, longer the higher the score."""
+        """Multiply an interval by the health score plus one, so an unhealthy node waits longer."""
         return seconds * (self.score + 1)
 
 
 class Suspicion:
-    """How long a suspected member has to refute.
+    """The timeout within which a suspected member must prove that it is alive.
 
-    The timeout begins at its maximum and shrinks with every further member that suspects the same, down to
-    the minimum: a single slow accuser cannot kill, while several that agree need not wait.
+    The timeout starts at its maximum and shrinks towards the minimum as other members confirm the
+    suspicion. One slow node therefore cannot quickly declare a member dead, but several that agree
+    can.
 
     Attributes:
         minimum: the minimum timeout in seconds.
@@ -51,7 +52,7 @@ class Suspicion:
         self._maximum = timing.suspicion_max_mult * self.minimum
 
     def confirm(self, from_: str) -> bool:
-        """Count another accuser; return False if that changes nothing."""
+        """Record that another member shares the suspicion. Return whether the timeout shrinks."""
         if len(self._from) > self._confirmations or from_ in self._from:
             return False
         self._from.add(from_)
@@ -59,7 +60,7 @@ class Suspicion:
 
     @property
     def deadline(self) -> float:
-        """When the member is declared dead."""
+        """The time at which the suspected member will be declared dead."""
         if not self._confirmations:
             return self._start + self.minimum
         share = math.log(len(self._from)) / math.log(self._confirmations + 1)

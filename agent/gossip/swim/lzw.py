@@ -1,8 +1,9 @@
 """LZW decompression, least significant bit first: 8-bit literals, codes of 9 to 12 bits.
 
-Compatible with Go's ``compress/lzw``. Code 256 clears the table, 257 ends the data, the first free code
-is 258. Codes become wider when the next free code reaches 2^width (as in GIF, without TIFF's early
-change); a full table stays as it is. Nothing is compressed here, because peers do not require it.
+Compatible with Go's ``compress/lzw``. Code 256 clears the table, 257 ends the data, the first free
+code is 258. Codes become wider when the next free code reaches 2^width (as in GIF, without TIFF's
+early change); a full table stays as it is. Nothing is compressed here, because peers do not require
+it.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ def decompress_untrusted(data: bytes, *, limit: int) -> bytes:
     """Return ``data`` decompressed; like Go, ignore what follows the end code.
 
     Raises:
-        WireError: the end code is missing, a code is invalid, or the result exceeds ``limit`` bytes.
+        WireError: the end code is missing, a code is invalid, or the result exceeds ``limit``
+            bytes.
     """
     parts: list[bytes] = []
     total = 0

@@ -12,7 +12,7 @@ from typing import Final
 from agent.gossip.swim.wire import Alive, MemberState, PushNodeState
 
 VSN: Final = bytes((1, 5, 2, 0, 0, 0))
-"""Protocol version minimum, maximum and current, then the same of the delegate."""
+"""Our memberlist versions: minimum, maximum and current, for the protocol and the delegate."""
 MAX_MEMBERS: Final = 1 << 14
 
 
@@ -26,10 +26,10 @@ def valid_address(addr: bytes, port: int) -> bool:
 
 
 def compatible(vsn: bytes) -> bool:
-    """Tell whether a node of these versions and this one understand each other.
+    """Return whether a node's memberlist protocol versions are compatible with ours.
 
-    Engines refuse a whole push/pull if one node in it does not fit all others. Checking each node by itself
-    keeps a single misconfigured node from splitting the cluster.
+    Engines refuse a whole push/pull if one node in it does not fit all others. Checking each node
+    by itself keeps a single misconfigured node from splitting the cluster.
     """
     if len(vsn) < 6 or not vsn[0]:
         return False
@@ -41,7 +41,7 @@ def compatible(vsn: bytes) -> bool:
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class SwimMember:
-    """One member as this node sees it.
+    """The local view of a SWIM member: its address, incarnation and state.
 
     Attributes:
         addr: 4 or 16 bytes.
@@ -69,7 +69,7 @@ class SwimMember:
 
     @property
     def max_version(self) -> int:
-        """The highest protocol version it speaks."""
+        """The highest memberlist protocol version that the member supports."""
         return self.vsn[1]
 
     def as_push_state(self) -> PushNodeState:
@@ -85,7 +85,7 @@ class SwimMember:
 
 
 def alive_message(node: SwimMember | PushNodeState) -> Alive:
-    """Return the message that says that a node is alive."""
+    """Build the SWIM alive message for a node."""
     return Alive(
         incarnation=node.incarnation,
         node=node.name,
@@ -97,6 +97,8 @@ def alive_message(node: SwimMember | PushNodeState) -> Alive:
 
 
 class MemberList:
+    """All known members, and the randomized order in which they are probed."""
+
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._by_name: dict[str, SwimMember] = {}
@@ -117,16 +119,16 @@ class MemberList:
         return [member for member in self if not member.gone]
 
     def add(self, member: SwimMember) -> None:
-        """Add a member at a random place of the probe order."""
+        """Add a member at a random position in the probe order."""
         self._by_name[member.name] = member
         self._probe_order.insert(self._rng.randint(0, len(self._probe_order)), member.name)
 
     def next_probe(self, *, skip: str, expired: Callable[[SwimMember], bool]) -> SwimMember | None:
-        """Return the next member to probe: each once per round, in a new random order every round.
+        """Return the next member to probe. Each round visits every member in a new random order.
 
         Args:
             skip: this node's own name.
-            expired: tells which members are removed between two rounds.
+            expired: selects the members to remove between two rounds.
         """
         for _ in range(len(self._probe_order) + 1):
             if self._next >= len(self._probe_order):

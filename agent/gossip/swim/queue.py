@@ -8,12 +8,15 @@ from dataclasses import dataclass
 from typing import Final
 
 MIN_TRANSMITS: Final = 12
-"""A node misses a broadcast with probability exp(-transmits), and then waits for the next push/pull. Memberlist's
-formula alone gives only 4 transmits below 10 nodes."""
+"""Minimum number of transmissions of a broadcast, except in very small clusters.
+
+A node misses a broadcast with probability exp(-transmits), and must then wait for the next
+push/pull. Memberlist's formula alone gives only 4 transmissions below 10 nodes.
+"""
 
 
 def retransmit_limit(mult: int, nodes: int) -> int:
-    """Return how often a broadcast is sent in a cluster of ``nodes``."""
+    """Return how many times a broadcast is transmitted in a cluster with ``nodes`` members."""
     minimum = min(MIN_TRANSMITS, 2 * (nodes - 1))  # two for each peer are enough
     return max(minimum, mult * math.ceil(math.log10(nodes + 1)))
 
@@ -27,14 +30,15 @@ class _Broadcast:
 
     @property
     def order(self) -> tuple[int, int, int, _Broadcast]:
-        """Sort key; ids differ, so broadcasts themselves are never compared."""
+        """The broadcast's sort key. IDs are unique, so the last element is never compared."""
         return (self.transmits, -len(self.message), -self.id, self)
 
 
 class TransmitLimitedQueue:
-    """Broadcasts in memberlist's order: fewest transmissions, then longest, then newest.
+    """A priority queue of broadcasts: fewest transmissions first, then longest, then newest.
 
-    A broadcast replaces an older one of the same name. A full queue drops the one that was sent most.
+    This is memberlist's order. A broadcast replaces an older one with the same name. A full queue
+    drops the broadcast that has been sent most often.
     """
 
     def __init__(self, *, limit: int) -> None:
@@ -66,7 +70,7 @@ class TransmitLimitedQueue:
     def take(
         self, *, room: int, overhead: int, limit: int, count: int = 255, charge: int = 1
     ) -> list[bytes]:
-        """Return messages to send now.
+        """Select the broadcasts for the next packet, and count them as transmitted.
 
         Args:
             room: bytes available.
@@ -78,7 +82,8 @@ class TransmitLimitedQueue:
         taken: list[_Broadcast] = []
         transmits = 0
         while len(taken) < count and self._order:
-            # The longest message that fits among those with this many transmissions, or the next ones.
+            # The longest message that fits among those with this many transmissions, or the next
+            # ones.
             index = bisect_left(self._order, (transmits, overhead - room, -self._last_id - 1))
             if index == len(self._order):
                 break

@@ -1,8 +1,9 @@
 """Encryption of gossip with AES-GCM, and the cluster's keys.
 
-An encrypted body is version (1 byte), nonce (12), ciphertext, tag (16). Version 1 is the only one sent;
-version 0 pads the plain text as PKCS7 does. On a stream, a frame header goes ahead of the body: the byte
-10 and the body's length (u32, big endian). The header is authenticated with the body.
+An encrypted body is version (1 byte), nonce (12), ciphertext, tag (16). Version 1 is the only one
+sent; version 0 pads the plain text as PKCS7 does. On a stream, a frame header goes ahead of the
+body: the byte 10 and the body's length (u32, big endian). The header is authenticated with the
+body.
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ _FRAME_HEADER = struct.Struct(">BI")
 
 
 class DecryptionError(WireError):
-    """Not encrypted with one of the cluster's keys."""
+    """A gossip message cannot be decrypted with any of the cluster's keys."""
 
 
 @dataclass(slots=True, kw_only=True, frozen=True, order=True)
 class GossipKey:
-    """One key as managers distribute it; ``lamport`` rises with every new key."""
+    """A gossip encryption key from the managers. ``lamport`` increases with each new key."""
 
     lamport: int
     key: bytes
@@ -47,11 +48,11 @@ class GossipKey:
 
 
 class GossipKeyring:
-    """The cluster's three keys, and those they replaced.
+    """The cluster's three current gossip keys, plus the most recently retired ones.
 
-    Every 12 hours managers drop the oldest key and add a new one. The middle key encrypts, so a node that
-    is one rotation behind or ahead still understands everybody. Replaced keys are accepted until the next
-    change, for nodes that missed more than one rotation.
+    Every 12 hours managers drop the oldest key and add a new one. The middle key encrypts, so a
+    node that is one rotation behind or ahead still understands everybody. Replaced keys are
+    accepted until the next change, for nodes that missed more than one rotation.
     """
 
     def __init__(self, keys: Iterable[GossipKey]) -> None:
@@ -59,7 +60,7 @@ class GossipKeyring:
         self._ciphers = self._make_ciphers(())
 
     def replace(self, keys: Iterable[GossipKey]) -> bool:
-        """Install a new key set; return False if it is the current one.
+        """Install a new set of keys. Return False if it equals the current set.
 
         Raises:
             InvalidArgumentError: not exactly three distinct keys of a valid size; nothing changed.
@@ -82,14 +83,17 @@ class GossipKeyring:
         return tuple(AESGCM(key.key) for key in (middle, newest, oldest, *replaced))
 
     def encrypt(self, plain: bytes, nonce: bytes, header: bytes = b"") -> bytes:
-        """Return an encrypted body; ``header`` is authenticated with it."""
+        """Encrypt a message with the primary key.
+
+        ``header`` is authenticated as associated data.
+        """
         return b"\x01" + nonce + self._ciphers[0].encrypt(nonce, plain, header or None)
 
     def decrypt_untrusted(self, body: bytes, header: bytes = b"") -> bytes:
         """Return the plain text of an encrypted body.
 
         Raises:
-            DecryptionError: it is malformed, or no key fits.
+            DecryptionError: the body is malformed, or no key decrypts it.
         """
         if len(body) < OVERHEAD or body[0] > 1:
             raise DecryptionError("message is not encrypted")
@@ -103,7 +107,7 @@ class GossipKeyring:
         raise DecryptionError("no current key decrypts this message")
 
     def encrypt_frame(self, plain: bytes, nonce: bytes) -> bytes:
-        """Return ``plain`` as one frame of a stream."""
+        """Encrypt a message and add the frame header for a TCP stream."""
         header = _FRAME_HEADER.pack(_ENCRYPTED, len(plain) + OVERHEAD)
         return header + self.encrypt(plain, nonce, header)
 
@@ -132,7 +136,7 @@ def _unpad_untrusted(plain: bytes) -> bytes:
 
 
 def _validated(keys: Iterable[GossipKey]) -> tuple[GossipKey, GossipKey, GossipKey]:
-    """Return a key set in order of its Lamport times."""
+    """Validate a set of gossip keys and return it sorted by Lamport time."""
     ordered = sorted(keys)
     if len(ordered) != KEYS_PER_SET:
         raise InvalidArgumentError(f"a gossip key set has {KEYS_PER_SET} keys, not {len(ordered)}")

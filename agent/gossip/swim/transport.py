@@ -47,7 +47,7 @@ class StreamRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogEvent:
-    """A line for the log."""
+    """A log record from the gossip state machine, which its caller writes to the log."""
 
     event: str
     level: str
@@ -68,9 +68,9 @@ class Frame:
 class ReplayFilter:
     """Remembers the authentication tags of at least the last ``window`` messages.
 
-    Encryption proves who could have sent a message, not when. Incarnations and Lamport times make old
-    messages harmless, but without this filter an outsider could replay a recorded bulk sync and so make
-    nodes send whole tables.
+    Encryption proves who could have sent a message, not when. Incarnations and Lamport times make
+    old messages harmless, but without this filter an outsider could replay a recorded bulk sync and
+    so make nodes send whole tables.
     """
 
     def __init__(self, window: int = REPLAY_WINDOW) -> None:
@@ -79,7 +79,7 @@ class ReplayFilter:
         self._older: set[bytes] = set()
 
     def seen(self, tag: bytes) -> bool:
-        """Tell whether a tag was there before, and remember it."""
+        """Record an authentication tag, and return whether it has been seen before."""
         if tag in self._recent or tag in self._older:
             return True
         if len(self._recent) >= self._window:
@@ -89,7 +89,7 @@ class ReplayFilter:
 
 
 class GossipTransport:
-    """Encrypts and decrypts; rejects what no current key decrypts and what was received before."""
+    """Encrypts and decrypts gossip messages, rejecting undecryptable and replayed ones."""
 
     def __init__(
         self,
@@ -112,7 +112,7 @@ class GossipTransport:
         self.outputs.append(Packet(host=host, port=port, data=data))
 
     def open_packet(self, data: bytes) -> list[bytes]:
-        """Return the messages of a received datagram; none if it is rejected."""
+        """Decrypt a datagram and return its messages, or an empty list if it is rejected."""
         try:
             plain = self._keyring.decrypt_untrusted(data)
         except WireError:
@@ -151,7 +151,7 @@ class GossipTransport:
         self.outputs.append(request)
 
     def finish_request(self, request: StreamRequest, reply: Frame | None, error: str) -> None:
-        """Report the outcome of a request to whoever made it."""
+        """Pass a stream request's reply or error to its ``done`` callback."""
         if reply is None:
             request.done(None, error)
         elif self._replayed(reply.tag):
@@ -170,7 +170,7 @@ class GossipTransport:
         return self._keyring.encrypt_frame(wire.encode_stream(message), self._make_nonce())
 
     def decode_frame_untrusted(self, header: bytes, body: bytes) -> Frame:
-        """Decrypt and parse a frame; changes no state, so it may run in another thread.
+        """Decrypt and parse a stream frame. This changes no state, so any thread may call it.
 
         Raises:
             WireError: no key decrypts it, or it is malformed.

@@ -1,4 +1,4 @@
-"""memberlist protocol 2 as bytes, as Docker 19.03 to 29.7 speak it.
+"""The wire format of memberlist protocol 2, as used by Docker 19.03 to 29.7.
 
 A message is a type byte and a body. The body is a msgpack map whose keys are memberlist's Go field
 names, in byte order. The classes below have the same fields in snake case, so one pair of functions
@@ -21,7 +21,7 @@ import msgpack  # type: ignore[import-untyped]
 from agent.gossip.swim import lzw
 from swarm.errors import WireError
 
-MAX_DEPTH: Final = 8  # wrappers within wrappers
+MAX_DEPTH: Final = 8  # Maximum nesting depth of compound, checksum and compression wrappers.
 MAX_PARTS: Final = 1024  # messages in one datagram, all compounds together
 MAX_DATAGRAM_SIZE: Final = 256 << 10  # bytes of one datagram after decompression
 MAX_STREAM_SIZE: Final = 40 << 20  # bytes of one stream message after decompression
@@ -35,12 +35,12 @@ _LIMITS: Final = {
     "Vsn": 64, "Error": 4096, "State": 3, "Nodes": 1 << 16,
     "UserStateLen": 20 << 20, "Buf": MAX_STREAM_SIZE,
 }  # fmt: skip
-"""Greatest number or length of a field; others are 32 bits wide or have up to 255 bytes."""
+"""The maximum value or length of message fields. The defaults are 32 bits and 255 bytes."""
 _OMITTED_IF_EMPTY: Final = {"SourceAddr", "SourceNode", "SourcePort"}
 
 
 class Kind(IntEnum):
-    """First byte of a message."""
+    """The type of a memberlist message, which is its first byte."""
 
     PING = 0
     INDIRECT_PING = 1
@@ -58,7 +58,7 @@ class Kind(IntEnum):
 
 
 class MemberState(IntEnum):
-    """State of a member, as a push/pull carries it."""
+    """The liveness state of a member, with the numbers used in push/pull messages."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -68,7 +68,7 @@ class MemberState(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ping:
-    """Asks ``node`` for an ack, to be sent to the source address if there is one."""
+    """A request for an ack from ``node``. The ack goes to the source address, if one is given."""
 
     seq_no: int
     node: str
@@ -99,14 +99,14 @@ class Ack:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Nack:
-    """Answers an indirect ping whose target did not answer in time."""
+    """The reply to an indirect ping whose target did not respond in time."""
 
     seq_no: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Suspect:
-    """``from_`` got no answer from ``node``."""
+    """A report that member ``from_`` suspects member ``node`` of having failed."""
 
     incarnation: int
     node: str
@@ -115,7 +115,7 @@ class Suspect:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dead:
-    """``node`` is dead, or has left if it is also ``from_``."""
+    """A report that ``node`` is dead. If ``from_`` equals ``node``, it has left voluntarily."""
 
     incarnation: int
     node: str
@@ -124,7 +124,7 @@ class Dead:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Alive:
-    """``node`` is alive.
+    """An announcement that member ``node`` is alive at the given address.
 
     Attributes:
         addr: 4 or 16 bytes.
@@ -141,7 +141,7 @@ class Alive:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PushNodeState:
-    """One member in a push/pull."""
+    """The state of one member in a push/pull state exchange."""
 
     name: str
     addr: bytes
@@ -154,7 +154,7 @@ class PushNodeState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PushPull:
-    """Everything a node knows; ``user_state`` is NetworkDB's part."""
+    """A full state exchange: a node's member list, and NetworkDB's state in ``user_state``."""
 
     join: bool
     nodes: tuple[PushNodeState, ...]
@@ -163,14 +163,14 @@ class PushPull:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UserMessage:
-    """A message of NetworkDB."""
+    """A NetworkDB message, which memberlist carries as an opaque payload."""
 
     body: bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ErrorResponse:
-    """Why a request over a stream was refused."""
+    """The reply to a stream request that was refused, with the reason."""
 
     error: str
 
@@ -216,7 +216,7 @@ _Message = TypeVar("_Message")
 
 
 def _schema(message: type[Any]) -> list[tuple[str, str, str]]:
-    """Return the name on the wire, attribute and type of each field, in the order of the wire."""
+    """Return (wire name, attribute, type) for each field of a message class, in wire order."""
     return sorted(
         (field.name.title().replace("_", ""), field.name, str(field.type))
         for field in fields(message)
@@ -240,7 +240,10 @@ def _pack(message: object) -> bytes:
 
 
 def _unpack(message: type[_Message], body: object) -> _Message:
-    """Read a map. Unknown keys are ignored, missing ones have their zero value, as in Go."""
+    """Build a message from a msgpack map.
+
+    As in Go, unknown keys are ignored and missing keys get their zero value.
+    """
     if not isinstance(body, dict):
         raise WireError("message body is not a map")
     return message(
@@ -277,7 +280,7 @@ def _text(name: str, raw: bytes) -> str:
 
 
 class _Reader:
-    """Reads concatenated msgpack values, then the raw bytes behind them."""
+    """Reads consecutive msgpack values, and then the raw bytes that follow them."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -309,14 +312,14 @@ class _Reader:
 
 
 def encode_packet(message: PacketMessage | ErrorResponse) -> bytes:
-    """Return one message as a datagram carries it."""
+    """Encode a message for a UDP datagram."""
     if isinstance(message, UserMessage):
         return bytes((Kind.USER,)) + message.body
     return bytes((_KINDS[type(message)],)) + _pack(message)
 
 
 def decode_packet_untrusted(data: bytes) -> PacketMessage:
-    """Return one message of a datagram, without its wrappers.
+    """Decode a single message from a datagram that has already been unwrapped.
 
     Raises:
         WireError: the type is unknown or the body malformed.
@@ -332,7 +335,7 @@ def decode_packet_untrusted(data: bytes) -> PacketMessage:
 
 
 def encode_stream(message: StreamMessage) -> bytes:
-    """Return one message as a stream carries it."""
+    """Encode a message for a TCP stream."""
     match message:
         case UserMessage():
             return bytes((Kind.USER,)) + _pack(_UserHeader(len(message.body))) + message.body
@@ -377,7 +380,7 @@ def decode_stream_untrusted(data: bytes) -> StreamMessage:
 
 
 def compound(parts: Sequence[bytes]) -> bytes:
-    """Return up to 255 messages as one; a single message is returned unchanged."""
+    """Combine up to 255 messages into a compound. A single message is returned unchanged."""
     if len(parts) == 1:
         return parts[0]
     lengths = struct.pack(f">{len(parts)}H", *map(len, parts))
