@@ -34,9 +34,8 @@ from agent.gossip.timers import Timer, Timers
 from swarm.errors import InvalidArgumentError
 
 WORK_SLICE: Final = 64  # Messages processed per call of work(), which takes a few milliseconds.
-MIN_SEED_PAUSE: Final = (
-    1.0  # seconds until missing seeds are tried again; doubles with each attempt
-)
+# Initial delay before retrying unreachable seeds, in seconds. It doubles with each attempt.
+MIN_SEED_PAUSE: Final = 1.0
 MAX_SEED_PAUSE_ALONE: Final = 10.0  # Upper limit of that delay while this node has no peers.
 
 
@@ -156,9 +155,9 @@ class GossipNode:
 
     def is_known_host(self, host: str) -> bool:
         """Return whether an IP address belongs to a seed, or to a current or recent member."""
-        return bool(self.db.state.nodes.at_host(host)) or any(
-            host == seed for seed, _ in self.seeds
-        )
+        if self.db.state.nodes.at_host(host):
+            return True
+        return any(host == seed_host for seed_host, _ in self.seeds)
 
     def _missing_seeds(self) -> list[tuple[str, int]]:
         members = {(member.host, member.port) for member in self.swim.members.living()}

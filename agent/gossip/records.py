@@ -76,7 +76,13 @@ class EndpointRecord:
     starting: bool = False
 
     def encode(self) -> bytes:
-        balancing = self.balancing
+        balancing = None
+        if self.balancing is not None:
+            balancing = endpoint_pb2.Balancing(
+                weight=self.balancing.weight,
+                sticky=self.balancing.sticky,
+                prefer_local=self.balancing.prefer_local,
+            )
         return endpoint_pb2.EndpointRecord(
             name=self.name,
             service_name=self.service_name,
@@ -86,22 +92,16 @@ class EndpointRecord:
             ingress_ports=map(_port_message, self.ingress_ports),
             restricted_ports=[
                 endpoint_pb2.RestrictedPorts(
-                    prefixes=map(str, each.prefixes), ports=map(_port_message, each.ports)
+                    prefixes=map(str, group.prefixes), ports=map(_port_message, group.ports)
                 )
-                for each in self.restricted_ports
+                for group in self.restricted_ports
             ],
             named_ports=map(_port_message, self.named_ports),
             starting=self.starting,
             aliases=self.aliases,
             task_aliases=self.task_aliases,
             service_disabled=self.service_disabled,
-            balancing=None
-            if balancing is None
-            else endpoint_pb2.Balancing(
-                weight=balancing.weight,
-                sticky=balancing.sticky,
-                prefer_local=balancing.prefer_local,
-            ),
+            balancing=balancing,
         ).SerializeToString(deterministic=True)
 
 
@@ -141,20 +141,20 @@ class PeerRecord:
     esp_in_udp: bool = False
 
     def encode(self) -> bytes:
-        owner = self.owner
+        owner = None
+        if self.owner is not None:
+            owner = peer_pb2.Owner(
+                service_id=self.owner.service_id,
+                container=self.owner.container,
+                label_digests=self.owner.labels,
+                allow=self.owner.allow,
+            )
         return peer_pb2.PeerRecord(
             endpoint_ip=self.endpoint_ip,
             endpoint_mac=self.endpoint_mac,
             tunnel_endpoint_ip=self.tunnel_endpoint_ip,
             esp_in_udp=self.esp_in_udp,
-            owner=None
-            if owner is None
-            else peer_pb2.Owner(
-                service_id=owner.service_id,
-                container=owner.container,
-                label_digests=owner.labels,
-                allow=owner.allow,
-            ),
+            owner=owner,
         ).SerializeToString(deterministic=True)
 
 
@@ -165,13 +165,11 @@ def decode_endpoint_untrusted(value: bytes) -> EndpointRecord:
         WireError: it is malformed, exceeds a limit, or has no name or address.
     """
     message = parse_untrusted(endpoint_pb2.EndpointRecord, value)
-    ports = len(message.ingress_ports) + sum(
-        len(each.ports) or 1 for each in message.restricted_ports
-    )
-    if (
-        max(ports, *map(len, (message.named_ports, message.aliases, message.task_aliases)))
-        > MAX_LIST
-    ):
+    ports = len(message.ingress_ports)
+    for group in message.restricted_ports:
+        ports += max(len(group.ports), 1)  # Empty groups count towards the limit too.
+    longest = max(ports, len(message.named_ports), len(message.aliases), len(message.task_aliases))
+    if longest > MAX_LIST:
         raise WireError(f"endpoint record lists more than {MAX_LIST} aliases or ports")
     if not message.name:
         raise WireError("endpoint record has no name")

@@ -115,9 +115,10 @@ class Gossip:
             HostError: an address cannot be bound.
         """
         if self._group is not None:
-            raise InvariantError("gossip runs already")
+            raise InvariantError("gossip is already running")
         loop = asyncio.get_running_loop()
-        host, port = self._node.config.bind_host, self._node.config.bind_port
+        host = self._node.config.bind_host
+        port = self._node.config.bind_port
         stream_socket, datagram_socket = _bind(host, port)
         try:
             async with asyncio.TaskGroup() as group:
@@ -258,7 +259,8 @@ class Gossip:
         self._wake.set()
 
     async def _drive(self) -> None:
-        swim, changes = self._node.swim, 0
+        swim = self._node.swim
+        changes = 0
         while True:
             now = self._now()
             self._node.tick(now)
@@ -284,7 +286,8 @@ class Gossip:
         """Schedule a wakeup of the main loop at the gossip node's next deadline."""
         if self._timer is not None:
             self._timer.cancel()
-        if (deadline := self._node.next_deadline()) is not None:
+        deadline = self._node.next_deadline()
+        if deadline is not None:
             self._timer = asyncio.get_running_loop().call_at(deadline + _ROUNDING, self._wake.set)
 
     def _send_outputs(self) -> None:
@@ -364,7 +367,8 @@ def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
         datagrams.close()
         if error.errno == errno.EADDRINUSE:
             raise HostError(
-                f"address {host}:{port} is in use: stop the program that is using it; if that is Docker, run 'docker swarm leave' or 'swarm migrate'"
+                f"address {host}:{port} is in use: stop the program that is using it; "
+                "if that is Docker, run 'docker swarm leave' or 'swarm migrate'"
             ) from error
         raise HostError(f"cannot listen on {host}:{port}: {error.strerror}") from error
     return streams, datagrams

@@ -109,16 +109,16 @@ def missing_hosts(known: Sequence[GossipMember]) -> tuple[str, ...]:
 
 def members(node: GossipNode) -> tuple[GossipMember, ...]:
     """Return the status of all known members, sorted by name."""
-    found = []
+    statuses = []
     for member in sorted(node.swim.members, key=lambda member: member.name):
         record = node.db.state.nodes.get(member.name)
         networks = 0
         if record is not None:
-            networks = sum(not each.leaving for each in record.attachments.values())
+            networks = sum(not attachment.leaving for attachment in record.attachments.values())
         elif member is node.swim.me:
             networks = len(node.db.state.joined_networks())
         comparison = record.comparison if record is not None else None
-        found.append(
+        statuses.append(
             GossipMember(
                 name=member.name,
                 host=member.host,
@@ -131,19 +131,19 @@ def members(node: GossipNode) -> tuple[GossipMember, ...]:
                 lacking=0 if comparison is None else comparison.lacking,
             )
         )
-    return tuple(found)
+    return tuple(statuses)
 
 
 def tables(node: GossipNode) -> tuple[TableStatus, ...]:
     """Count the entries of each table on each network. This iterates over all entries."""
-    found: dict[tuple[str, str], TableStatus] = {}
+    statuses: dict[tuple[str, str], TableStatus] = {}
     for network, key, entry in node.db.state.tables.items():
-        counts = found.setdefault((network, key.table), TableStatus(network, key.table))
+        counts = statuses.setdefault((network, key.table), TableStatus(network, key.table))
         counts.visible += entry.visible
         counts.own += entry.visible and entry.owner == node.name
         counts.tombstones += entry.deleted
         counts.hidden += entry.hidden
-    return tuple(found[place] for place in sorted(found))
+    return tuple(statuses[table_id] for table_id in sorted(statuses))
 
 
 def networks(node: GossipNode) -> tuple[NetworkStatus, ...]:
@@ -163,9 +163,11 @@ def networks(node: GossipNode) -> tuple[NetworkStatus, ...]:
 
 
 def stats(node: GossipNode, traffic: Mapping[str, int], largest_frame: int) -> GossipStats:
-    swim, db = node.swim, node.db
+    swim = node.swim
+    db = node.db
     local = [network.local_events for network in db.state.networks.values()]
     relayed = [network.relayed_events for network in db.state.networks.values()]
+    queues = [swim.broadcasts, db.broadcasts, *local, *relayed]
     return GossipStats(
         queues={
             "membership": len(swim.broadcasts),
@@ -180,8 +182,7 @@ def stats(node: GossipNode, traffic: Mapping[str, int], largest_frame: int) -> G
         entries=db.state.tables.size,
         pending_syncs=len(db.bulk_syncs.pending),
         stalled=node.timers.stalled,
-        dropped=db.deferred.dropped
-        + sum(queue.dropped for queue in (swim.broadcasts, db.broadcasts, *local, *relayed)),
+        dropped=db.deferred.dropped + sum(queue.dropped for queue in queues),
         trimmed=db.trimmed,
         traffic=dict(traffic),
         largest_frame=largest_frame,

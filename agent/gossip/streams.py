@@ -138,7 +138,8 @@ class GossipStreams:
 
     async def send(self, request: StreamRequest) -> None:
         """Send a request and report its outcome to the node."""
-        reply, failure = None, ""
+        reply = None
+        failure = ""
         try:
             async with asyncio.timeout(request.timeout), self._requests:
                 reply = await self._exchange(request)
@@ -176,7 +177,8 @@ class GossipStreams:
         header = await reader.readexactly(security.FRAME_HEADER_SIZE)
         size = security.frame_size_untrusted(header)
         decode = self._node.transport.decode_frame_untrusted
-        async with self._large_frame(host) if size > LARGE else nullcontext():
+        limiter = self._large_frame(host) if size > LARGE else nullcontext()
+        async with limiter:
             body = await reader.readexactly(size)
             self.traffic["stream_bytes_received"] += size
             self._check_size(size, host, sent=False)

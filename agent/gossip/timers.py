@@ -31,7 +31,7 @@ class Timer:
 
 
 @dataclass(slots=True)
-class _Rounds:
+class _PeriodicAction:
     """A periodic action that was registered with :meth:`Timers.every`."""
 
     due: float
@@ -54,7 +54,7 @@ class Timers:
         self._outside = now  # the last reading of the caller's clock
         self._heap: list[tuple[float, int, Timer]] = []
         self._count = 0
-        self._rounds: list[_Rounds] = []
+        self._rounds: list[_PeriodicAction] = []
 
     def start(self, outside: float) -> None:
         """Synchronize with the caller's clock without advancing."""
@@ -66,9 +66,10 @@ class Timers:
         self._outside = outside
         self.stalled += max(0.0, step - MAX_STEP)
         self.now += min(max(0.0, step), MAX_STEP)
-        for each in self._rounds:
-            if each.due <= self.now and not each.needed():
-                each.due = self.now + each.interval - (self.now - each.due) % each.interval
+        for periodic in self._rounds:
+            if periodic.due <= self.now and not periodic.needed():
+                overdue = (self.now - periodic.due) % periodic.interval
+                periodic.due = self.now + periodic.interval - overdue
 
     def every(
         self,
@@ -82,7 +83,7 @@ class Timers:
 
         Rounds are skipped while ``needed`` returns False, so that an idle node is not woken.
         """
-        self._rounds.append(_Rounds(self.now + first, seconds, action, needed))
+        self._rounds.append(_PeriodicAction(self.now + first, seconds, action, needed))
 
     def after(self, seconds: float, action: Callable[[], None]) -> Timer:
         return self.at(self.now + seconds, action)
@@ -95,20 +96,30 @@ class Timers:
 
     def run_due(self) -> None:
         """Run all actions that are due, including those that become due meanwhile."""
-        for each in self._rounds:
-            if each.due <= self.now + TOLERANCE:
-                each.due = self.now + each.interval
-                each.action()
-        while self._heap and self._heap[0][0] <= self.now + TOLERANCE:
-            action = heapq.heappop(self._heap)[2].action
-            if action is not None:
-                action()
+        for periodic in self._rounds:
+            if periodic.due <= self.now + TOLERANCE:
+                periodic.due = self.now + periodic.interval
+                periodic.action()
+        while self._heap:
+            deadline, _, timer = self._heap[0]
+            if deadline > self.now + TOLERANCE:
+                break
+            heapq.heappop(self._heap)
+            if timer.action is not None:
+                timer.action()
 
     def next_deadline(self) -> float | None:
         """Return the next time to call :meth:`run_due`, on the caller's clock."""
-        while self._heap and self._heap[0][2].action is None:
-            heapq.heappop(self._heap)
-        due = [each.due if each.needed() else self.now + MAX_SLEEP for each in self._rounds]
-        if self._heap:
-            due.append(self._heap[0][0])
-        return self._outside + (min(due) - self.now) if due else None
+        idle_wakeup = self.now + MAX_SLEEP
+        deadlines = [
+            periodic.due if periodic.needed() else idle_wakeup for periodic in self._rounds
+        ]
+        while self._heap:
+            deadline, _, timer = self._heap[0]
+            if timer.action is not None:
+                deadlines.append(deadline)
+                break
+            heapq.heappop(self._heap)  # The timer was cancelled.
+        if not deadlines:
+            return None
+        return self._outside + (min(deadlines) - self.now)

@@ -43,10 +43,11 @@ class TableBroadcaster:
 
     def _has_events(self) -> bool:
         """Return whether any network has both queued events and an active peer."""
-        return any(
-            (network.local_events or network.relayed_events) and self._state.nodes.has_active(name)
-            for name, network in self._state.networks.items()
-        )
+        for name, network in self._state.networks.items():
+            has_queued = network.local_events or network.relayed_events
+            if has_queued and self._state.nodes.has_active(name):
+                return True
+        return False
 
     def send(self, network: str, key: TableKey, events: list[bytes]) -> None:
         """Gossip a change of this node's own entry."""
@@ -70,7 +71,8 @@ class TableBroadcaster:
             network.relayed_events.put(str(key), event)
 
     def _flush(self) -> None:
-        self._flush_timer, self._flushed = None, self._state.timers.now
+        self._flush_timer = None
+        self._flushed = self._state.timers.now
         for name, network in self._state.networks.items():
             if network.local_events:
                 self._gossip(name, network, self._state.timing.flush_nodes, relay=False)
@@ -86,7 +88,10 @@ class TableBroadcaster:
             return
         room = MAX_PACKETS * self._room
         events: list[bytes] = []
-        for queue in (network.local_events, network.relayed_events)[: 1 + relay]:
+        queues = [network.local_events]
+        if relay:
+            queues.append(network.relayed_events)
+        for queue in queues:
             taken = queue.take(
                 room=room,
                 overhead=COMPOUND_PART,

@@ -46,7 +46,8 @@ class WorkQueue:
     def run(self, job: Iterator[None], size: int) -> None:
         """Run a job to completion if it is small. Otherwise queue it to run in slices."""
         if size <= SMALL_JOB:
-            deque(job, maxlen=0)
+            for _ in job:
+                pass
         elif len(self._jobs) >= MAX_JOBS:
             self._rejects[GossipReject.OVERFLOW] += 1
         else:
@@ -124,8 +125,10 @@ class BulkSyncs:
             if network not in covered:
                 nodes = sample(state.rng, state.nodes.active_on(network), 2)
                 if nodes:
-                    covered.update(self._shared(nodes[0]))
-                    self.request(nodes[0], self._shared(nodes[0]), fallback=nodes[1:])
+                    peer, *fallback = nodes
+                    shared = self._shared(peer)
+                    covered.update(shared)
+                    self.request(peer, shared, fallback=fallback)
 
     def _shared(self, node: NodeRecord) -> list[str]:
         return [name for name in self._state.joined_networks() if node.on_network(name)]
@@ -169,18 +172,14 @@ class BulkSyncs:
         """Send an unsolicited bulk sync. If it cannot be sent, try the ``fallback`` nodes."""
         if not networks:
             return
+        own_times = {}
+        for network in networks:
+            for key in self._state.networks[network].entries:
+                entry = self._state.tables.get(network, key)
+                if entry is not None and entry.owner == self._state.name and entry.visible:
+                    own_times[network, key] = entry.time
         pending = PendingSync(
-            node=node.name,
-            networks=networks,
-            joining=list(joining),
-            sent={
-                (network, key): entry.time
-                for network in networks
-                for key in self._state.networks[network].entries
-                if (entry := self._state.tables.get(network, key)) is not None
-                and entry.owner == self._state.name
-                and entry.visible
-            },
+            node=node.name, networks=networks, joining=list(joining), sent=own_times
         )
         for local in pending.joining:
             local.awaited_syncs += 1
@@ -237,8 +236,8 @@ class BulkSyncs:
         """Record that a peer's bulk sync reply contains one of this node's entries."""
         for pending in self.pending:
             if pending.node == node and pending.replied:
-                place = (network, key)
-                pending.received[place] = max(time, pending.received.get(place, 0))
+                entry_id = (network, key)
+                pending.received[entry_id] = max(time, pending.received.get(entry_id, 0))
 
     def _compare_later(self, pending: PendingSync) -> None:
         self._state.timers.after(COMPARE_DELAY, lambda: self._compare(pending))
@@ -255,13 +254,12 @@ class BulkSyncs:
             local = self._state.joined(network)
             if local is not None:
                 local.syncs += 1
-                lost = [
-                    key
-                    for (name, key), time in pending.sent.items()
-                    if name == network
-                    and pending.received.get((name, key), 0) < time
-                    and self._unchanged(local, network, key, time)
-                ]
+                lost = []
+                for (name, key), time in pending.sent.items():
+                    if name != network or pending.received.get((name, key), 0) >= time:
+                        continue
+                    if self._unchanged(local, network, key, time):
+                        lost.append(key)
                 lacking += len(lost)
                 if lost:
                     self._repair(local, network, lost)
@@ -283,7 +281,8 @@ class BulkSyncs:
         )
 
     def _repair(self, local: ThisNodeNetwork, network: str, lost: list[TableKey]) -> None:
-        now, timing = self._state.timers.now, self._state.timing
+        now = self._state.timers.now
+        timing = self._state.timing
         if now < local.repair_at:
             return
         local.repair_at = now + local.repair_pause
@@ -310,16 +309,20 @@ class BulkSyncs:
         state = self._state
         header = self._network_events(node, networks)
         header_size = sum(map(len, header))
-        events, size = list(header), header_size
+        events = list(header)
+        size = header_size
         now = state.timers.now
-        keys = [(network, key) for network in networks for key in state.tables.network(network)]
+        keys: list[tuple[str, TableKey]] = []
+        for network in networks:
+            keys += [(network, key) for key in state.tables.network(network)]
         for index, (network, key) in enumerate(keys, start=1):
             entry = state.tables.get(network, key)
             if entry is not None:
                 event = state.tables.encode(network, key, entry, now)
                 if size > header_size and size + len(event) > MAX_PAYLOAD:
                     self._send(node, networks, events, unsolicited=False, sent=lambda _: None)
-                    events, size = list(header), header_size
+                    events = list(header)
+                    size = header_size
                 events.append(event)
                 size += len(event)
             if index % SLICE == 0:

@@ -55,10 +55,10 @@ MAX_RELAY_BACKLOG: Final = 500
 MIN_RELAYED_RESIDUAL: Final = 300
 # Seconds after which a leave event is disregarded if the member is still alive.
 LEAVE_GRACE: Final = 60.0
-MIN_RETRY: Final = (
-    3.0  # longest pause between two attempts to reach a failed node, in small clusters
-)
-MAX_RETRY: Final = 30.0  # and in large ones, where many nodes try
+# The longest delay between attempts to reach a failed node, in seconds. It grows from MIN_RETRY to
+# MAX_RETRY with the size of the cluster, because every node makes such attempts.
+MIN_RETRY: Final = 3.0
+MAX_RETRY: Final = 30.0
 
 
 class NetworkDB:
@@ -191,7 +191,9 @@ class NetworkDB:
             state.rejects[GossipReject.UNKNOWN_NODE] += 1
             return False
         known = node.attachments.get(event.network)
-        if event.time <= known.time if known is not None else not event.joining:
+        if known is None and not event.joining:
+            return False
+        if known is not None and event.time <= known.time:
             return False
         if known is None and len(node.attachments) >= MAX_NODE_NETWORKS:
             state.rejects[GossipReject.TABLE_FULL] += 1
@@ -236,13 +238,13 @@ class NetworkDB:
             state.rejects[GossipReject.NOT_ATTACHED] += 1
             self._defer(event.owner, data, sender)
             return
-        me = state.swim.me
-        if key in local.entries and (
-            node.state is NodeRecordState.FAILED or (node.host, node.port) == (me.host, me.port)
-        ):
-            # A failed node, or this one before a restart, does not take over this node's entry.
-            self.publisher.publish(event.network, key, local.entries[key].value)
-            return
+        if key in local.entries:
+            me = state.swim.me
+            is_former_self = (node.host, node.port) == (me.host, me.port)
+            if node.state is NodeRecordState.FAILED or is_former_self:
+                # Neither a failed node nor this node's previous process may take over the entry.
+                self.publisher.publish(event.network, key, local.entries[key].value)
+                return
         if current is None and state.tables.size >= MAX_ENTRIES:
             state.rejects[GossipReject.TABLE_FULL] += 1
             return
@@ -327,16 +329,16 @@ class NetworkDB:
             for local in state.networks.values():
                 local.time = time
         own = map(state.own_event, state.networks)
-        others = [
-            NetworkEvent(
-                joining=not attachment.leaving,
-                time=attachment.time,
-                node=node.name,
-                network=network,
-            )
-            for node in state.nodes
-            for network, attachment in node.attachments.items()
-        ]
+        others = []
+        for node in state.nodes:
+            for network, attachment in node.attachments.items():
+                event = NetworkEvent(
+                    joining=not attachment.leaving,
+                    time=attachment.time,
+                    node=node.name,
+                    network=network,
+                )
+                others.append(event)
         if sum(map(_encoded_size, others)) > MAX_PUSH_PULL:
             # Send a different part each time; bulk syncs contain the rest.
             self.trimmed += 1
@@ -369,7 +371,8 @@ class NetworkDB:
     # -- nodes -----------------------------------------------------------------------------
 
     def notify_join(self, member: SwimMember) -> None:
-        nodes, now = self.state.nodes, self.state.timers.now
+        nodes = self.state.nodes
+        now = self.state.timers.now
         node = nodes.get(member.name)
         if node is None:
             for other in nodes.at_host(member.host):
@@ -404,9 +407,11 @@ class NetworkDB:
         self.publisher.announce_soon(entries=True)
 
     def _node_failed(self, node: NodeRecord) -> None:
-        now, timing = self.state.timers.now, self.state.timing
+        now = self.state.timers.now
+        timing = self.state.timing
         self.state.nodes.set_state(node, NodeRecordState.FAILED, now)
-        node.retry_at, node.retry_pause = now, timing.reconnect_interval
+        node.retry_at = now
+        node.retry_pause = timing.reconnect_interval
         for network, key, entry in self.state.tables.owned_by(node.name):
             if entry.visible:
                 self.state.tables.hide(network, key, entry, now + timing.tombstone_age)
@@ -437,7 +442,9 @@ class NetworkDB:
 
     def _reap_tick(self) -> None:
         """Forget expired entries, networks, attachments and nodes."""
-        state, timing, now = self.state, self.state.timing, self.state.timers.now
+        state = self.state
+        timing = state.timing
+        now = state.timers.now
         state.timers.after(timing.reap_interval, self._reap_tick)
         self.deferred.expire(now)
         state.tables.reap(now)

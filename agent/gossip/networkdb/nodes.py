@@ -119,7 +119,8 @@ class NodeRecords:
 
     def set_address(self, record: NodeRecord, host: str, port: int) -> None:
         self._remove_host(record)
-        record.host, record.port = host, port
+        record.host = host
+        record.port = port
         self._by_host.setdefault(host, {})[record.name] = record
 
     def _remove_host(self, record: NodeRecord) -> None:
@@ -128,7 +129,8 @@ class NodeRecords:
             del self._by_host[record.host]
 
     def set_state(self, record: NodeRecord, state: NodeRecordState, now: float) -> None:
-        record.state, record.changed = state, now
+        record.state = state
+        record.changed = now
         self.inactive.pop(record.name, None)
         if state is not NodeRecordState.ACTIVE:
             self.inactive[record.name] = record

@@ -146,21 +146,25 @@ class Publisher:
         local = self._state.joined(network)
         if local is None:
             raise PreconditionError(f"join network {network} before publishing entries on it")
-        place = TableKey(table, key)
-        published = local.entries.get(place)
-        if published is None or published.value != value or self._own_entry(network, place) is None:
-            self.publish(network, place, value)
+        table_key = TableKey(table, key)
+        published = local.entries.get(table_key)
+        if (
+            published is None
+            or published.value != value
+            or self._own_entry(network, table_key) is None
+        ):
+            self.publish(network, table_key, value)
 
     def delete(self, table: str, network: str, key: str) -> None:
         """Delete an entry of this node, if there is one."""
         local = self._state.networks.get(network)
-        place = TableKey(table, key)
-        if local is None or local.entries.pop(place, None) is None:
+        table_key = TableKey(table, key)
+        if local is None or local.entries.pop(table_key, None) is None:
             return
-        entry = self._own_entry(network, place)
+        entry = self._own_entry(network, table_key)
         if entry is not None:
-            event = self._write_tombstone(network, place, entry.value)
-            self._broadcaster.send(network, place, [event])
+            event = self._write_tombstone(network, table_key, entry.value)
+            self._broadcaster.send(network, table_key, [event])
 
     def publish(self, network: str, key: TableKey, value: bytes) -> None:
         """Write a table entry with a new Lamport time, and gossip it.
@@ -225,13 +229,13 @@ class Publisher:
                 return
         published = local.entries.get(key)
         if published is not None:
-            self._contest(event.network, key, published)
+            self._republish(event.network, key, published)
         elif own and not deleted:
             # Left by an earlier process of this name. Only the owner may delete it.
             tombstone = self._write_tombstone(event.network, key, event.value)
             self._broadcaster.send(event.network, key, [tombstone])
 
-    def _contest(self, network: str, key: TableKey, entry: PublishedEntry) -> None:
+    def _republish(self, network: str, key: TableKey, entry: PublishedEntry) -> None:
         """Republish an entry to override a conflicting version, at most once per second."""
 
         def publish() -> None:

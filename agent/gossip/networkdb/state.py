@@ -85,6 +85,14 @@ class ThisNodeNetwork:
     )
 
 
+@dataclass(slots=True)
+class _DeferredEvent:
+    node: str
+    data: bytes
+    sender: str | None
+    expires: float
+
+
 class DeferredEvents:
     """Events that arrived before their node was known or attached to the network.
 
@@ -94,7 +102,7 @@ class DeferredEvents:
 
     def __init__(self) -> None:
         self.dropped = 0
-        self._events: OrderedDict[int, tuple[str, bytes, str | None, float]] = OrderedDict()
+        self._events: OrderedDict[int, _DeferredEvent] = OrderedDict()
         self._count = 0
         self._bytes = 0
 
@@ -104,7 +112,7 @@ class DeferredEvents:
     def add(self, node: str, event: bytes, *, sender: str | None, expires: float) -> None:
         """Defer an event about ``node``. ``sender`` is set only if it arrived in a bulk sync."""
         self._count += 1
-        self._events[self._count] = (node, event, sender, expires)
+        self._events[self._count] = _DeferredEvent(node, event, sender, expires)
         self._bytes += len(event)
         while len(self._events) > MAX_DEFERRED or self._bytes > MAX_DEFERRED_BYTES:
             self._pop(next(iter(self._events)))
@@ -112,16 +120,18 @@ class DeferredEvents:
 
     def take(self, node: str) -> list[tuple[bytes, str | None]]:
         """Remove and return the events of a node, each with its sender."""
-        return [self._pop(each) for each, event in list(self._events.items()) if event[0] == node]
+        numbers = [number for number, event in self._events.items() if event.node == node]
+        return [self._pop(number) for number in numbers]
 
     def expire(self, now: float) -> None:
-        for each in [each for each, event in self._events.items() if event[3] <= now]:
-            self._pop(each)
+        expired = [number for number, event in self._events.items() if event.expires <= now]
+        for number in expired:
+            self._pop(number)
 
     def _pop(self, number: int) -> tuple[bytes, str | None]:
-        _, event, sender, _ = self._events.pop(number)
-        self._bytes -= len(event)
-        return event, sender
+        event = self._events.pop(number)
+        self._bytes -= len(event.data)
+        return event.data, event.sender
 
 
 class NetworkDBState:

@@ -100,8 +100,8 @@ class TableStore:
 
     def owned_by(self, node: str) -> list[tuple[str, TableKey, TableEntry]]:
         """Return the entries of one node."""
-        places = self._owned.get(node, ())
-        return [(network, key, self._networks[network][key]) for network, key in places]
+        entry_ids = self._owned.get(node, ())
+        return [(network, key, self._networks[network][key]) for network, key in entry_ids]
 
     def reap(self, now: float) -> None:
         """Remove expired tombstones and hidden entries."""
@@ -114,7 +114,8 @@ class TableStore:
         entries = self._networks.setdefault(network, {})
         before = entries.get(key)
         entries[key] = entry
-        self.size += before is None
+        if before is None:
+            self.size += 1
         self._replaced(network, key, before, entry)
 
     def remove(self, network: str, key: TableKey) -> None:
@@ -128,12 +129,14 @@ class TableStore:
     def hide(self, network: str, key: TableKey, entry: TableEntry, reap_at: float) -> None:
         """Hide an entry from readers until the failed node that owns it recovers."""
         self._forget_encoded(entry)
-        entry.hidden, entry.reap_at = True, reap_at
+        entry.hidden = True
+        entry.reap_at = reap_at
         self._temporary.add((network, key))
         self._notify(ChangeKind.DELETE, network, key, entry)
 
     def unhide(self, network: str, key: TableKey, entry: TableEntry) -> None:
-        entry.hidden, entry.reap_at = False, None
+        entry.hidden = False
+        entry.reap_at = None
         self._temporary.discard((network, key))
         self._notify(ChangeKind.CREATE, network, key, entry)
 

@@ -141,7 +141,9 @@ class Swim:
     def start(self) -> None:
         """Announce this node and start the periodic tasks, each with a random initial delay."""
         self._broadcast_alive(self.me)
-        timers, timing, random = self._timers, self.timing, self._rng.random
+        timers = self._timers
+        timing = self.timing
+        random = self._rng.random
         timers.after(random() * timing.probe_interval, self._probe_tick)
         timers.every(
             timing.gossip_interval,
@@ -159,9 +161,9 @@ class Swim:
     @property
     def leave_sent(self) -> bool:
         """Whether the leave message has been fully transmitted, or no peer is left to get it."""
-        return self.name not in self.broadcasts or not any(
-            member is not self.me for member in self.members.living()
-        )
+        if self.name not in self.broadcasts:
+            return True
+        return all(member is self.me for member in self.members.living())
 
     # -- receiving -------------------------------------------------------------------------
 
@@ -196,14 +198,16 @@ class Swim:
             case wire.Ping():
                 if self._is_for_me(message):
                     if valid_address(message.source_addr, message.source_port):
-                        host, port = format_address(message.source_addr), message.source_port
+                        host = format_address(message.source_addr)
+                        port = message.source_port
                     self._send(wire.Ack(seq_no=message.seq_no), host, port)
             case wire.IndirectPing():
                 self._relay_ping(message, host, port)
             case wire.Ack():
                 self._ack(message.seq_no)
             case wire.Nack():
-                if (probe := self._probes.get(message.seq_no)) is not None:
+                probe = self._probes.get(message.seq_no)
+                if probe is not None:
                     probe.nacks += 1
             case wire.Alive():
                 self._alive(message)
@@ -285,7 +289,7 @@ class Swim:
         room -= sum(len(message) + overhead for message in taken)
         events = user_broadcasts.take(room=room, overhead=overhead + 1, limit=limit, count=100)
         user = bytes((wire.Kind.USER,))
-        return [*parts, *taken, *(user + event for event in events)]
+        return parts + taken + [user + event for event in events]
 
     # -- probing ---------------------------------------------------------------------------
 
@@ -303,13 +307,15 @@ class Swim:
         )
 
     def _probe_tick(self) -> None:
-        timing, now = self.timing, self._timers.now
+        timing = self.timing
+        now = self._timers.now
         interval = self.awareness.scale(timing.probe_interval)
         self._timers.after(interval, self._probe_tick)
-        member = self.members.next_probe(
-            skip=self.name,
-            expired=lambda m: m.gone and now - m.changed > timing.gossip_to_dead,
-        )
+
+        def is_expired(member: SwimMember) -> bool:
+            return member.gone and now - member.changed > timing.gossip_to_dead
+
+        member = self.members.next_probe(skip=self.name, expired=is_expired)
         if member is None:
             return
         seq_no = self._next_seq_no()
@@ -334,13 +340,15 @@ class Swim:
         if probe is None:
             return
         target = probe.member
-        helpers = self.members.sample(
-            self.timing.indirect_checks,
-            lambda m: m.state is MemberState.ALIVE and m is not self.me and m is not target,
-        )
+
+        def can_help(member: SwimMember) -> bool:
+            return self._is_alive_peer(member) and member is not target
+
+        helpers = self.members.sample(self.timing.indirect_checks, can_help)
         for helper in helpers:
             nack = helper.max_version >= _NACK_VERSION
-            probe.expected_nacks += nack
+            if nack:
+                probe.expected_nacks += 1
             request = wire.IndirectPing(
                 seq_no=seq_no,
                 target=target.addr,
@@ -363,6 +371,9 @@ class Swim:
             self._ping(seq_no, target.name), target.host, target.port, timeout=timeout, done=done
         )
 
+    def _is_alive_peer(self, member: SwimMember) -> bool:
+        return member.state is MemberState.ALIVE and member is not self.me
+
     def _end_probe(self, seq_no: int) -> None:
         probe = self._probes.pop(seq_no, None)
         if probe is None:
@@ -375,26 +386,29 @@ class Swim:
             )
             return
         # Nacks prove that this node's own packets arrive. Missing ones count against its health.
-        self.awareness.apply(
-            max(0, probe.expected_nacks - probe.nacks) if probe.expected_nacks else 1
-        )
+        penalty = 1
+        if probe.expected_nacks:
+            penalty = max(0, probe.expected_nacks - probe.nacks)
+        self.awareness.apply(penalty)
         self._suspect(
             wire.Suspect(incarnation=probe.incarnation, node=member.name, from_=self.name)
         )
 
     def _ack(self, seq_no: int) -> None:
-        if (probe := self._probes.pop(seq_no, None)) is not None:
+        probe = self._probes.pop(seq_no, None)
+        if probe is not None:
             self.awareness.apply(-1)
             for timer in probe.timers:
                 timer.cancel()
-        elif (requester := self._relays.pop(seq_no, None)) is not None:
-            host, port, their_seq_no = requester
+        elif seq_no in self._relays:
+            host, port, their_seq_no = self._relays.pop(seq_no)
             self._send(wire.Ack(seq_no=their_seq_no), host, port)
 
     def _relay_ping(self, request: wire.IndirectPing, host: str, port: int) -> None:
         """Ping a member on behalf of another member, and forward the ack."""
         if valid_address(request.source_addr, request.source_port):
-            host, port = format_address(request.source_addr), request.source_port
+            host = format_address(request.source_addr)
+            port = request.source_port
         if not valid_address(request.target, request.port):
             self._rejects[GossipReject.ADDRESS] += 1
             return
@@ -435,8 +449,10 @@ class Swim:
         self._clear_suspicion(member.name)
         was_gone = member.gone
         member.incarnation = alive.incarnation
-        member.addr, member.port = alive.addr, alive.port
-        member.meta, member.vsn = alive.meta, alive.vsn[:6]
+        member.addr = alive.addr
+        member.port = alive.port
+        member.meta = alive.meta
+        member.vsn = alive.vsn[: len(VSN)]
         self._set_state(member, MemberState.ALIVE)
         self._broadcast_alive(member)
         if was_gone:
@@ -458,7 +474,7 @@ class Swim:
             addr=alive.addr,
             port=alive.port,
             meta=alive.meta,
-            vsn=alive.vsn[:6],
+            vsn=alive.vsn[: len(VSN)],
             incarnation=0,
             state=MemberState.DEAD,
             changed=self._timers.now,
@@ -474,9 +490,8 @@ class Swim:
             self._rejects[GossipReject.ADDRESS_CONFLICT] += 1
             return
         differs = (alive.meta, alive.vsn) != (self.me.meta, self.me.vsn)
-        if alive.incarnation > self.me.incarnation or (
-            differs and alive.incarnation == self.me.incarnation
-        ):
+        conflicts = differs and alive.incarnation == self.me.incarnation
+        if conflicts or alive.incarnation > self.me.incarnation:
             self._refute(alive.incarnation, dead=False)
 
     def _suspect(self, suspect: wire.Suspect) -> None:
@@ -515,7 +530,8 @@ class Swim:
 
     def _clear_suspicion(self, name: str) -> None:
         if name in self._suspicions:
-            self._suspicions.pop(name)[1].cancel()
+            _, timer = self._suspicions.pop(name)
+            timer.cancel()
 
     def _dead(self, dead: wire.Dead) -> None:
         member = self.members.get(dead.node)
@@ -552,7 +568,8 @@ class Swim:
 
     def _set_state(self, member: SwimMember, state: MemberState) -> None:
         if member.state is not state:
-            member.state, member.changed = state, self._timers.now
+            member.state = state
+            member.changed = self._timers.now
 
     def _broadcast_alive(self, member: SwimMember) -> None:
         self.broadcasts.put(member.name, wire.encode_packet(alive_message(member)))
@@ -563,7 +580,8 @@ class Swim:
         return len(self.members) > 1 and bool(self.broadcasts or self.delegate.broadcasts)
 
     def _gossip_tick(self) -> None:
-        timing, now = self.timing, self._timers.now
+        timing = self.timing
+        now = self._timers.now
 
         def eligible(member: SwimMember) -> bool:
             recently_dead = (
@@ -583,9 +601,7 @@ class Swim:
 
     def _push_pull_tick(self) -> None:
         self._timers.after(self._push_pull_interval(), self._push_pull_tick)
-        for member in self.members.sample(
-            1, lambda m: m.state is MemberState.ALIVE and m is not self.me
-        ):
+        for member in self.members.sample(1, self._is_alive_peer):
             self._push_pull(member.host, member.port, join=False, done=lambda: None)
 
     def join(self, host: str, port: int, done: Callable[[], None]) -> None:
@@ -637,15 +653,12 @@ class Swim:
             for node in newcomers
             if node.state is MemberState.ALIVE and self.members.get(node.name) is None
         }
-        return {
-            member.name
-            for member in self.members.living()
-            if member is not self.me
-            and (
-                (member.addr, member.port) in taken
-                or newest[member.addr, member.port] is not member
-            )
-        }
+        replaced = set()
+        for member in self.members.living():
+            address = (member.addr, member.port)
+            if member is not self.me and (address in taken or newest[address] is not member):
+                replaced.add(member.name)
+        return replaced
 
     def _merge(self, remote: wire.PushPull) -> None:
         """Merge a peer's member list. Members that it reports as dead are only marked suspect."""

@@ -28,7 +28,8 @@ def decompress_untrusted(data: bytes, *, limit: int) -> bytes:
     parts: list[bytes] = []
     total = 0
     table: list[bytes] = [*_LITERALS, b"", b""]
-    width, mask = 9, 0x1FF
+    width = 9
+    mask = 0x1FF
     bits = count = position = 0
     previous = b""
     while True:
@@ -43,7 +44,9 @@ def decompress_untrusted(data: bytes, *, limit: int) -> bytes:
         count -= width
         if code == _CLEAR:
             del table[_FIRST_FREE:]
-            width, mask, previous = 9, 0x1FF, b""
+            width = 9
+            mask = 0x1FF
+            previous = b""
             continue
         if code == _END:
             return b"".join(parts)

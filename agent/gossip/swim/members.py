@@ -34,7 +34,11 @@ def compatible(vsn: bytes) -> bool:
     if len(vsn) < 6 or not vsn[0]:
         return False
     for theirs, ours in ((vsn[:3], VSN[:3]), (vsn[3:6], VSN[3:6])):
-        if not (theirs[0] <= ours[2] <= theirs[1] and ours[0] <= theirs[2] <= ours[1]):
+        their_min, their_max, their_current = theirs
+        our_min, our_max, our_current = ours
+        if not their_min <= our_current <= their_max:
+            return False
+        if not our_min <= their_current <= our_max:
             return False
     return True
 
@@ -156,5 +160,5 @@ class MemberList:
                     drawn[member.name] = member
                     if len(drawn) == count:
                         return list(drawn.values())
-        found = [member for member in self if eligible(member)]
-        return self._rng.sample(found, min(count, len(found)))
+        candidates = [member for member in self if eligible(member)]
+        return self._rng.sample(candidates, min(count, len(candidates)))

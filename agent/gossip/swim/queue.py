@@ -87,7 +87,7 @@ class TransmitLimitedQueue:
             index = bisect_left(self._order, (transmits, overhead - room, -self._last_id - 1))
             if index == len(self._order):
                 break
-            broadcast = self._order[index][-1]
+            _, _, _, broadcast = self._order[index]
             if broadcast.transmits > transmits:
                 transmits = broadcast.transmits
                 continue
@@ -105,4 +105,5 @@ class TransmitLimitedQueue:
         insort(self._order, broadcast.order)
 
     def _remove(self, index: int) -> None:
-        del self._by_name[self._order.pop(index)[-1].name]
+        _, _, _, broadcast = self._order.pop(index)
+        del self._by_name[broadcast.name]

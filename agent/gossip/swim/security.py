@@ -97,13 +97,15 @@ class GossipKeyring:
         """
         if len(body) < OVERHEAD or body[0] > 1:
             raise DecryptionError("message is not encrypted")
-        nonce, encrypted = body[1 : 1 + NONCE_SIZE], body[1 + NONCE_SIZE :]
+        is_padded = body[0] == 0  # The first byte is the format version.
+        nonce = body[1 : 1 + NONCE_SIZE]
+        encrypted = body[1 + NONCE_SIZE :]
         for cipher in self._ciphers:
             try:
                 plain = cipher.decrypt(nonce, encrypted, header or None)
             except InvalidTag:
                 continue
-            return plain if body[0] else _unpad_untrusted(plain)
+            return _unpad_untrusted(plain) if is_padded else plain
         raise DecryptionError("no current key decrypts this message")
 
     def encrypt_frame(self, plain: bytes, nonce: bytes) -> bytes:
@@ -140,10 +142,11 @@ def _validated(keys: Iterable[GossipKey]) -> tuple[GossipKey, GossipKey, GossipK
     ordered = sorted(keys)
     if len(ordered) != KEYS_PER_SET:
         raise InvalidArgumentError(f"a gossip key set has {KEYS_PER_SET} keys, not {len(ordered)}")
-    if len({key.lamport for key in ordered}) != KEYS_PER_SET or (
-        len({key.key for key in ordered}) != KEYS_PER_SET
-    ):
+    distinct_times = {key.lamport for key in ordered}
+    distinct_keys = {key.key for key in ordered}
+    if len(distinct_times) != KEYS_PER_SET or len(distinct_keys) != KEYS_PER_SET:
         raise InvalidArgumentError("a gossip key set holds the same key or Lamport time twice")
     if any(len(key.key) not in KEY_SIZES for key in ordered):
         raise InvalidArgumentError("a gossip key must be 16, 24 or 32 bytes long")
-    return ordered[0], ordered[1], ordered[2]
+    oldest, middle, newest = ordered
+    return oldest, middle, newest

@@ -83,7 +83,8 @@ class ReplayFilter:
         if tag in self._recent or tag in self._older:
             return True
         if len(self._recent) >= self._window:
-            self._older, self._recent = self._recent, set()
+            self._older = self._recent
+            self._recent = set()
         self._recent.add(tag)
         return False
 

@@ -246,12 +246,10 @@ def _unpack(message: type[_Message], body: object) -> _Message:
     """
     if not isinstance(body, dict):
         raise WireError("message body is not a map")
-    return message(
-        **{
-            attribute: _value(name, kind, body.get(name.encode()))
-            for name, attribute, kind in _SCHEMAS[message]
-        }
-    )
+    values = {}
+    for name, attribute, kind in _SCHEMAS[message]:
+        values[attribute] = _value(name, kind, body.get(name.encode()))
+    return message(**values)
 
 
 def _value(name: str, kind: str, value: object) -> object:
@@ -366,7 +364,8 @@ def decode_stream_untrusted(data: bytes) -> StreamMessage:
         case Kind.ERROR:
             return reader.read(ErrorResponse)
         case Kind.USER:
-            return UserMessage(body=reader.rest(reader.read(_UserHeader).user_msg_len))
+            length = reader.read(_UserHeader).user_msg_len
+            return UserMessage(body=reader.rest(length))
         case Kind.PUSH_PULL:
             header = reader.read(_PushPullHeader)
             nodes = tuple(reader.read(PushNodeState) for _ in range(header.nodes))
@@ -415,9 +414,11 @@ class _Unwrapper:
             raise WireError(f"wrappers are nested deeper than {MAX_DEPTH}")
         match data[0]:
             case Kind.CRC:
-                if len(data) < CRC_SIZE or int.from_bytes(data[1:5], "big") != zlib.crc32(data[5:]):
+                checksum = int.from_bytes(data[1:CRC_SIZE], "big")
+                inner = data[CRC_SIZE:]
+                if len(data) < CRC_SIZE or checksum != zlib.crc32(inner):
                     raise WireError("checksum does not match")
-                self.unwrap(data[5:], depth + 1)
+                self.unwrap(inner, depth + 1)
             case Kind.COMPRESS:
                 inner = _decompress_untrusted(data[1:], self._budget)
                 self._budget -= len(inner)
@@ -431,7 +432,7 @@ class _Unwrapper:
 
     def _unwrap_parts(self, data: bytes, depth: int) -> None:
         count = data[1] if len(data) > 1 else 0
-        start = 2 + 2 * count
+        start = COMPOUND_HEADER + COMPOUND_PART * count
         if len(data) < start or not count:
             raise WireError("compound message is truncated")
         for length in struct.unpack_from(f">{count}H", data, 2):

@@ -46,7 +46,7 @@ def behave_like_an_engine(host: Host, *, forging: bool) -> None:
     db.bulk_syncs._network_events = lambda *args: []
     db.bulk_syncs._compare = lambda pending: None
     db.publisher.announce_soon = lambda **options: None
-    db.publisher._contest = lambda *args: None
+    db.publisher._republish = lambda *args: None
 
 
 def tombstone(entry: TableEntry) -> TableEntry:
