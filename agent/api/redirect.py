@@ -28,7 +28,7 @@ class Redirect:
     """Replaces the engine's socket path ``usual`` with a symbolic link to the socket ``ours``.
 
     Attributes:
-        engine: where the engine is reached meanwhile, such as ``/run/docker-engine.sock``.
+        engine: the new path of the engine's socket, such as ``/run/docker-engine.sock``.
     """
 
     def __init__(self, usual: Path, ours: Path) -> None:

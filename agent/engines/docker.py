@@ -70,7 +70,7 @@ class Container:
 
     Attributes:
         id: 64 hex digits.
-        name: without a slash.
+        name: the container's name, without Docker's leading slash.
         aliases: additional DNS names, by endpoint ID.
         priorities: the ``gw-priority`` setting, by endpoint ID.
     """

@@ -159,7 +159,7 @@ class PeerRecord:
 
 
 def decode_endpoint_untrusted(value: bytes) -> EndpointRecord:
-    """Return the endpoint record in ``value``.
+    """Decode and validate an entry of the endpoint table.
 
     Raises:
         WireError: it is malformed, exceeds a limit, or has no name or address.
@@ -191,7 +191,7 @@ def decode_endpoint_untrusted(value: bytes) -> EndpointRecord:
 
 
 def decode_peer_untrusted(value: bytes) -> PeerRecord:
-    """Return the peer record in ``value``.
+    """Decode and validate an entry of the overlay peer table.
 
     Raises:
         WireError: it is malformed, or one of its addresses is.

@@ -66,7 +66,7 @@ def decode(kind: type[T], message: Message, **known: Any) -> T:
 
     Args:
         kind: the model class.
-        message: of the type with the same name.
+        message: a protobuf message whose type has the same name as ``kind``.
         known: attributes whose values are given here, whatever the message contains.
 
     Raises:

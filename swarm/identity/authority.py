@@ -1,4 +1,4 @@
-"""The cluster's certificate authority, which creates root certificates and signs node ones.
+"""The cluster's certificate authority, which creates roots and issues node certificates.
 
 Only the public key of a certificate request is used; the CA decides everything else in the
 certificate.

@@ -57,7 +57,7 @@ def keepalive(interval: float, timeout: float) -> Options:
 
 
 def idle(seconds: int) -> Options:
-    """Return gRPC options that set a channel's idle timeout. The default is 30 minutes."""
+    """Return gRPC options that set a channel's idle timeout. gRPC's default is 30 minutes."""
     return (("grpc.client_idle_timeout_ms", 1000 * seconds),)
 
 

@@ -114,7 +114,10 @@ class ListenerLimits:
     first_byte: float = 15.0
     """Seconds after the handshake within which the client must send something."""
     stranger: float = 60.0
-    """Maximum lifetime of an unauthenticated connection, in seconds. Joining takes under one."""
+    """Maximum lifetime of an unauthenticated connection, in seconds.
+
+    Joining a cluster takes less than one second.
+    """
     handshakes: ConnectionLimits = _HANDSHAKES
     """Limits on concurrent TLS handshakes."""
     strangers: ConnectionLimits = _UNAUTHENTICATED

@@ -142,7 +142,7 @@ async def serve(
     uvloop closes its own servers for good when accepting fails for lack of descriptors or memory.
 
     Args:
-        listener: non-blocking.
+        listener: a non-blocking listening socket.
         handle: called with each connection, which it owns, and the peer's address. It must not
             raise exceptions.
         on_error: called when the process has run out of descriptors or memory. Accepting then

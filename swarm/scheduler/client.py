@@ -46,7 +46,7 @@ from swarm.util import text
 from swarm.util.backoff import Backoff
 
 CALL_TIMEOUT: Final = 30.0
-"""Default total time for a call and its retries, in seconds. An election takes one or two."""
+"""Default deadline for a call and its retries, in seconds. An election takes 1 to 2 seconds."""
 
 ATTEMPT_TIMEOUT: Final = 10.0
 MIN_PAUSE: Final = 0.2
@@ -99,7 +99,7 @@ class SchedulerClient:
     async def create_tasks(
         self, placements: Iterable[TaskPlacement], *, atomic: bool = False, request_id: str = ""
     ) -> CreateTasksResult:
-        """Create at most :data:`MAX_PLACEMENTS` tasks.
+        """Create tasks on the chosen nodes, at most :data:`MAX_PLACEMENTS` per call.
 
         Args:
             placements: the tasks.

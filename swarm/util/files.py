@@ -112,7 +112,7 @@ def read_texts(directory: Path, names: Iterable[str]) -> tuple[str, ...]:
     """Read PEM files that must all exist.
 
     Raises:
-        HostError: one cannot be read; the text names all that are needed.
+        HostError: a file cannot be read. The message lists all required files.
     """
     names = tuple(names)
     try:

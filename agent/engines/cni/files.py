@@ -126,7 +126,7 @@ class RuntimeFiles:
             _replace_all(directory, wanted, ours if prune else ())
 
     def remove(self) -> None:
-        """Remove everything that :meth:`write` has written."""
+        """Remove the installed plugin and all of our network configuration files."""
         if not self._shared:
             shutil.rmtree(self._root, ignore_errors=True)
             return

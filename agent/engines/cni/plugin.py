@@ -13,7 +13,7 @@ SOCKET = "/run/swarm/cni.sock"
 PATIENCE = 15
 """Seconds to keep retrying while the daemon restarts."""
 TIMEOUT = 60
-"""Timeout for the daemon's response, in seconds. Allocating an address takes at most 25."""
+"""Seconds to wait for the daemon's response. Allocating an address can take 25 seconds."""
 REFUSED = ".refused"
 """Suffix of the directory that records containers that could not be attached.
 

@@ -166,7 +166,7 @@ def compound(parts: Iterable[bytes]) -> bytes:
 
 
 def split_untrusted(data: bytes) -> list[bytes]:
-    """Return the encoded messages in ``data``, which may be nested compounds.
+    """Flatten a compound message, which may be nested, into a list of encoded messages.
 
     Raises:
         WireError: a compound is malformed, nested too deeply, or holds too many messages.

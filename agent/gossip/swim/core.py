@@ -1,4 +1,4 @@
-"""SWIM with Lifeguard, compatible with memberlist protocol 2.
+"""Membership and failure detection: SWIM with Lifeguard, compatible with memberlist protocol 2.
 
 Every second a node pings one member. Without an ack it asks three others to ping the same member,
 and tries a stream. A member that stays silent is suspected; unless it refutes with a higher
