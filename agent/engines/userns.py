@@ -42,7 +42,7 @@ def id_maps(info: Mapping[str, Any], root: Path) -> tuple[IdMap, IdMap]:
     # The remapped root's IDs appear only in the name of Docker's data directory.
     match = re.search(r"/(\d+)\.(\d+)$", info.get("DockerRootDir", ""))
     if match is None:
-        raise HostError("Docker runs with userns-remap, but does not say which ids it uses")
+        raise HostError("Docker runs with userns-remap, but does not report which ids it uses")
     uid, gid = match.groups()
     return _read(root / "etc/subuid", int(uid)), _read(root / "etc/subgid", int(gid))
 

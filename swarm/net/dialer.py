@@ -77,7 +77,7 @@ CHANNEL_OPTIONS: Final[dict[str, int | str]] = dict(
     )
 )
 
-_NO_ROOT: Final = "no root CA is known yet to verify a manager with"
+_NO_ROOT: Final = "cannot verify a manager: no root CA is known yet"
 _DIAL_ERRORS: Final = (OSError, ValueError, CertificateError)  # ValueError: IDNA rejects the name
 
 log = structlog.get_logger(__name__)
@@ -278,7 +278,7 @@ class TlsDialer:
             return
         idle = [route for route in self._routes.values() if not route.connections]
         if not idle:
-            raise ExhaustedError(f"already has {MAX_ROUTES} channels to managers")
+            raise ExhaustedError(f"this process already has {MAX_ROUTES} channels to managers")
         self._close(idle[0])
 
     def _start(self, group: asyncio.TaskGroup, route: _Route) -> None:

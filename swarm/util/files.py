@@ -226,7 +226,7 @@ def private_directory(path: Path, *, mode: int = 0o700) -> Path:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         status = path.stat(follow_symlinks=False)
         if status.st_uid != os.geteuid():
-            raise HostError(f"{path} belongs to user {status.st_uid}, not to the user running this")
+            raise HostError(f"{path} belongs to user {status.st_uid}, not to the current user")
         if status.st_mode & 0o777 != mode:
             path.chmod(mode)
     except OSError as error:

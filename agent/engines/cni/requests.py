@@ -272,7 +272,9 @@ def _attach_request(
     for address in filter(None, addresses):
         ip = ipaddress.ip_address(address.partition("/")[0])
         if wanted[ip.version] not in {"", str(ip)}:
-            raise InvalidArgumentError(f"a container has one IPv{ip.version} address on a network")
+            raise InvalidArgumentError(
+                f"a container can have only one IPv{ip.version} address on a network"
+            )
         wanted[ip.version] = str(ip)
     own_id = container_id(container)
     if not name:
