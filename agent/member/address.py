@@ -15,19 +15,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from agent.dataplane.names import MESH_DEVICE, OUTBOUND_PREFIX
 from agent.linux.rtnetlink import RouteSocket
 from swarm.contract import MANAGER_PORT
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
+from swarm.linux.interface_names import is_guest_interface
 from swarm.net.sockets import join_address
 from swarm.util.ip import IPAddress
 
 MAX_TEXT: Final = 280
 
-_CONTAINER_INTERFACE: Final = re.compile(
-    rf"(docker|br-|veth|virbr|cni|podman|{MESH_DEVICE}$|{OUTBOUND_PREFIX}[0-9a-f]{{12}}$)"
-)
-"""Names of interfaces that lead to containers or virtual machines, not to other hosts."""
+_GUEST_PREFIXES: Final = ("docker", "br-", "veth", "virbr", "cni", "podman")
+"""Prefixes of interface names that suggest containers or VMs, but that an uplink may also have."""
 
 _IPV6_ADDRESSES: Final = Path("/proc/thread-self/net/if_inet6")
 _TRANSIENT: Final = 0x01 | 0x20  # linux/if_addr.h: IFA_F_TEMPORARY, IFA_F_DEPRECATED
@@ -51,7 +49,7 @@ class HostAddress:
             ip.is_loopback
             or ip.is_link_local
             or ip.is_multicast
-            or _CONTAINER_INTERFACE.match(self.interface)
+            or is_guest_interface(self.interface)
         )
 
 
@@ -209,6 +207,7 @@ def local_address(
     for ip in likely:
         if ip is not None and interface_of(ip, found):
             return ip
+    found = likely_uplinks(found)
     if not found:
         raise InvalidArgumentError(
             f"{missing}, which has no IPv{public.version} address that NAT could translate it to"
@@ -241,7 +240,7 @@ def _find(text: str, what: str, host: Sequence[HostAddress]) -> tuple[IPAddress,
 
 def _only(host: Sequence[HostAddress]) -> IPAddress:
     """Return this host's only address that can be advertised."""
-    found = preferred([entry for entry in host if entry.reachable])
+    found = preferred(likely_uplinks(host))
     if not found:
         raise PreconditionError(
             "could not find the system's IP address - specify one with --advertise-addr"
@@ -260,6 +259,16 @@ def _only(host: Sequence[HostAddress]) -> IPAddress:
         "could not choose an IP address to advertise since this system has multiple addresses "
         f"{where} - specify one with --advertise-addr"
     )
+
+
+def likely_uplinks(host: Sequence[HostAddress]) -> list[HostAddress]:
+    """Return the addresses that may be advertised by default.
+
+    An interface with an ambiguous name, such as ``br-lan``, counts only if there is no other.
+    """
+    reachable = [entry for entry in host if entry.reachable]
+    clear = [entry for entry in reachable if not entry.interface.startswith(_GUEST_PREFIXES)]
+    return clear or reachable
 
 
 def preferred(found: Sequence[HostAddress]) -> Sequence[HostAddress]:

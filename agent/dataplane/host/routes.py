@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-import re
-from typing import Final
-
 from agent.dataplane.host.outbound import OutboundAccess
 from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.model import OverlayNetwork
 from swarm.errors import ConflictError
+from swarm.linux.interface_names import ENGINE_BRIDGE
 from swarm.util.ip import IPNetwork
-
-ENGINE_BRIDGE: Final = re.compile(r"br-[0-9a-f]{12}|docker_gwbridge|(docker|(cni-)?podman|cni)\d+")
-"""Engines create these all the time, from pools of their own, so managers are not notified."""
 
 
 class HostRoutes:
@@ -25,6 +20,7 @@ class HostRoutes:
     def read(self) -> bool:
         """Read the routes; return whether the managers should be notified of a new one."""
         routes = self._outbound.host_routes = self._kernel.routes()
+        # Engines often create bridges from their own pools, so the managers are not notified.
         own = (route for route in routes if not ENGINE_BRIDGE.fullmatch(route.interface))
         new = {route.target for route in own if route.target.version == 4} - self._known
         self._known |= new

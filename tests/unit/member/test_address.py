@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+from ipaddress import ip_address
 
 import pytest
 
@@ -118,3 +119,18 @@ def test_loopback_address_of_this_host() -> None:
     loopback = [entry for entry in host_addresses() if str(entry.ip) == "127.0.0.1"]
     assert [entry.reachable for entry in loopback] == [False]
     assert str(source_address("127.0.0.1", 2377)) == "127.0.0.1"
+
+
+@pytest.mark.parametrize("name", ["br-lan", "br-ex", "docker-lan", "cnic0", "veth0"])
+def test_uplink_whose_name_resembles_a_container_interface(name):
+    host = [
+        HostAddress(interface=name, ip=ip_address("192.0.2.1")),
+        HostAddress(interface="br-0123456789ab", ip=ip_address("172.18.0.1")),
+    ]
+    assert resolve(host=host).advertise == "192.0.2.1"
+    assert resolve(host=host, advertise="203.0.113.1").advertise_nat == "192.0.2.1"
+    host.append(HostAddress(interface="eth0", ip=ip_address("198.51.100.1")))
+    assert resolve(host=host).advertise == "198.51.100.1"
+    assert (
+        resolve(host=host, advertise="203.0.113.1", route=host[0].ip).advertise_nat == "192.0.2.1"
+    )
