@@ -1,7 +1,7 @@
-"""Finds firewall rules that suit only the routing mesh of release 0.3.0 and earlier.
+"""Finds firewall rules that match a published port by its task's address or target port.
 
-Those forwarded a client's packets with the task's address and target port. Now the host's firewall
-sees the mesh's address and the published port, and one packet cannot have both.
+Compatibility with 0.3 and earlier: their routing mesh forwarded a client's packets with the task's
+address and target port. The host's firewall now sees the mesh's address and the published port.
 """
 
 from __future__ import annotations
@@ -21,20 +21,19 @@ from swarm.util.ip import IPAddress
 
 
 def find(tasks: Iterable[Endpoint]) -> list[Problem]:
-    """Return a warning, as ``problem: remedy``, for each such rule and port. This blocks."""
+    """Return a problem for each outdated rule and each port that it affects. This call blocks."""
     ports: dict[int, dict[PortConfig, IPAddress]] = {}
     for task in tasks:
-        restricted = (port for group in task.record.restricted_ports for port in group.ports)
-        for port in (*task.record.ingress_ports, *restricted):
+        published = list(task.record.ingress_ports)
+        for group in task.record.restricted_ports:
+            published += group.ports
+        for port in published:
             ports.setdefault(task.ip.version, {})[port] = task.ip
+    warnings: list[Problem] = []
     try:
-        warnings = [
-            warning
-            for version, targets in ports.items()
-            for table in read_filters(version)
-            if table.hook == "forward"
-            for warning in _warnings(table, targets)
-        ]
+        for version, targets in ports.items():
+            for table in read_filters(version, hooks=("forward",)):
+                warnings += _warnings(table, targets)
     except HostError as error:
         return [
             Problem(
@@ -46,26 +45,27 @@ def find(tasks: Iterable[Endpoint]) -> list[Problem]:
 
 def _warnings(table: Filter, targets: Mapping[PortConfig, IPAddress]) -> Iterator[Problem]:
     # A firewall can have thousands of bans, so it is walked only for ports that a rule names.
-    rules = (rule for chain in table.chains.values() for rule in chain)
-    named = {part for rule in rules for part in rule.conditions if part.field in {"daddr", "dport"}}
+    named: set[Condition] = set()
+    for rules in table.chains.values():
+        for rule in rules:
+            named.update(part for part in rule.conditions if part.field in {"daddr", "dport"})
     for port, task in targets.items():
         protocol, mesh = port.protocol.name.lower(), MESH_ADDRESSES[task.version]
         packet = {"oifname": MESH_DEVICE, "l4proto": protocol, "state": "new", "status": "dnat"}
         former = packet | {"daddr": str(task), "dport": str(port.target_port)}
         current = packet | {"daddr": str(mesh), "dport": str(port.published_port)}
-        if any(_names(part, former, current) for part in named):
+        if any(_lists_only(part, former, current) for part in named):
             yield from _describe(table, former, current)
 
 
 def _describe(table: Filter, former: Packet, current: Packet) -> Iterator[Problem]:
     port, protocol, mesh = current["dport"], current["l4proto"], current["daddr"]
-    place = f"table {table.table}" if table.program == "nft" else table.program
     for rule, effect in _outdated(table, former, current):
-        fields = {part.field for part in rule.conditions if _names(part, former, current)}
+        fields = {part.field for part in rule.conditions if _lists_only(part, former, current)}
         changes = [f"port {port}"] if "dport" in fields else []
         changes += [f"the address {mesh}"] if "daddr" in fields else []
         yield Problem(
-            text=f"the rule '{rule.text}' in chain {rule.chain} of {place} names the target of"
+            text=f"{table.describe(rule)} names the target of"
             f" published port {port}/{protocol}, which firewalls do not see since"
             f" release 0.4.0, so that port may be {effect}",
             remedy=f"if the rule is meant for it, use {' and '.join(changes)}",
@@ -73,32 +73,33 @@ def _describe(table: Filter, former: Packet, current: Packet) -> Iterator[Proble
 
 
 def _outdated(table: Filter, former: Packet, current: Packet) -> Iterator[tuple[Rule, str]]:
-    """Yield the rules that single out the former packet, and what may become of the port."""
+    """Yield the rules that single out the former packet, each with "open" or "closed" as its risk."""
     before, now = table.walk(former), table.walk(current)
     may_drop = any(rule.target == DROP for rule in now)
     for rule in before | now:
-        if not any(_names(part, former, current) for part in rule.conditions):
+        if not any(_lists_only(part, former, current) for part in rule.conditions):
             continue
         is_lost = rule in before
         if is_lost and any(_replaces(other, rule, former, current) for other in now):
             continue
-        if is_lost != (rule.target in {ACCEPT, RETURN}):
+        admits = rule.target in {ACCEPT, RETURN}
+        if (is_lost and not admits) or (admits and not is_lost):
             yield rule, "open"
         elif may_drop:
             yield rule, "closed"
 
 
-def _names(condition: Condition, former: Packet, current: Packet) -> bool:
-    """Tell whether a condition lists a value of only the first packet, negated or not."""
+def _lists_only(condition: Condition, former: Packet, current: Packet) -> bool:
+    """Return whether a condition, ignoring negation, matches ``former`` but not ``current``."""
     listed = replace(condition, negated=False)
     return bool(listed.holds(former)) and not listed.holds(current)
 
 
 def _replaces(other: Rule, rule: Rule, former: Packet, current: Packet) -> bool:
-    """Tell whether another rule decides about the same clients by what the firewall sees now."""
+    """Return whether ``other`` covers the clients of ``rule`` by the current address or port."""
     if other.unknowns(current) - rule.unknowns(former):
         return False
-    fields = {part.field for part in other.conditions if _names(part, current, former)}
+    fields = {part.field for part in other.conditions if _lists_only(part, current, former)}
     return bool(fields) and (
         other.target == rule.target or ("dport" in fields and other.target == DROP)
     )

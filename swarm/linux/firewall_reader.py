@@ -1,188 +1,149 @@
-"""Reads the filter rules of nftables and of both backends of iptables.
-
-Source: iptables-extensions(8), libnftables-json(5).
-"""
+"""Reads other programs' filter rules from nftables and from both backends of iptables."""
 
 from __future__ import annotations
 
-import os
 import re
-import shutil
-import subprocess
-from collections import Counter
-from collections.abc import Iterator, Mapping
-from dataclasses import replace
-from pathlib import Path
+from collections.abc import Collection, Iterator
+from contextlib import suppress
 from typing import Any, Final
 
 from swarm.errors import HostError
-from swarm.linux.firewall import ACCEPT, DROP, RETURN, Condition, Filter, Rule
+from swarm.linux import firewall_iptables, firewall_nftables
+from swarm.linux.firewall import ACCEPT, DROP, UNKNOWN, Condition, Filter, Rule
+from swarm.linux.firewall_iptables import IptablesListing
+from swarm.linux.iptables import FAMILIES, HOOKS, legacy_state, run_iptables
 from swarm.linux.nftables import Nftables
 
-_IPTABLES_CHAINS: Final = ("INPUT", "FORWARD")
-_VERDICTS: Final = {"ACCEPT": ACCEPT, "DROP": DROP, "REJECT": DROP, "RETURN": RETURN}
-_FIELDS: Final = {
-    "-i": "iifname",
-    "-o": "oifname",
-    "-s": "saddr",
-    "-d": "daddr",
-    "-p": "l4proto",
-    "--dport": "dport",
-    "--dports": "dport",
-    "--state": "state",
-    "--ctstate": "state",
-    "iif": "iifname",
-    "oif": "oifname",
-    "protocol": "l4proto",
-    "nexthdr": "l4proto",
-}
-_OPTION: Final = re.compile(r'(! )?(-\S+)((?: (?:"(?:\\.|[^"\\])*"|[^-!"\s]\S*))*)')
-_TIMEOUT: Final = 20.0
+_IPTABLES_PRIORITIES: Final = {"raw": -300, "mangle": -150, "filter": 0, "security": 50}
+_DORMANT: Final = re.compile(r"^\tflags .*\bdormant\b", re.MULTILINE)
 
 
-def read_filters(version: int = 4) -> list[Filter]:
-    """Return an IP version's input and forward filters, except for the agent's own.
+def read_filters(version: int = 4, hooks: Collection[str] = ("ingress", *HOOKS)) -> list[Filter]:
+    """Return the filters of an IP version at the given hooks, except for the agent's own.
+
+    A chain whose rules cannot be read is returned as a filter with the policy UNKNOWN.
 
     Raises:
-        HostError: they cannot be read.
+        HostError: the chains cannot be listed.
     """
-    family = "ip" if version == 4 else "ip6"
-    filters = list(_read_iptables(family, "nft"))
-    known = {(found.table, found.policy.chain) for found in filters}
-    legacy_tables = Path(f"/proc/thread-self/net/{family}_tables_names")
-    if legacy_tables.exists() and "filter" in legacy_tables.read_text().split():
-        filters += _read_iptables(family, "legacy")  # this would create a missing table
+    filters = []
     with Nftables() as nft:
-        for chain in (item["chain"] for item in nft.query("list chains") if "chain" in item):
-            table = f"{chain['family']} {chain['table']}"
-            if (
-                chain["family"] in {family, "inet"}
-                and chain.get("type") == "filter"
-                and chain["hook"] in {"input", "forward"}
-                and not chain["table"].startswith("overswarm")
-                and (table, chain["name"]) not in known
-            ):
-                filters.append(_read_nftables(nft, table, chain))
+        for table, bases in _base_chains(nft, version, hooks).items():
+            try:
+                filters += list(_read_table(nft, version, table, bases))
+            except HostError as error:
+                for base in bases:
+                    filters.append(_unreadable("nft", table, base["hook"], base["name"], error))
+    for name in _IPTABLES_PRIORITIES:
+        filters += _read_legacy_table(version, name, hooks)
     return filters
 
 
-def _read_iptables(family: str, backend: str) -> Iterator[Filter]:
-    program = f"{family}tables-{backend}"
-    path = shutil.which(program, path=f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin")
-    if path is None:
+def read_iptables_chain(program: str, chain: str) -> list[Rule]:
+    """Return the rules of one chain in iptables' filter table. Raises HostError on failure."""
+    listing = firewall_iptables.parse_listing(run_iptables(program, "-S", chain))
+    return listing.chains.get(chain, [])
+
+
+def _base_chains(nft: Nftables, version: int, hooks: Collection[str]) -> dict[str, list[Any]]:
+    """Return the JSON objects of other programs' base chains, by table."""
+    tables: dict[str, list[Any]] = {}
+    for item in nft.query("list chains"):
+        chain = item.get("chain", {})
+        if (
+            chain.get("hook") in hooks
+            and chain["family"] in {FAMILIES[version], "inet", "netdev"}
+            and chain["type"] != "nat"
+            and not chain["table"].startswith("overswarm")
+        ):
+            tables.setdefault(f"{chain['family']} {chain['table']}", []).append(chain)
+    return tables
+
+
+def _read_table(nft: Nftables, version: int, table: str, bases: list[Any]) -> Iterator[Filter]:
+    """Read a table with iptables-nft if possible, because nft cannot decode its extensions."""
+    family, name = table.split(" ", 1)
+    program = f"{family}tables-nft"
+    listing = IptablesListing()
+    if family == FAMILIES[version] and name in _IPTABLES_PRIORITIES:
+        with suppress(HostError):  # The program is missing, or nft has written the table.
+            listing = firewall_iptables.parse_table(run_iptables(program, "-t", name, "-S"))
+    native = []
+    for base in bases:
+        if base["name"] in listing.policies:
+            policy = listing.policies[base["name"]]
+            yield Filter(
+                program=program,
+                table=table,
+                hook=base["hook"],
+                policy=policy,
+                chains=listing.chains,
+                priority=base["prio"],
+            )
+        else:
+            native.append(base)
+    if native:
+        yield from _read_native_table(nft, version, table, native)
+
+
+def _read_native_table(
+    nft: Nftables, version: int, table: str, bases: list[Any]
+) -> Iterator[Filter]:
+    text = nft.text(f"list table {table}")
+    if _DORMANT.search(text):
         return
-    try:
-        result = subprocess.run(
-            [path, "-w", "-S"], capture_output=True, errors="replace", check=False, timeout=_TIMEOUT
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
-        raise HostError(f"{program} cannot be run: {error}") from error
-    if result.returncode and backend != "nft":  # nft reads what that one cannot
-        raise HostError(f"{program} failed: {result.stderr.strip()}")
-    chains: dict[str, list[Rule]] = {}
-    policies, counts = [], Counter[str]()
-    for line in result.stdout.splitlines():
-        match line.split(" ", 2):
-            case ["-P", chain, target] if chain in _IPTABLES_CHAINS:
-                policies.append(Rule(chain=chain, target=target, text=line))
-            case ["-N", chain]:
-                chains[chain] = []
-            case ["-A", chain, *options]:
-                counts[chain] += 1
-                rule = Rule(chain=chain, target="", text="".join(options), position=counts[chain])
-                chains.setdefault(chain, []).extend(_parse_options(rule, chains))
-    for policy in policies:
-        hook = policy.chain.lower()
+    chains = firewall_nftables.parse_table(nft.query(f"list table {table}"), text, version)
+    for base in bases:
+        name = base["name"]
+        if base["hook"] == "ingress":
+            chains.setdefault(name, []).insert(0, _accept_other_devices(name, text))
+        target = ACCEPT if base["policy"] == "accept" else DROP
+        policy = Rule(chain=name, target=target, text=f"policy {base['policy']}")
         yield Filter(
-            program=program, table=f"{family} filter", hook=hook, policy=policy, chains=chains
+            program="nft",
+            table=table,
+            hook=base["hook"],
+            policy=policy,
+            chains=chains,
+            priority=base["prio"],
         )
 
 
-def _parse_options(rule: Rule, chains: Mapping[str, object]) -> Iterator[Rule]:
-    conditions: list[Condition] = []
-    for negation, option, arguments in _OPTION.findall(rule.text):
-        value, field = arguments.strip(), _FIELDS.get(option, option)
-        if option in {"-j", "-g"} and (value in chains or value in _VERDICTS):
-            target = _VERDICTS.get(value, value)
-            yield from _with_target(rule, conditions, target, goto=option == "-g")
-        elif option not in {"-m", "--comment"}:
-            if field == "state":
-                field, value = option if "NAT" in value else field, value.lower()
-            value = value.replace(":", "-") if field == "dport" else value
-            values = value.replace("+", "*").split(",")
-            conditions.append(Condition(field, tuple(values), bool(negation)))
+def _accept_other_devices(chain: str, table_text: str) -> Rule:
+    """Return a rule that limits an ingress chain to its devices, which older JSON listings omit."""
+    pattern = rf"\tchain {re.escape(chain)} .*?hook ingress (?:devices? )?(.*?)priority "
+    header = re.search(pattern, table_text, re.DOTALL)
+    condition = Condition("unknown device")
+    if header:
+        devices = re.findall(r'[^\s={},"]+', header[1])
+        condition = Condition("iifname", tuple(devices), negated=True)
+    return Rule(chain=chain, target=ACCEPT, text="hook ingress", conditions=(condition,))
 
 
-def _with_target(
-    rule: Rule, conditions: list[Condition], target: str, *, goto: bool = False
-) -> Iterator[Rule]:
-    for step in (target, RETURN) if goto else (target,):
-        yield replace(rule, conditions=tuple(conditions), target=step)
+def _read_legacy_table(version: int, name: str, hooks: Collection[str]) -> Iterator[Filter]:
+    active = [hook for hook in HOOKS if hook in hooks and legacy_state(version, name, hook)]
+    if not active:
+        return  # Running the program would create a missing table.
+    program = f"{FAMILIES[version]}tables-legacy"
+    table = f"{FAMILIES[version]} {name}"
+    try:
+        listing = firewall_iptables.parse_table(run_iptables(program, "-t", name, "-S"))
+    except HostError as error:
+        for hook in active:
+            yield _unreadable(program, table, hook, hook.upper(), error)
+        return
+    for chain, policy in listing.policies.items():
+        if chain.lower() in active:
+            yield Filter(
+                program=program,
+                table=table,
+                hook=chain.lower(),
+                policy=policy,
+                chains=listing.chains,
+                priority=_IPTABLES_PRIORITIES[name],
+            )
 
 
-def _read_nftables(nft: Nftables, table: str, base: Mapping[str, Any]) -> Filter:
-    listing = nft.query(f"list table {table}")
-    lines = re.findall(r"^\t\t(.*) # handle (\d+)$", nft.text(f"list table {table}"), re.MULTILINE)
-    texts = {int(handle): text for text, handle in lines}
-    sets = {
-        f"@{named['name']}": {"set": named.get("elem", [])}
-        for item in listing
-        if (named := item.get("set") or item.get("map"))
-    }
-    chains: dict[str, list[Rule]] = {}
-    for listed in (item["rule"] for item in listing if "rule" in item):
-        handle = listed["handle"]
-        rule = Rule(chain=listed["chain"], target="", text=texts.get(handle, ""), position=handle)
-        chains.setdefault(rule.chain, []).extend(_parse_statements(rule, listed["expr"], sets))
-    policy = Rule(
-        chain=base["name"], target=base["policy"].upper(), text=f"policy {base['policy']}"
-    )
-    return Filter(program="nft", table=table, hook=base["hook"], policy=policy, chains=chains)
-
-
-def _parse_statements(rule: Rule, statements: list[Any], sets: Mapping[str, Any]) -> Iterator[Rule]:
-    conditions = list(rule.conditions)
-    for statement in statements:
-        match statement:
-            case {"match": {"op": "==" | "!=" | "in" as operator, "left": left, "right": right}}:
-                values = sets.get(str(right), right)
-                conditions += _comparison(left, values, negated=operator == "!=")
-            case {"vmap": {"key": left, "data": data}}:
-                for value, verdict in sets.get(str(data), data)["set"]:
-                    branch = replace(rule, conditions=(*conditions, *_comparison(left, value)))
-                    yield from _parse_statements(branch, [verdict], sets)
-            case {"jump": {"target": chain}} | {"goto": {"target": chain}}:
-                yield from _with_target(rule, conditions, chain, goto="goto" in statement)
-            case {"accept": _} | {"drop": _} | {"reject": _} | {"return": _}:
-                yield from _with_target(rule, conditions, _VERDICTS[next(iter(statement)).upper()])
-            case {"counter": _} | {"log": _} | {"mangle": _}:
-                pass
-            case _:
-                conditions.append(Condition(str(statement)))
-
-
-def _comparison(left: object, right: object, *, negated: bool = False) -> Iterator[Condition]:
-    match left:
-        case {"payload": {"protocol": protocol, "field": field}}:
-            if protocol not in {"ip", "ip6", "th", "ether"}:
-                yield Condition("l4proto", (protocol,))
-        case {"meta": {"key": field}} | {"ct": {"key": "state" | "status" as field}}:
-            pass
-        case _:
-            field = str(left)
-    yield Condition(_FIELDS.get(field, field), tuple(_values(right)), negated)
-
-
-def _values(expression: object) -> Iterator[str]:
-    match expression:
-        case {"set": inner} | {"elem": {"val": inner}}:
-            yield from _values(inner)
-        case list():
-            for element in expression:
-                yield from _values(element)
-        case {"range": [first, last]}:
-            yield f"{first}-{last}"
-        case {"prefix": {"addr": address, "len": length}}:
-            yield f"{address}/{length}"
-        case _:
-            yield str(expression)
+def _unreadable(program: str, table: str, hook: str, chain: str, error: HostError) -> Filter:
+    policy = Rule(chain=chain, target=UNKNOWN, text=str(error))
+    return Filter(program=program, table=table, hook=hook, policy=policy, chains={})

@@ -1,234 +1,265 @@
-"""Finds rules of this host that close the daemon's ports, or that suit only Docker Swarm's mesh.
+"""Checks whether this host's firewall blocks the daemon's ports or the routing mesh.
 
-Both meshes forward a client's packets with the published port, but to another interface and
-address. Only the rules are read, so this works before a migration.
+The check reads the rules and sends no packets, so it also works before a migration. It passes only
+if a connection is certainly accepted, and reports "unknown" if the rules leave that open.
 """
 
 from __future__ import annotations
 
-import re
 import shlex
 import socket
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
-from ipaddress import IPv4Address
-from pathlib import Path
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from ipaddress import IPv4Network
+from itertools import product
 from typing import Final
 
 from swarm.errors import HostError
-from swarm.linux.firewall import ACCEPT, DROP, RETURN, Filter, Packet, Rule
+from swarm.linux.firewall import ACCEPT, DROP, UNKNOWN, Condition, Filter, Rule
 from swarm.linux.firewall_reader import read_filters
-from swarm.reports.mesh import MESH_ADDRESSES
-from swarmctl.diagnose.check import Check, passed, unknown, warning
-
-MESH_ADDRESS: Final = str(MESH_ADDRESSES[4])
-MESH_DEVICE: Final = "ovmesh0"
-OUTBOUND_DEVICES: Final = "gw*"
-"""As in ``agent.dataplane.names``."""
+from swarm.linux.interface_names import is_guest_interface
+from swarmctl.diagnose import netstate
+from swarmctl.diagnose.check import Check, data_path_port, passed, unknown, warning
+from swarmctl.diagnose.firewall_changes import (
+    MESH,
+    OWN_DEVICES,
+    RUN_AND_SAVE,
+    final_refusals,
+    is_iptables_forward,
+    judge_changes,
+)
+from swarmctl.diagnose.firewall_connections import (
+    InboundConnection,
+    Interface,
+    admits_anyone,
+    best_verdict,
+    reached_rules,
+    verdict,
+)
 
 _DOCKERS_BRIDGE: Final = "docker_gwbridge"
-_CONTAINER_DEVICES: Final = ("docker", "br-", "podman", "cni", "gw", MESH_DEVICE)
+_DOCKERS_DEFAULT_MESH: Final = Interface(_DOCKERS_BRIDGE, MESH.address)
+_DEFAULT_OUTBOUND_POOL: Final = f"{MESH.address}/18"
 _MANAGED_TABLES: Final = ("inet firewalld", "ip docker-bridges")
-_OPTIONS: Final = {"iifname": "-i", "oifname": "-o", "saddr": "-s", "daddr": "-d"}
-_OWN_DEVICES: Final = f'{{ "{MESH_DEVICE}", "{OUTBOUND_DEVICES}" }}'
-_RUN: Final = "run this, and add it to the saved rules: "
+"""Tables that their programs rewrite, so that a manually added rule would be lost."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Flow:
-    """One direction of a client's connection, in each mesh."""
+@dataclass(slots=True)
+class _Host:
+    """The interfaces and addresses of this host."""
 
-    dockers: Packet
-    ours: Packet
-    is_reply: bool
+    uplinks: list[Interface] = field(default_factory=list)
+    local: list[str] = field(default_factory=list)
+    """The host's own addresses, and the subnets of its containers."""
+    dockers_mesh: Interface = _DOCKERS_DEFAULT_MESH
+
+    def to_mesh(self, protocol: str = "tcp") -> list[InboundConnection]:
+        """Return a connection to the routing mesh for each uplink."""
+        return [
+            InboundConnection(uplink=uplink, mesh=MESH, protocol=protocol)
+            for uplink in self.uplinks
+        ]
+
+    def admits(self, filters: Sequence[Filter], connections: Sequence[InboundConnection]) -> str:
+        """Return the most permissive verdict for any client of any of the connections."""
+        return best_verdict(
+            admits_anyone(filters, connection, self.local) for connection in connections
+        )
 
 
 def check_firewall(ports: Sequence[tuple[str, int]] = ()) -> list[Check]:
-    """Check published ports, and these protocols and ports of the host itself. Needs root."""
+    """Check the routing mesh, and the given (protocol, port) pairs of the host. Needs root."""
     try:
         filters = read_filters()
+        host = _read_host()
     except HostError as error:
         return [unknown("firewall", f"the rules cannot be read: {error}")]
-    routes = _routes()
-    uplinks = [device for device in routes if not device.startswith(_CONTAINER_DEVICES)]
-    # Docker's mesh has the first address after the bridge's own.
-    address = str(routes[_DOCKERS_BRIDGE] + 2) if _DOCKERS_BRIDGE in routes else MESH_ADDRESS
-    flows = [flow for uplink in uplinks for flow in _flows(uplink, address)]
-    checks = list(_closed_ports(filters, uplinks, ports))
+    checks = list(_judge_ports(host, filters, ports))
+    unreported = []
     for table in filters:
+        changes = []
         if table.hook == "forward" and table.table not in _MANAGED_TABLES:
-            checks += (_judge_nftables if table.program == "nft" else _judge_iptables)(table, flows)
-    subject = "the daemon's ports or the routing mesh" if ports else "the routing mesh"
-    return list(dict.fromkeys(checks)) or [passed("firewall", f"no IPv4 rule cuts off {subject}")]
+            changes = list(judge_changes(table, host.uplinks, host.dockers_mesh))
+        if changes:
+            checks += changes
+        elif is_iptables_forward(table):
+            unreported.append(_with_mesh_accepted(table))  # The agent adds these rules itself.
+        else:
+            unreported.append(table)
+    checks += _judge_mesh(host, unreported)
+    if checks:
+        return list(dict.fromkeys(checks))
+    subject = "the daemon's default ports or the routing mesh" if ports else "the routing mesh"
+    return [passed("firewall", f"no IPv4 rule cuts off {subject}{_caveat(host, unreported)}")]
 
 
-def _routes() -> dict[str, IPv4Address]:
-    """Return the interfaces that have IPv4 routes, each with the first address of one."""
-    lines = Path("/proc/thread-self/net/route").read_text().splitlines()[1:]
-    return {
-        device: IPv4Address(socket.ntohl(int(target, 16)))
-        for device, target, *_ in map(str.split, lines)
-        if device not in {"*", "lo"}
-    }
+def _read_host() -> _Host:
+    state = netstate.dump("links", "addresses")
+    names = {link["index"]: link["ifname"] for link in state["links"]}
+    host = _Host(local=[_DEFAULT_OUTBOUND_POOL])
+    for entry in state["addresses"]:
+        name = names.get(entry["index"])
+        if entry["family"] != socket.AF_INET or name is None or name == "lo":
+            continue
+        subnet = IPv4Network((entry["local"], entry["prefixlen"]), strict=False)
+        if is_guest_interface(name):
+            host.local.append(str(subnet))
+        else:
+            host.local.append(entry["local"])
+            host.uplinks.append(Interface(name, entry["local"]))
+        if name == _DOCKERS_BRIDGE:
+            # Docker's mesh has the first address after the bridge's own.
+            host.dockers_mesh = Interface(name, str(subnet.network_address + 2))
+    if not host.uplinks:
+        host.uplinks.append(Interface())  # Any rule that depends on the uplink is then unknown.
+    return host
 
 
-def _flows(uplink: str, dockers_address: str) -> Iterator[_Flow]:
-    ends = ((_DOCKERS_BRIDGE, dockers_address), (MESH_DEVICE, MESH_ADDRESS))
-    for outer, inner, field, state in (
-        ("iifname", "oifname", "daddr", "new"),
-        ("oifname", "iifname", "saddr", "established"),
-    ):
-        dockers, ours = (
-            {outer: uplink, inner: device, field: address, "state": state, "status": "dnat"}
-            for device, address in ends
-        )
-        yield _Flow(dockers, ours, is_reply=state != "new")
-
-
-def _closed_ports(
-    filters: Sequence[Filter], uplinks: Sequence[str], ports: Iterable[tuple[str, int]]
+def _judge_ports(
+    host: _Host, filters: Sequence[Filter], ports: Sequence[tuple[str, int]]
 ) -> Iterator[Check]:
-    def may_be_open(protocol: str, port: int) -> bool:
-        packet = {"l4proto": protocol.lower(), "dport": str(port), "state": "new", "status": ""}
-        inputs = [table for table in filters if table.hook == "input"]
-        return any(
-            all(table.may_accept(packet | {"iifname": uplink}) for table in inputs)
-            for uplink in uplinks or ("",)
-        )
-
-    if closed := [f"{kind} {port}" for kind, port in ports if not may_be_open(kind, port)]:
+    closed = []
+    uncertain: dict[str, list[str]] = {}
+    for protocol, port in ports:
+        connections = [
+            InboundConnection(uplink=uplink, protocol=protocol.lower(), port=str(port))
+            for uplink in host.uplinks
+        ]
+        result = host.admits(filters, connections)
+        if result == DROP:
+            closed.append(f"{protocol} {port}")
+        elif result == UNKNOWN:
+            reason = _why_unknown(filters, connections)
+            uncertain.setdefault(reason, []).append(f"{protocol} {port}")
+    if closed:
         yield warning(
             "firewall",
             f"the firewall admits nobody to {', '.join(closed)}",
-            "open TCP 2377 on managers, and TCP 7946, UDP 7946 and UDP 4789 on all nodes,"
-            " for the other nodes",
+            "allow the other nodes to reach TCP 2377 on managers, and TCP 7946, UDP 7946 and"
+            f" {data_path_port()} on all nodes",
         )
+    for reason, names in uncertain.items():
+        check = unknown("firewall", f"cannot tell whether nodes reach {', '.join(names)}: {reason}")
+        yield replace(check, fix="run 'swarm doctor' again once this node is running in a swarm")
 
 
-def _judge_nftables(table: Filter, flows: Sequence[_Flow]) -> Iterator[Check]:
-    """The agent adds nothing to such a table, and its own rules cannot overrule it."""
-    if differences := list(_differences(table, flows)):
-        yield from differences
-        return
-    requests = [flow.ours for flow in flows if not flow.is_reply]
-    if requests and not any(map(table.may_accept, requests)):
-        chain = f"{table.table} {table.policy.chain}"
-        rules = [f"insert rule {chain} {way}ifname {_OWN_DEVICES} accept" for way in "io"]
-        yield warning(
-            "firewall",
-            f"the nftables chain {chain} closes all ports of the routing mesh",
-            f"to open them, {_RUN}{shlex.join(['nft', '; '.join(rules)])}",
-        )
-
-
-def _judge_iptables(table: Filter, flows: Sequence[_Flow]) -> Iterator[Check]:
-    """Docker accepts its packets right after DOCKER-USER, but the agent at the end of FORWARD."""
-    users = replace(table, policy=Rule(chain="DOCKER-USER", target=ACCEPT, text=""))
-    yield from _differences(users, flows)
-    for packet in (flow.ours for flow in flows if not flow.is_reply):
-        if all(rule.target != DROP for rule in users.walk(packet)):
-            yield from _bypassed_allowlist(table, packet)
-    forward = table.chains.get("FORWARD", ())
-    dockers = [rule.position for rule in forward if rule.target.startswith("DOCKER")]
-    later = [rule for rule in forward if dockers and rule.position > dockers[-1]]
-    for flow in flows:
-        reached = table.walk(flow.ours)
-        for rule in filter(reached.get, later):
-            steps = replace(table, chains={**table.chains, "FORWARD": [rule]}).walk(flow.ours)
-            certain = [step for step in steps if steps[step] and step.position]
-            # The agent's rules precede one that refuses everything.
-            is_selective = any(step.conditions for step in steps if step.target != ACCEPT)
-            if is_selective and any(step.target == DROP for step in certain):
-                match = f"{'-i' if flow.is_reply else '-o'} {MESH_DEVICE}"
-                yield warning(
-                    "firewall",
-                    f"{_name(table, rule)} drops traffic of the routing mesh,"
-                    " which bypasses it in Docker Swarm",
-                    f"unless that is intended, {_RUN}"
-                    f"{table.program} -I FORWARD {rule.position} {match} -j ACCEPT",
-                )
-                break
-
-
-def _bypassed_allowlist(table: Filter, packet: Packet) -> Iterator[Check]:
-    """Until release 0.3.0, a final jump to a chain that refuses everything closed the mesh."""
-    reached = table.walk(packet)
-    has_allowlist = any(
-        part.field in {"saddr", "dport"}
-        for rule in reached
-        if rule.target == ACCEPT and not rule.chain.startswith("DOCKER")
-        for part in rule.conditions
-    )
-    for rule in table.chains.get("FORWARD", ()) if has_allowlist else ():
-        chain = replace(table, policy=Rule(chain=rule.target, target=ACCEPT, text=""))
-        if rule not in reached and not rule.conditions and not chain.may_accept({}):
+def _judge_mesh(host: _Host, filters: Sequence[Filter]) -> Iterator[Check]:
+    """Yield a finding unless some client can certainly connect to some TCP port of the mesh."""
+    connections = host.to_mesh()
+    result = host.admits(filters, connections)
+    if result == UNKNOWN:
+        reason = _why_unknown(filters, connections)
+        check = unknown("firewall", f"cannot tell whether clients reach the routing mesh: {reason}")
+        yield replace(check, fix="test it by connecting to a published port from another host")
+    elif result == DROP:
+        closing = [table for table in filters if host.admits([table], connections) == DROP]
+        for table in closing:
+            yield _judge_closing_filter(host, table)
+        if not closing:
+            involved = [table for table in filters if _dropping_rules(table, connections)]
             yield warning(
                 "firewall",
-                f"{_name(table, rule)} does not close published ports, as it did in release 0.3.0",
-                "drop unwanted clients in DOCKER-USER, or set the label overswarm.clients.PORT",
+                f"{' and '.join(map(_chain_name, involved))} together close all TCP ports"
+                " of the routing mesh",
+                "accept the same clients and ports in each, because a packet must pass them all",
             )
 
 
-def _differences(table: Filter, flows: Sequence[_Flow]) -> Iterator[Check]:
-    """Yield the rules that match the packets of only one mesh, where that changes their fate."""
-    for flow in flows:
-        dockers, ours = table.walk(flow.dockers), table.walk(flow.ours)
-        drops = [rule for rule in ours if rule.target == DROP and (ours[rule] or not flow.is_reply)]
-        # Last rules first, so that one command does not change the position in the next.
-        for rule in reversed(_unmatched(dockers, flow.dockers, ours, flow.ours)):
-            admits = rule.target in {ACCEPT, RETURN}
-            # Other rules for packets from the bridge are meant for outbound access, which stays.
-            if drops if admits else not flow.is_reply:
-                effect = "published ports may be cut off" if admits else "closed ports may be open"
-                text = f"{_name(table, rule)} matches only Docker Swarm's routing mesh, so {effect}"
-                yield warning("firewall", text, _copy_advice(table, rule, flow.ours))
-        for rule in _unmatched(drops, flow.ours, dockers, flow.dockers):
-            if any(part.negated and part.holds(flow.dockers) is False for part in rule.conditions):
-                yield warning(
-                    "firewall",
-                    f"{_name(table, rule)} exempts only Docker Swarm's routing mesh",
-                    f"also exempt the interface {MESH_DEVICE}, or the address {MESH_ADDRESS}",
-                )
+def _judge_closing_filter(host: _Host, table: Filter) -> Check:
+    """Report a filter that closes the mesh, with a remedy that bypasses none of its rules."""
+    connections = host.to_mesh()
+    ports = "ports" if host.admits([table], host.to_mesh("udp")) == DROP else "TCP ports"
+    text = f"{_chain_name(table)} closes all {ports} of the routing mesh"
+    if _closes_both_meshes_by_name(host, table):
+        return passed("firewall", f"{text} explicitly, as it does for Docker Swarm")
+    is_editable = table.program == "nft" and table.table not in _MANAGED_TABLES
+    if (
+        is_editable
+        and table.hook == "forward"
+        and host.admits([_with_mesh_accepted(table)], connections) != DROP
+    ):
+        return warning("firewall", text, f"to open them, {RUN_AND_SAVE}{_accept_command(table)}")
+    # Prefer a rule that drops every client to one that drops only some.
+    drops = _dropping_rules(table, connections)
+    culprit = max(drops, key=drops.__getitem__)
+    return warning("firewall", text, f"unless that is intended, change {table.describe(culprit)}")
 
 
-def _unmatched(
-    rules: Iterable[Rule], packet: Packet, other_rules: Iterable[Rule], other: Packet
-) -> list[Rule]:
-    """Return the rules that miss the other packet, for which no rule does the same."""
-    return [
-        rule
-        for rule in rules
-        if not rule.may_match(other)
-        and not any(
-            twin.position
-            and twin.target == rule.target
-            and twin.unknowns(other) <= rule.unknowns(packet)
-            # A later rule for all packets is no substitute for an exception.
-            and (rule.target == ACCEPT or not twin.may_match(packet))
-            for twin in other_rules
+def _closes_both_meshes_by_name(host: _Host, table: Filter) -> bool:
+    """Return whether a filter has separate rules that drop our mesh and Docker Swarm's."""
+    for connection in host.to_mesh():
+        ours = next(connection.packets(table))
+        dockers = next(replace(connection, mesh=host.dockers_mesh).packets(table))
+        for request, other in ((ours, dockers), (dockers, ours)):
+            drops = [rule for rule in table.walk(request) if rule.target == DROP]
+            if table.verdict(request) != DROP or any(rule.may_match(other) for rule in drops):
+                return False
+    return True
+
+
+def _dropping_rules(table: Filter, connections: Sequence[InboundConnection]) -> dict[Rule, bool]:
+    """Map each rule that may drop one of the connections to whether it certainly matches."""
+    drops = {}
+    for connection in connections:
+        for rule, packet in reached_rules(table, connection):
+            if rule.target == DROP:
+                drops[rule] = not rule.unknowns(packet)
+    return drops
+
+
+def _with_mesh_accepted(table: Filter) -> Filter:
+    """Return a copy of a filter that accepts the mesh's packets just before its default applies."""
+    chain = table.policy.chain
+    rules = list(table.chains.get(chain, ()))
+    index = len(rules) - len(final_refusals(table))
+    for interface in ("iifname", "oifname"):
+        condition = Condition(interface, (MESH.name,))
+        rules.insert(index, Rule(chain=chain, target=ACCEPT, text="", conditions=(condition,)))
+    return replace(table, chains={**table.chains, chain: rules})
+
+
+def _accept_command(table: Filter) -> str:
+    """Return the nft command for the change that :func:`_with_mesh_accepted` simulates."""
+    chain = f"{table.table} {table.policy.chain}"
+    refusals = final_refusals(table)
+    add = f"add rule {chain}"
+    if refusals:
+        add = f"insert rule {chain} position {refusals[0].position}"
+    script = f"{add} iifname {OWN_DEVICES} accept; {add} oifname {OWN_DEVICES} accept"
+    return shlex.join(["nft", script])
+
+
+def _why_unknown(filters: Sequence[Filter], connections: Sequence[InboundConnection]) -> str:
+    """Name the first rule that cannot be evaluated even for a given client and port."""
+    for connection, table in product(connections, filters):
+        example = replace(connection, client="192.0.2.1", port="80")
+        for packet, complete in zip(connection.packets(table), example.packets(table), strict=True):
+            if table.verdict(packet) != UNKNOWN:
+                continue
+            for rule in table.walk(packet):
+                if rule.target == UNKNOWN or rule.unknowns(complete):
+                    return f"{table.describe(rule)} cannot be evaluated"
+    return "the rules name too many addresses and ports"
+
+
+def _caveat(host: _Host, filters: Sequence[Filter]) -> str:
+    """Return the clause that qualifies a passed check if the mesh is not open to everyone."""
+    admitting = set()
+    for connection in host.to_mesh():
+        if host.admits(filters, [connection]) == ACCEPT:
+            admitting.add(connection.uplink.name)
+    others = {uplink.name for uplink in host.uplinks} - admitting
+    if others:
+        return (
+            f" on {', '.join(sorted(admitting))},"
+            f" but the mesh may be closed on {', '.join(sorted(others))}"
         )
-    ]
+    for connection in host.to_mesh("tcp") + host.to_mesh("udp"):
+        if verdict(filters, connection) != ACCEPT:
+            return ", but some clients or ports may be blocked"
+    return ""
 
 
-def _copy_advice(table: Filter, rule: Rule, packet: Packet) -> str:
-    """Say how to copy a rule for our packet. The copy keeps its place and its other conditions."""
-    text = rule.text
-    for field in (part.field for part in rule.conditions if part.holds(packet) is False):
-        if table.program == "nft":
-            old = rf"\b{field.removesuffix('name')}(name)? (!= )?(\{{.*?\}}|(?!vmap)\S+)"
-            new = f"{field} {_OWN_DEVICES if packet[field] == MESH_DEVICE else packet[field]}"
-        else:
-            old, new = rf"(! )?{_OPTIONS[field]} \S+", f"{_OPTIONS[field]} {packet[field]}"
-        text = re.sub(old, new, text, count=1)
-    if text == rule.text:
-        return f"add the same for the interface {MESH_DEVICE}, or the address {MESH_ADDRESS}"
-    if table.program == "nft":
-        words = [f"add rule {table.table} {rule.chain} position {rule.position} {text}"]
-    else:
-        words = ["-I", rule.chain, str(rule.position), *shlex.split(text)]
-    return _RUN + shlex.join([table.program, *words])
-
-
-def _name(table: Filter, rule: Rule) -> str:
-    place = f"table {table.table}" if table.program == "nft" else table.program
-    return f"the rule '{rule.text}' in chain {rule.chain} of {place}"
+def _chain_name(table: Filter) -> str:
+    program = "nftables" if table.program == "nft" else table.program
+    return f"the {program} chain {table.table} {table.policy.chain}"

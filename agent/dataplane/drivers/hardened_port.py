@@ -1,51 +1,37 @@
-"""Finds a firewall rule that admits the data path's port only inside IPsec.
+"""Detects a firewall rule that admits traffic to the data path port only inside IPsec.
 
-Docker recommends one for swarms whose networks are all encrypted. It would drop ESP inside UDP.
+Docker recommends such a rule for swarms whose networks are all encrypted. It would drop ESP in UDP.
 """
 
 from __future__ import annotations
 
-import contextlib
-import re
-from collections.abc import Iterator
-from typing import Final
-
-from agent.dataplane.drivers import iptables
-from agent.dataplane.names import TABLE
 from swarm.errors import HostError
-from swarm.linux.nftables import Nftables
-
-_ONE_NETWORK: Final = re.compile(r"-m (u32|bpf) |@th,")
-"""Docker's own rules, which select a VNI."""
-_REFUSES_PLAIN: Final = re.compile(r"(?i)(--dir in --pol none|ipsec missing).* (drop|reject)\b")
-_INSIDE_IPSEC: Final = re.compile(r"--dir in --pol ipsec|ipsec exists")
-_ACCEPTS: Final = re.compile(r"(?i) accept\b")
+from swarm.linux.firewall import ACCEPT, DROP, RAW_PAYLOAD, Filter, Packet, Rule
+from swarm.linux.firewall_reader import read_filters
 
 
 def find_rule(port: int, version: int) -> str:
-    """Return such a rule of the calling thread's host; empty if there is none."""
-    names_port = re.compile(rf"dports? (\{{[^}}]* |\S*,)?{port}\b")
-    rules = [
-        rule.strip()
-        for rule in _rules(version)
-        if names_port.search(rule) and not _ONE_NETWORK.search(rule)
+    """Return the text of a rule that requires IPsec for a UDP port, or "" if there is none."""
+    try:
+        filters = read_filters(version, hooks=("prerouting", "input"))
+    except HostError:  # The preflight check reports that nftables is unusable.
+        return ""
+    packet = {"l4proto": "udp", "dport": str(port)}
+    for table in filters:
+        plain = _rules_for_port(table, packet | {"ipsec": "missing"})
+        for rule in plain:
+            if rule.target == DROP and rule.tests("ipsec"):
+                return rule.text
+        if any(rule.target == ACCEPT for rule in plain):
+            continue
+        for rule in _rules_for_port(table, packet | {"ipsec": "exists"}):
+            if rule.target == ACCEPT:
+                return rule.text
+    return ""
+
+
+def _rules_for_port(table: Filter, packet: Packet) -> list[Rule]:
+    """Return the rules that match a packet by its port, except Docker's own, which select a VNI."""
+    return [
+        rule for rule in table.walk(packet) if rule.tests("dport") and not rule.tests(RAW_PAYLOAD)
     ]
-    accepting = list(filter(_ACCEPTS.search, rules))
-    if accepting and all(map(_INSIDE_IPSEC.search, accepting)):
-        return accepting[0]
-    return next(filter(_REFUSES_PLAIN.search, rules), "")
-
-
-def _rules(version: int) -> Iterator[str]:
-    """Yield the lines of other programs' tables that filter input."""
-    family = "ip" if version == 4 else "ip6"
-    tables = set()
-    with contextlib.suppress(HostError), Nftables() as nft:  # the preflight check reports it
-        for item in nft.query("list chains"):
-            chain = item.get("chain", {})
-            if chain.get("hook") == "input" and chain["family"] in {family, "inet"}:
-                tables.add((chain["family"], chain["table"], chain["name"] == "INPUT"))
-        for table_family, name, _ in tables - {(family, "filter", True)}:
-            if not name.startswith(TABLE):
-                yield from nft.text(f"list table {table_family} {name}").splitlines()
-    yield from iptables.filter_rules(version, has_nft_table=(family, "filter", True) in tables)

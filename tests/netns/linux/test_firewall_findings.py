@@ -7,7 +7,9 @@ import subprocess
 import pytest
 
 from agent.dataplane import names
-from swarmctl.diagnose import firewall
+from swarm.linux.firewall import ACCEPT, DROP
+from swarm.linux.firewall_reader import read_filters
+from swarmctl.diagnose import firewall, firewall_changes, firewall_connections
 from swarmctl.diagnose.host import PORTS
 
 DOCKER = """
@@ -53,8 +55,8 @@ def findings(ports=()):
 
 
 def test_the_names_are_the_agents():
-    assert firewall.MESH_DEVICE == names.MESH_DEVICE
-    assert f"{names.OUTBOUND_PREFIX}*" == firewall.OUTBOUND_DEVICES
+    assert firewall_changes.MESH_DEVICE == names.MESH_DEVICE
+    assert f"{names.OUTBOUND_PREFIX}*" == firewall_changes.OUTBOUND_DEVICES
 
 
 @pytest.mark.parametrize(
@@ -67,9 +69,15 @@ def test_the_names_are_the_agents():
         iptables("DOCKER-USER -s 172.16.0.0/12 -j RETURN", "DOCKER-USER -d 172.16.0.0/12 -j DROP"),
         iptables("DOCKER-USER -i docker_gwbridge -d 10.0.0.0/8 -j DROP"),
         iptables("DOCKER-USER -o ovmesh0 -p tcp --dport 5432 -j DROP"),
-        iptables("DOCKER-USER -m comment --comment 'not -o docker_gwbridge' -j DROP"),
+        iptables("DOCKER-USER -p udp -m comment --comment 'not -o docker_gwbridge' -j DROP"),
         nft("oifname @bridges accept; ct status dnat accept"),
         nft("iifname eth0 goto web"),
+        nft("ip6 daddr != 2001:db8::/32 drop; reject with icmpv6 no-route; accept"),
+        nft("meta mark 1 accept; tcp dport 80 accept"),
+        nft("").replace("mine {", "mine { flags dormant;"),
+        iptables("DOCKER-USER -p tcp ! --syn -m state --state NEW -j DROP"),
+        iptables("DOCKER-USER -m comment --comment 'x\n-A FORWARD -i eth0 -j DROP'"),
+        "nft 'table netdev t { chain c { type filter hook ingress device lo priority 0; drop; }; }'",
     ],
     ids=lambda rules: str(len(rules)),
 )
@@ -102,7 +110,13 @@ CURABLE = {
     "appended": (iptables("FORWARD -i eth0 -j REFUSE"), "drops traffic", "-I FORWARD 3 -o ovmesh0"),
     "set": (nft("oifname @bridges tcp dport 80 accept"), "may be cut off", "} tcp dport 80 accept"),
     "jump": (nft('oifname "docker*" jump web'), "only Docker", "} jump web"),
-    "policy": (nft(""), "closes all ports", "insert rule inet mine base"),
+    "policy": (nft(""), "closes all ports", "add rule inet mine base"),
+    "icmp": (nft("ip protocol icmp accept"), "closes all ports", "add rule"),
+    "ipv6": (nft("meta nfproto ipv6 accept; ip6 saddr != ::1 accept"), "closes all", "add rule"),
+    "udp": (nft("udp dport 53 accept"), "closes all TCP ports", "add rule"),
+    "loopback": (nft("ip saddr 127.0.0.0/8 accept"), "closes all ports", "add rule"),
+    "shadowed": (nft("tcp dport 443 drop; jump web"), "closes all ports", "add rule"),
+    "reject": (nft("counter reject"), "closes all ports", "insert rule inet mine base position"),
 }
 
 
@@ -159,3 +173,82 @@ def test_an_allowlist_whose_final_chain_the_agent_precedes():
 def test_reading_creates_no_table():
     findings()
     assert sh("nft list tables; cat /proc/net/ip_tables_names") == ""
+
+
+@pytest.mark.parametrize("uplink", ["br-lan", "gw0", "docker-lan", "cnic0", "veth0"])
+def test_uplink_whose_name_resembles_a_container_interface(uplink):
+    sh(f"ip link set eth0 down; ip link set eth0 name {uplink} up")
+    sh(nft(f"iifname {uplink} accept", "input"))
+    assert findings(PORTS) == []
+    sh("nft flush ruleset;" + nft(""))
+    (finding,) = findings()
+    assert "closes all ports" in finding.text
+
+
+@pytest.mark.parametrize(
+    ("rules", "culprit"),
+    [
+        (nft("meta mark 1 accept"), "meta mark"),
+        (nft("limit rate 1/hour accept"), "limit rate"),
+        (nft("ether saddr 02:00:00:00:00:01 accept", "input"), "ether saddr"),
+        (iptables("DOCKER-USER -m mark ! --mark 1 -j DROP"), "--mark"),
+        ("ip address flush dev eth0;" + nft("iifname eth1 accept"), "eth1"),
+    ],
+    ids=["mark", "limit", "mac", "iptables", "no-uplink"],
+)
+def test_rule_that_cannot_be_evaluated_is_reported_as_unknown(rules, culprit):
+    sh(rules)
+    (finding,) = findings(PORTS)
+    assert finding.status == "unknown"
+    assert culprit in finding.text
+
+
+def test_table_whose_program_is_missing_is_reported_as_unknown(monkeypatch):
+    monkeypatch.setattr("shutil.which", lambda *_, **__: None)
+    sh("iptables-legacy -w -L")
+    assert findings(PORTS) == []
+    sh("iptables-legacy -w -P FORWARD DROP")
+    (finding,) = findings(PORTS)
+    assert finding.status == "unknown"
+    assert "iptables-legacy is missing" in finding.text
+
+
+def test_search_that_exceeds_its_limit_is_reported_as_unknown(monkeypatch):
+    monkeypatch.setattr(firewall_connections, "MAX_STEPS", 1)
+    sh(nft("jump web"))
+    (finding,) = findings()
+    assert finding.status == "unknown"
+    assert "too many" in finding.text
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        nft("ip saddr 198.51.100.7 drop; iifname eth0 drop"),
+        iptables("DOCKER-USER -i eth0 -j DROP"),
+        iptables("DOCKER-USER -o eth0 -j DROP"),
+        "iptables-nft -t raw -A PREROUTING -i eth0 -j DROP",
+    ],
+    ids=["nftables", "requests", "replies", "raw"],
+)
+def test_explicit_drop_is_named_instead_of_bypassed(rules):
+    sh(rules)
+    (finding,) = findings()
+    assert finding.fix.startswith("unless that is intended, change the rule")
+    assert "eth0" in finding.fix
+
+
+def test_remedy_keeps_a_ban_in_effect():
+    sh(nft("ip saddr 198.51.100.7 drop"))
+    (finding,) = findings()
+    sh(finding.fix.partition(": ")[2])
+    (table,) = read_filters()
+    packet = {"oifname": "ovmesh0", "state": "new"}
+    assert table.verdict(packet | {"saddr": "198.51.100.7"}) == DROP
+    assert table.verdict(packet | {"saddr": "198.51.100.8"}) == ACCEPT
+
+
+def test_chains_that_accept_different_ports_close_the_mesh_together():
+    sh(nft("tcp dport 80 accept") + ";" + nft("jump web").replace("mine", "other"))
+    (finding,) = findings()
+    assert "together close" in finding.text

@@ -1,0 +1,211 @@
+"""Finds firewall rules that treat Overswarm's routing mesh differently from Docker Swarm's.
+
+Both meshes forward a client's packets with the published port, but to a different interface and
+address. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, replace
+from typing import Final
+
+from swarm.linux.firewall import ACCEPT, DROP, RETURN, UNKNOWN, Filter, Packet, Rule, acts_as_policy
+from swarm.reports.mesh import MESH_ADDRESSES
+from swarmctl.diagnose.check import Check, warning
+from swarmctl.diagnose.firewall_connections import InboundConnection, Interface
+
+MESH_ADDRESS: Final = str(MESH_ADDRESSES[4])
+MESH_DEVICE: Final = "ovmesh0"
+MESH: Final = Interface(MESH_DEVICE, MESH_ADDRESS)
+OUTBOUND_DEVICES: Final = "gw*"
+"""The name pattern of containers' outbound interfaces. It must match ``agent.dataplane.names``."""
+OWN_DEVICES: Final = f'{{ "{MESH_DEVICE}", "{OUTBOUND_DEVICES}" }}'
+RUN_AND_SAVE: Final = "run this, and add it to the saved rules: "
+
+_OPTIONS: Final = {"iifname": "-i", "oifname": "-o", "saddr": "-s", "daddr": "-d"}
+
+
+@dataclass(frozen=True, slots=True)
+class _Flow:
+    """One direction of a client's connection, as a packet in each routing mesh."""
+
+    dockers: Packet
+    ours: Packet
+    is_reply: bool
+
+
+def judge_changes(
+    table: Filter, uplinks: Iterable[Interface], dockers_mesh: Interface
+) -> Iterator[Check]:
+    """Yield a warning for each rule of a forward filter whose effect depends on the mesh."""
+    flows = []
+    for uplink in uplinks:
+        ours = InboundConnection(uplink=uplink, mesh=MESH, protocol="")
+        request, reply, _ = ours.packets(table)
+        dockers_request, dockers_reply, _ = replace(ours, mesh=dockers_mesh).packets(table)
+        flows.append(_Flow(dockers_request, request, is_reply=False))
+        flows.append(_Flow(dockers_reply, reply, is_reply=True))
+    for flow in flows:
+        if table.program == "nft" or not is_iptables_forward(table):
+            yield from _differences(table, flow)
+            continue
+        docker_user = _starting_at(table, "DOCKER-USER")
+        yield from _differences(docker_user, flow)
+        if not flow.is_reply and docker_user.verdict(flow.ours) == ACCEPT:
+            yield from _bypassed_allowlist(table, flow.ours)
+        yield from _drop_after_dockers_chains(table, flow)
+
+
+def is_iptables_forward(table: Filter) -> bool:
+    """Return whether a filter is the chain to which Docker and the agent add their own rules."""
+    is_readable = table.policy.target != UNKNOWN
+    return is_readable and table.table == "ip filter" and table.policy.chain == "FORWARD"
+
+
+def _starting_at(table: Filter, chain: str) -> Filter:
+    return replace(table, policy=Rule(chain=chain, target=ACCEPT, text=""))
+
+
+def _drop_after_dockers_chains(table: Filter, flow: _Flow) -> Iterator[Check]:
+    """Report the first rule in FORWARD that drops a flow after Docker would have accepted it.
+
+    Docker accepts its packets right after DOCKER-USER. The agent does so at the end of FORWARD.
+    """
+    forward = table.chains.get("FORWARD", ())
+    dockers = [rule.position for rule in forward if rule.target.startswith("DOCKER")]
+    if not dockers:
+        return
+    reached = table.walk(flow.ours)
+    refusals = final_refusals(table)  # The agent inserts its rules before these.
+    for rule in forward:
+        if rule.position <= max(dockers) or not reached.get(rule) or rule in refusals:
+            continue
+        alone = replace(_starting_at(table, "FORWARD"), chains={**table.chains, "FORWARD": [rule]})
+        steps = alone.walk(flow.ours)
+        if any(step.target == DROP and is_certain for step, is_certain in steps.items()):
+            option = "-i" if flow.is_reply else "-o"
+            yield warning(
+                "firewall",
+                f"{table.describe(rule)} drops traffic of the routing mesh,"
+                " which bypasses it in Docker Swarm",
+                f"unless that is intended, {RUN_AND_SAVE}"
+                f"{table.program} -I FORWARD {rule.position} {option} {MESH_DEVICE} -j ACCEPT",
+            )
+            return
+
+
+def final_refusals(table: Filter) -> list[Rule]:
+    """Return the rules at the end of a base chain that act as its policy."""
+    refusals: list[Rule] = []
+    for rule in reversed(table.chains.get(table.policy.chain, ())):
+        if not acts_as_policy(rule, lambda chain: table.chains.get(chain, ())):
+            break
+        refusals.insert(0, rule)
+    return refusals
+
+
+def _bypassed_allowlist(table: Filter, packet: Packet) -> Iterator[Check]:
+    """Report an allowlist in FORWARD whose final refusal comes after the agent's rules.
+
+    Compatibility with 0.3 and earlier: a final jump to a refusing chain closed their routing mesh.
+    """
+    reached = table.walk(packet)
+    if not any(map(_is_allowlist_entry, reached)):
+        return
+    for rule in table.chains.get("FORWARD", ()):
+        if rule in reached or rule.conditions:
+            continue
+        if _starting_at(table, rule.target).verdict({}) == DROP:
+            yield warning(
+                "firewall",
+                f"{table.describe(rule)} does not close published ports,"
+                " as it did in release 0.3.0",
+                "drop unwanted clients in DOCKER-USER, or set the label overswarm.clients.PORT",
+            )
+
+
+def _is_allowlist_entry(rule: Rule) -> bool:
+    if rule.target != ACCEPT or rule.chain.startswith("DOCKER"):
+        return False
+    return rule.tests("saddr") or rule.tests("dport")
+
+
+def _differences(table: Filter, flow: _Flow) -> Iterator[Check]:
+    """Report the rules that match the packets of only one mesh, if that may change the verdict."""
+    dockers = table.walk(flow.dockers)
+    ours = table.walk(flow.ours)
+    drops = [rule for rule in ours if rule.target == DROP]
+    if flow.is_reply:
+        drops = [rule for rule in drops if ours[rule]]
+    # Report the last rule first, so that one command does not shift the position in the next.
+    for rule in reversed(_unmatched(dockers, flow.dockers, ours, flow.ours)):
+        if rule.target in {ACCEPT, RETURN}:
+            if not drops:
+                continue
+            effect = "published ports may be cut off"
+        elif flow.is_reply:
+            continue  # The rule restricts outbound access, which still uses Docker's bridge.
+        else:
+            effect = "closed ports may be open"
+        text = f"{table.describe(rule)} matches only Docker Swarm's routing mesh, so {effect}"
+        yield warning("firewall", text, _copy_advice(table, rule, flow.ours))
+    for rule in _unmatched(drops, flow.ours, dockers, flow.dockers):
+        exemptions = [condition for condition in rule.conditions if condition.negated]
+        if any(condition.holds(flow.dockers) is False for condition in exemptions):
+            yield warning(
+                "firewall",
+                f"{table.describe(rule)} exempts only Docker Swarm's routing mesh",
+                f"also exempt the interface {MESH_DEVICE}, or the address {MESH_ADDRESS}",
+            )
+
+
+def _unmatched(
+    rules: Iterable[Rule], packet: Packet, other_rules: Collection[Rule], other: Packet
+) -> list[Rule]:
+    """Return the rules for ``packet`` that neither match ``other`` nor have a substitute for it."""
+    unmatched = []
+    for rule in rules:
+        if rule.may_match(other):
+            continue
+        if not any(_is_substitute(candidate, other, rule, packet) for candidate in other_rules):
+            unmatched.append(rule)
+    return unmatched
+
+
+def _is_substitute(candidate: Rule, other: Packet, rule: Rule, packet: Packet) -> bool:
+    """Return whether ``candidate`` treats ``other`` in the way that ``rule`` treats ``packet``."""
+    is_policy = not candidate.position
+    if is_policy or candidate.target != rule.target:
+        return False
+    if not candidate.unknowns(other).issubset(rule.unknowns(packet)):
+        return False
+    # A later rule for all packets is no substitute for an exception.
+    return rule.target == ACCEPT or not candidate.may_match(packet)
+
+
+def _copy_advice(table: Filter, rule: Rule, packet: Packet) -> str:
+    """Return a remedy that copies a rule for our mesh, keeping its place and other conditions."""
+    text = rule.text
+    for condition in rule.conditions:
+        if condition.holds(packet) is not False:
+            continue
+        field = condition.field
+        if table.program == "nft":
+            old = rf"\b{field.removesuffix('name')}(name)? (!= )?(\{{.*?\}}|(?!vmap)\S+)"
+            new = f"{field} {OWN_DEVICES if packet[field] == MESH_DEVICE else packet[field]}"
+        else:
+            old = rf"(! )?{_OPTIONS[field]} \S+"
+            new = f"{_OPTIONS[field]} {packet[field]}"
+        text, count = re.subn(old, new, text, count=1)
+        if not count:
+            return f"add the same for the interface {MESH_DEVICE}, or the address {MESH_ADDRESS}"
+    if table.program == "nft":
+        words = [f"add rule {table.table} {rule.chain} position {rule.position} {text}"]
+    else:
+        _, name = table.table.split()
+        words = [] if name == "filter" else ["-t", name]
+        words += ["-I", rule.chain, str(rule.position), *shlex.split(text)]
+    return RUN_AND_SAVE + shlex.join([table.program, *words])
