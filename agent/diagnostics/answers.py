@@ -1,4 +1,4 @@
-"""Answers questions about this node's part of the network."""
+"""Answers diagnostic queries about this node's part of the network."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ from swarm.reports.problems import Problem
 from swarm.util.ip import IPAddress
 
 MAX_ITEMS: Final = 1000
-"""References, tunnels or targets in a question, and endpoints in an answer."""
+"""Maximum number of references, tunnels or targets in a query, and of endpoints in an answer."""
 
 T = TypeVar("T")
 
 
 class Answers:
-    """Answers questions about this node; all but those about the node itself need a cluster.
+    """Answers diagnostic queries. All except NodeQuestion require the node to be in a swarm.
 
     All error messages are user-facing.
     """
@@ -88,7 +88,7 @@ class Answers:
     # -- endpoints ---------------------------------------------------------------------------
 
     def _find(self, references: Iterable[str]) -> Iterator[EndpointFacts]:
-        """Yield what has one of these names, addresses or ids."""
+        """Yield the endpoints and containers that match any of the names, addresses or IDs."""
         networks = self._member.networks()
         containers = self._runtime.list()
         states = {each.spec.id: each.state.value for each in containers}
@@ -144,7 +144,7 @@ class Answers:
             return endpoint  # the container has just ended
 
     def _attachment(self, endpoint_id: str) -> Attachment:
-        """Return an endpoint whose container has a network namespace."""
+        """Look up an attachment by endpoint ID. Its container must have a network namespace."""
         for each in self._member.networks().attachments():
             if each.endpoint_id == endpoint_id and each.netns and not each.waiting:
                 return each
@@ -286,7 +286,7 @@ def _names(attachment: Attachment) -> list[str]:
 
 
 def _remote(reference: str, network: LocalNetwork) -> Iterator[EndpointFacts]:
-    """Yield endpoints on other nodes as gossip has announced them."""
+    """Yield the matching endpoints on other nodes, from their gossip records."""
     for key, endpoint in network.remote.by_key.items():
         record = network.record(key) or EndpointRecord(name="", endpoint_ip=str(endpoint.ip))
         names = [record.name, *record.task_aliases]
@@ -310,7 +310,7 @@ def _remote(reference: str, network: LocalNetwork) -> Iterator[EndpointFacts]:
 def _matches(
     reference: str, names: Iterable[str], ips: Iterable[IPAddress], container_id: str
 ) -> bool:
-    """Tell whether a reference means an endpoint with these names, addresses and container id."""
+    """Return whether a reference matches an endpoint's names, addresses or container ID."""
     return (
         fold(reference) in map(fold, filter(None, names))
         or reference in map(str, ips)

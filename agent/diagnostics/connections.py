@@ -21,13 +21,14 @@ from swarm.reports.facts import ConnectionFacts, Target
 from swarm.util.ip import IPAddress
 
 TIMEOUT: Final = 3.0
-"""Seconds for a connection, including the resolution of the name."""
+"""Timeout for a connection attempt in seconds, including name resolution."""
 ATTEMPT: Final = 0.75
-"""Seconds after which a packet is sent again, because one may get lost."""
+"""Retransmission interval for UDP and ICMP probes, in seconds."""
 
 SMALL: Final = 64
-"""Size of an IP packet that does not have the full size."""
+"""Size in bytes of a small probe, including its IP header."""
 NONCE: Final = 16
+"""Size in bytes of the nonce that matches a reply to its probe."""
 
 MAX_PORT: Final = 65_535
 
@@ -40,7 +41,7 @@ _PROBE: Final = 3  # IP_PMTUDISC_PROBE: never fragment, and ignore what was lear
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Place:
-    """Where connections start: a network namespace and an interface in it; both empty for the host."""
+    """The network namespace and interface from which to connect. Both are empty for the host."""
 
     netns: str = ""
     interface: str = ""
@@ -77,7 +78,7 @@ async def connect(place: Place, target: Target) -> ConnectionFacts:
 
 
 async def _open(place: Place, version: int, kind: int, protocol: int = 0) -> socket.socket:
-    """Open a socket in a namespace; only a thread can enter it."""
+    """Open a non-blocking socket in a network namespace, using a worker thread."""
     family = socket.AF_INET if version == 4 else socket.AF_INET6
 
     def create() -> socket.socket:
@@ -100,10 +101,10 @@ async def _inside(place: Place, work: Callable[[], _T]) -> _T:
 
 
 async def _resolve(place: Place, host: str) -> tuple[IPAddress, ...]:
-    """Return the addresses of a host; those of a name as the container's name server answers.
+    """Resolve a host name or address. Inside a container, use the container's name server.
 
     Raises:
-        SwarmError: there are none.
+        SwarmError: the name has no addresses.
     """
     try:
         return (ipaddress.ip_address(host),)
@@ -123,7 +124,7 @@ async def _resolve(place: Place, host: str) -> tuple[IPAddress, ...]:
 
 
 async def _query(place: Place, name: str, kind: str) -> list[IPAddress]:
-    """Ask the container's name server."""
+    """Query the container's name server for A or AAAA records."""
     import dns.exception  # large, and only needed on nodes with containers
     import dns.message
     import dns.rdatatype
@@ -154,7 +155,7 @@ async def _connect_tcp(place: Place, ip: IPAddress, port: int) -> None:
 
 
 async def _exchange(place: Place, ip: IPAddress, target: Target) -> None:
-    """Send packets until one is answered with its own content."""
+    """Send UDP or ICMP probes until one is echoed. The caller must set a timeout."""
     loop = asyncio.get_running_loop()
     size = SMALL
     if target.full_size:
@@ -182,7 +183,7 @@ _ECHO_REPLIES: Final = frozenset({b"\0", b"\x81"})
 
 
 def _echo_request(version: int, content: bytes) -> bytes:
-    """Return an ICMP message; the kernel computes the checksum for IPv6."""
+    """Build an ICMP echo request. For IPv6, the kernel replaces the checksum."""
     header = struct.pack("!BBHHH", _ECHO_REQUEST[version], 0, 0, os.getpid() & 0xFFFF, 1)
     data = header + content + b"\0" * (len(content) % 2)
     total = sum(struct.unpack(f"!{len(data) // 2}H", data))

@@ -1,4 +1,4 @@
-"""The space on the file systems that hold the container engine's data."""
+"""Measures the free space on the file systems that hold the container engine's data."""
 
 from __future__ import annotations
 
@@ -16,11 +16,14 @@ if TYPE_CHECKING:
     from agent.engines.adapter import Adapter
 
 TIMEOUT: Final = 2.0
-"""Seconds for the engine and its file systems, both of which can hang."""
+"""Timeout in seconds for querying the engine and its file systems, both of which can hang."""
 
 
 async def engine_disks(engine: Adapter | None) -> tuple[DiskFacts, ...]:
-    """Return the disks of the engine that has answered last: a full one may have stopped it."""
+    """Return the usage of an engine's file systems, or an empty tuple if that fails.
+
+    Pass the last known engine even if it is down, because a full disk may have stopped it.
+    """
     if engine is not None:
         with contextlib.suppress(SwarmError, TimeoutError):
             async with asyncio.timeout(TIMEOUT):
@@ -29,7 +32,7 @@ async def engine_disks(engine: Adapter | None) -> tuple[DiskFacts, ...]:
 
 
 def measure(root: Path, paths: Iterable[str]) -> tuple[DiskFacts, ...]:
-    """Return each file system once, under the first of the paths that is on it."""
+    """Return the usage of the file systems that contain ``paths``, listing each only once."""
     disks: dict[int, DiskFacts] = {}
     for path in paths:
         with contextlib.suppress(OSError):

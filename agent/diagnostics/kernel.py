@@ -1,6 +1,6 @@
-"""``python -m agent.diagnostics.kernel`` tests the kernel's features and prints the results as JSON.
+"""Tests the kernel's features and prints the results as JSON.
 
-``swarm doctor`` runs it, because it must also work while the daemon is down.
+``swarm doctor`` runs this module as a program, so that the test works while the daemon is down.
 """
 
 from __future__ import annotations

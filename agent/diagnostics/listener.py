@@ -1,4 +1,4 @@
-"""Receives questions from other nodes through a manager, and sends the answers back."""
+"""Receives diagnostic queries from other nodes through a manager, and sends back the answers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from swarm.errors import SwarmError
 from swarm.reports.facts import Question
 
 MAX_QUESTIONS: Final = 32
-"""Questions that are answered at the same time; others wait."""
+"""Maximum number of queries that are handled concurrently. Further queries wait."""
 
 ANSWER_TIMEOUT: Final = 10.0
 
@@ -25,7 +25,7 @@ log = structlog.get_logger(component="diagnostics")
 
 
 async def listen(answers: Answers, session: Session) -> None:
-    """Answer questions while there is a session with a manager, until cancelled."""
+    """Answer diagnostic queries whenever there is a session with a manager, until cancelled."""
     free = asyncio.Semaphore(MAX_QUESTIONS)
 
     async def read_questions(channel: grpc.aio.Channel) -> None:

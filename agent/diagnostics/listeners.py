@@ -18,7 +18,9 @@ _INODE: Final = re.compile(r"socket:\[(\d+)\]")
 
 
 def listeners(netns: str) -> tuple[ListenerFacts, ...]:
-    """Return the sockets of a container, except for our name server. Blocks; call it in a worker thread.
+    """Return a container's listening sockets, except those of the embedded DNS server.
+
+    This function blocks, so call it in a worker thread.
 
     Raises:
         SwarmError: the namespace cannot be entered.
@@ -41,7 +43,7 @@ def listeners(netns: str) -> tuple[ListenerFacts, ...]:
 
 
 def _owners(namespace: os.stat_result) -> Iterator[tuple[str, str]]:
-    """Yield inode and process name of sockets in a namespace."""
+    """Yield the inode and process name of each socket held by a process in a network namespace."""
     for process in Path("/proc").glob("[0-9]*"):
         try:
             if not os.path.samestat((process / "ns/net").stat(), namespace):

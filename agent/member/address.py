@@ -1,7 +1,8 @@
-"""The addresses a node listens on, advertises and sends VXLAN from.
+"""Chooses a node's listen, advertise and data path addresses.
 
-Rules and messages are those of dockerd's ``--listen-addr``, ``--advertise-addr`` and ``--data-path-addr``. An advertise
-or data path address that the host does not have is assumed to be its public address behind 1:1 NAT.
+The rules and messages match dockerd's ``--listen-addr``, ``--advertise-addr`` and
+``--data-path-addr``. An advertise or data path address that the host does not have is assumed to be
+its public address behind 1:1 NAT.
 """
 
 from __future__ import annotations
@@ -39,11 +40,11 @@ class HostAddress:
     interface: str
     ip: IPAddress
     transient: bool = False
-    """A temporary (RFC 8981) or deprecated IPv6 address, which will soon be gone."""
+    """Whether this is a temporary (RFC 8981) or deprecated IPv6 address, which expires soon."""
 
     @property
     def reachable(self) -> bool:
-        """Whether other hosts may be able to reach it, so that it can be advertised by default."""
+        """Whether other hosts may be able to reach this address."""
         ip = self.ip
         return not (
             ip.is_loopback
@@ -55,24 +56,30 @@ class HostAddress:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Addresses:
-    """The addresses of a node, and where they come from; see :mod:`agent.member.follow` for how they change."""
+    """The addresses of a node, and how they were chosen.
+
+    :mod:`agent.member.follow` updates them when the host's addresses change.
+    """
 
     listen: str
-    """``ip:port`` of the manager; gossip listens on the same IP address."""
+    """The ``ip:port`` on which the manager listens. Gossip uses the same IP address."""
     advertise: str
     """IP address at which other nodes reach this one."""
     advertise_port: int
     data_path: str
-    """VTEP: IP address at which other nodes send and receive this node's VXLAN packets."""
+    """The IP address of this node's VXLAN tunnel endpoint (VTEP), as other nodes see it."""
     advertise_nat: str = ""
     data_path_nat: str = ""
-    """Behind 1:1 NAT, the address of this host that the public one is translated to."""
+    """The local address to which 1:1 NAT translates the data path address. Empty without NAT."""
     listen_interface: str = ""
     advertise_interface: str = ""
     data_path_interface: str = ""
-    """The interface whose address is used, if it was named or detected."""
+    """The interface that provides the data path address, if it was named or detected."""
     detected: bool = True
-    """Whether the advertise address was detected. Release 0.1.0 did not record this."""
+    """Whether the advertise address was detected automatically.
+
+    Compatibility with 0.1: that release did not store this field.
+    """
 
     @property
     def local_advertise(self) -> str:
@@ -86,7 +93,7 @@ class Addresses:
 
     @property
     def listen_host(self) -> str:
-        """The IP address of ``listen``; empty for all addresses."""
+        """The IP address of ``listen``, or empty if the node listens on all addresses."""
         host, _ = split_host_port(self.listen)
         return "" if ipaddress.ip_address(host).is_unspecified else host
 
@@ -97,7 +104,10 @@ class Addresses:
 
     @property
     def local_manager(self) -> str:
-        """``ip:port`` at which this node reaches its own manager; NAT often does not lead back to the sender."""
+        """The ``ip:port`` at which this node reaches its own manager.
+
+        This is a local address, because many NAT gateways do not support hairpinning.
+        """
         _, port = split_host_port(self.listen)
         return join_address(self.listen_host or self.local_advertise, port)
 
@@ -131,16 +141,17 @@ def resolve(
     """Choose a node's addresses.
 
     Args:
-        listen: ``ip[:port]`` or ``interface[:port]``; empty means 0.0.0.0:2377.
-        advertise: the same; empty means the listen address, else the source address of packets to the
-            manager being joined, else this host's only address.
-        data_path: address or interface without port; empty means the advertised address.
+        listen: ``ip[:port]`` or ``interface[:port]``. The default is 0.0.0.0:2377.
+        advertise: an address in the same form. The default is a specific listen address, or else
+            ``route``, or else this host's only address.
+        data_path: an address or interface without a port. The default is the advertise address.
         host: every address of this host.
-        route: source address of packets to the manager being joined; None for a new cluster.
+        route: the source address of packets to the manager being joined, or None for a new cluster.
         route_to: returns the source address of packets to an address.
 
     Raises:
-        InvalidArgumentError: a text is malformed, or names an interface or listen address that this host lacks.
+        InvalidArgumentError: an argument is malformed, or names an interface or listen address that
+            this host lacks.
         PreconditionError: there is no address to choose, or more than one.
     """
     listen_host, listen_port = split_host_port(listen or "0.0.0.0")
@@ -188,17 +199,19 @@ def resolve(
 
 
 def interface_of(ip: IPAddress, host: Sequence[HostAddress]) -> str:
-    """Return the name of the interface that has an address; empty if none has it."""
+    """Return the name of the interface that has the address ``ip``, or "" if there is none."""
     return next((entry.interface for entry in host if entry.ip == ip), "")
 
 
 def local_address(
     public: IPAddress, what: str, host: Sequence[HostAddress], likely: Sequence[IPAddress | None]
 ) -> IPAddress:
-    """Return the address of this host that 1:1 NAT translates a public one to: a likely one, or the only one.
+    """Return the local address to which 1:1 NAT translates a public address.
+
+    This is the first usable address in ``likely``, or else the host's only usable address.
 
     Raises:
-        InvalidArgumentError: NAT is not possible for this address, or the local one is not clear.
+        InvalidArgumentError: NAT is not possible for this address, or the local one is ambiguous.
     """
     missing = f"the {what} address {public} is not an address of this host"
     if public.is_loopback or public.is_link_local or public.is_multicast or public.is_reserved:
@@ -221,7 +234,7 @@ def local_address(
 
 
 def _find(text: str, what: str, host: Sequence[HostAddress]) -> tuple[IPAddress, str]:
-    """Return the address that an IP address or interface name means, and the name if it is one."""
+    """Resolve an IP address or interface name to an address and the interface name, if given."""
     ip = _parse_ip(text)
     if ip is not None:
         return ip, ""
@@ -272,7 +285,10 @@ def likely_uplinks(host: Sequence[HostAddress]) -> list[HostAddress]:
 
 
 def preferred(found: Sequence[HostAddress]) -> Sequence[HostAddress]:
-    """Return the best kind of address that is there: IPv4, stable IPv6, transient IPv6, link-local."""
+    """Keep the addresses of the best available kind.
+
+    The order of preference is IPv4, stable IPv6, transient IPv6 and link-local IPv6.
+    """
     return (
         [entry for entry in found if entry.ip.version == 4]
         or [entry for entry in found if not (entry.ip.is_link_local or entry.transient)]
@@ -312,9 +328,10 @@ def _transient_addresses() -> set[IPAddress]:
 
 
 def source_address(host: str, port: int, *, within: float | None = None) -> IPAddress | None:
-    """Return the source address of packets to another host, None when it has no route.
+    """Return the source address of packets to another host, or None if it is unreachable.
 
-    Nothing is sent, unless ``within`` is given: then the host must accept a TCP connection within so many seconds.
+    By default, this only looks up the route. If ``within`` is given, the host must also accept a
+    TCP connection within that many seconds.
     """
     kind = socket.SOCK_DGRAM if within is None else socket.SOCK_STREAM
     try:

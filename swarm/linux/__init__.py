@@ -1,10 +1,14 @@
-"""Linux interfaces that the standard library lacks, and that both the agent and the clients use.
+"""Linux interfaces that the standard library lacks, shared by the agent and the clients.
 
-- :mod:`~swarm.linux.nftables`: transactions and listings, through libnftables.
-- :mod:`~swarm.linux.netns`: enter, create and keep network namespaces.
-- :mod:`~swarm.linux.libc`: ``unshare``, ``setns``, ``mount`` and other system calls.
-- :mod:`~swarm.linux.distribution`: the names of packages on this host.
+- ``nftables`` runs transactions and listings through libnftables, and ``iptables`` runs iptables.
+- ``firewall`` predicts the verdicts of other programs' rules. ``firewall_reader`` reads the rules,
+  using the parsers ``firewall_nftables`` and ``firewall_iptables``.
+- ``netns`` enters, creates and persists network namespaces.
+- ``libc`` wraps ``unshare``, ``setns``, ``mount`` and other system calls.
+- ``mounts`` reads the mount table.
+- ``interface_names`` recognises the interfaces of container engines.
+- ``distribution`` names the packages of this host's distribution.
 
-Everything is synchronous and belongs in worker threads: a thread that is inside another namespace must not do
-anything else. Modules keep their imports small, because short-lived processes use them too.
+All calls are synchronous and belong in worker threads. A thread that is inside another namespace
+must not do anything else. The modules import little, because short-lived processes use them too.
 """

@@ -1,4 +1,4 @@
-"""Says how to install a program or library on this host's distribution."""
+"""Provides installation instructions for programs and libraries on this host's distribution."""
 
 from __future__ import annotations
 
@@ -16,11 +16,14 @@ _PACKAGES: Final = {
     "libnftables.so.1": ("libnftables1", "nftables"),
     "an NTP client": ("systemd-timesyncd", "chrony"),
 }
-"""The package for Debian and Ubuntu, and that for RHEL and Fedora."""
+"""The package that provides each requirement, as a pair of Debian and Fedora package names."""
 
 
 def how_to_install(*needs: str, release: Mapping[str, str] | None = None) -> str:
-    """Return a command or an instruction. ``release`` has the fields of os-release(5), by default this host's."""
+    """Return a command or instruction that installs the given programs or libraries.
+
+    ``release`` holds the fields of os-release(5), and defaults to those of this host.
+    """
     release = _os_release() if release is None else release
     family = {release.get("ID", ""), *release.get("ID_LIKE", "").split()}
     if family & {"debian", "ubuntu"}:

@@ -1,4 +1,4 @@
-"""System calls that not every build of Python 3.11 wraps, as functions that raise OSError. See section 2 of the manual."""
+"""Wrappers for system calls that some builds of Python 3.11 lack. They raise OSError on failure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ MS_BIND, MS_REC, MS_PRIVATE, MS_SHARED = 0x1000, 0x4000, 0x4_0000, 0x10_0000
 MNT_DETACH = 0x2
 _MFD_CLOEXEC = 0x1
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
-"""The same on every architecture except Alpha and MIPS. glibc has functions for them only since 2.36."""
+"""System call numbers, which are the same on all architectures except Alpha and MIPS.
+
+glibc has wrappers for these calls only since version 2.36.
+"""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mount.argtypes = (
@@ -45,7 +48,7 @@ def pidfd_send_signal(descriptor: int, number: int) -> None:
 
 
 def ptrace(request: int, pid: int, data: int = 0) -> None:
-    """Make a request that takes no address and returns no value."""
+    """Make a ptrace(2) request that takes no address and returns no value."""
     _check(_libc.ptrace(request, pid, None, ctypes.c_void_p(data)), "ptrace")
 
 
@@ -65,24 +68,24 @@ def setns(descriptor: int, kind: int) -> None:
 
 
 def mount(source: str, target: str, *, flags: int) -> None:
-    """Bind a file or directory to a place, or change a mount."""
+    """Bind-mount a file or directory at ``target``, or change the flags of an existing mount."""
     result = _libc.mount(os.fsencode(source), os.fsencode(target), None, flags, None)
     _check(result, f"mount {source} on {target}")
 
 
 def mount_tmpfs(target: str, options: str) -> None:
-    """Mount a new file system in memory, without devices and set-user-ID programs."""
+    """Mount a new tmpfs at ``target``, with the flags nodev and nosuid."""
     flags = MS_NOSUID | MS_NODEV
     result = _libc.mount(b"tmpfs", os.fsencode(target), b"tmpfs", flags, options.encode())
     _check(result, f"mount tmpfs on {target}")
 
 
 def unmount(target: str, *, flags: int = 0) -> None:
-    """Unmount what is on a place."""
+    """Unmount the file system at ``target``."""
     _check(_libc.umount2(os.fsencode(target), flags), f"unmount {target}")
 
 
 def malloc_trim() -> None:
-    """Return the C heap's free pages to the kernel. Only glibc keeps them."""
+    """Release the C heap's free pages to the kernel. This does nothing without glibc."""
     if hasattr(_libc, "malloc_trim"):
         _libc.malloc_trim(ctypes.c_size_t(0))

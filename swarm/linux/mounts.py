@@ -1,4 +1,4 @@
-"""The mount table. Source: proc_pid_mountinfo(5)."""
+"""Reads the mount table, in the format of proc_pid_mountinfo(5)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class MountEntry(NamedTuple):
-    """A mount; ``options`` are its own, not those of its file system."""
+    """An entry of the mount table. ``options`` has per-mount options, not superblock options."""
 
     path: Path
     options: frozenset[str]
@@ -18,7 +18,7 @@ class MountEntry(NamedTuple):
 
 
 def read_mounts(process: int | str = "thread-self") -> list[MountEntry]:
-    """Return the mounts of a process, including those that others cover. Raises OSError."""
+    """Return the mounts of a process, including those hidden by later mounts. Raises OSError."""
     entries = []
     for line in Path(f"/proc/{process}/mountinfo").read_bytes().split(b"\n")[:-1]:
         fields = os.fsdecode(line).split(" ")

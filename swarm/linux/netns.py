@@ -1,7 +1,7 @@
-"""Network namespaces: enter, create, and keep them by name.
+"""Enters and creates network namespaces, and keeps them alive under a name.
 
-A namespace belongs to a thread, and a socket stays for life in the namespace in which it was created. So
-this is for worker threads, never for the event loop: enter, create sockets or change the kernel, return.
+Each thread has its own current namespace, and a socket always stays in the namespace in which it
+was created. Use this module only in worker threads, never in the event loop.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def _is_netns(descriptor: int) -> bool:
 
 
 def netns_exists(path: str | os.PathLike[str]) -> bool:
-    """Tell whether there is a network namespace at ``path``."""
+    """Return whether there is a network namespace at ``path``."""
     try:
         os.close(open_netns(path))
     except (NotFoundError, InvalidArgumentError, HostError):
@@ -66,7 +66,7 @@ def own_netns() -> int:
 
 
 def same_netns(one: int, other: int) -> bool:
-    """Tell whether two descriptors refer to the same namespace."""
+    """Return whether two descriptors refer to the same namespace."""
     first, second = os.fstat(one), os.fstat(other)
     return (first.st_dev, first.st_ino) == (second.st_dev, second.st_ino)
 
@@ -100,7 +100,9 @@ def in_netns(target: str | os.PathLike[str] | int) -> Iterator[None]:
 
 @contextlib.contextmanager
 def in_new_netns() -> Iterator[None]:
-    """Run the body in a new network namespace, which ends with its last socket and device.
+    """Run the ``with`` block in a new, temporary network namespace.
+
+    The namespace is destroyed when the block has ended and its last socket is closed.
 
     Raises:
         OSError: the privilege is missing.
@@ -113,6 +115,7 @@ def in_new_netns() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _returning() -> Iterator[None]:
+    """Restore the calling thread's network namespace when the ``with`` block ends."""
     home = own_netns()
     try:
         yield
@@ -126,11 +129,11 @@ def _returning() -> Iterator[None]:
 
 
 class NetnsDirectory:
-    """Named network namespaces that outlive the process: files in a directory, each with a bind mount.
+    """A directory of bind mounts that keeps named network namespaces alive across restarts.
 
-    The directory is a private mount. Otherwise the mounts in it would be copied into the mount namespace of
-    every service that starts later, and keep the network namespaces alive. If this process runs in a container,
-    the host must have the mounts, too, because those of the container end with it.
+    The directory is a private mount. Otherwise, every service that starts later would get copies of
+    the mounts, which would keep removed namespaces alive. If this process runs in a container, the
+    mounts must propagate to the host instead, because the container's mounts end with it.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -139,7 +142,7 @@ class NetnsDirectory:
         self._mounting = threading.Lock()
 
     def names(self) -> tuple[str, ...]:
-        """Return the names of all namespaces; files that a crash left without a mount are skipped."""
+        """Return the names of all namespaces, skipping files that a crash left without a mount."""
         if not self._directory.is_dir():
             return ()
         return tuple(sorted(path.name for path in self._directory.iterdir() if netns_exists(path)))
@@ -148,12 +151,12 @@ class NetnsDirectory:
         return self._directory / name
 
     def is_lasting(self) -> bool:
-        """Tell whether the namespaces outlive this process, which is so if the first process sees them."""
+        """Return whether the namespaces outlive this process, which requires PID 1 to see them."""
         self._mount_directory()
         return _is_mounted(str(self._directory.resolve()), process="1")
 
     def create(self, name: str) -> None:
-        """Create a namespace.
+        """Create a named network namespace.
 
         Raises:
             HostError: the privilege is missing.
@@ -185,13 +188,13 @@ class NetnsDirectory:
             raise HostError(f"cannot keep a network namespace: {error}") from error
 
     def remove(self, name: str) -> None:
-        """Remove a name; the kernel ends the namespace with its last user."""
+        """Remove a namespace's name. The kernel destroys the namespace once it is unused."""
         path = self.path(name)
         _unmount_all(path)
         path.unlink(missing_ok=True)  # this also detaches copies of the mount in other namespaces
 
     def remove_directory(self) -> None:
-        """Remove all names and the directory."""
+        """Unmount all namespaces and remove the directory."""
         if self._directory.is_dir():
             for path in self._directory.iterdir():
                 self.remove(path.name)
@@ -213,13 +216,19 @@ class NetnsDirectory:
 
 
 def _in_first_mount_namespace() -> bool:
-    """Compare the ids of mounts. Where capabilities are missing, the namespaces themselves cannot be read."""
+    """Return whether this thread shares the mount namespace of PID 1.
+
+    This compares mount IDs, because reading the namespace itself needs additional capabilities.
+    """
     first, ours = (_mounts(process)[0].split(" ")[0] for process in ("1", "thread-self"))
     return first == ours
 
 
 def _is_mounted(target: str, process: str = "thread-self") -> bool:
-    """Like ``os.path.ismount``, which does not recognise a directory that is bound onto itself."""
+    """Return whether ``target`` is a mount point for a process.
+
+    Unlike ``os.path.ismount``, this recognises a directory that is bind-mounted onto itself.
+    """
     return any(
         line.split(" ")[4].encode().decode("unicode_escape") == target for line in _mounts(process)
     )

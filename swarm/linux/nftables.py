@@ -1,6 +1,6 @@
-"""nftables without a child process: libnftables through ctypes.
+"""A ctypes binding for libnftables, which avoids starting an nft process for each change.
 
-Commands are nft's own text, and one call is one transaction; listings are libnftables-json(5).
+Commands use nft's syntax, and each call is one transaction. Listings follow libnftables-json(5).
 """
 
 from __future__ import annotations
@@ -18,13 +18,14 @@ from swarm.linux.distribution import how_to_install
 LIBRARY: Final = "libnftables.so.1"
 
 LAST_DESCRIPTOR: Final = 1023
-"""libnftables waits for its socket with select(2), which aborts the process for higher numbers.
+"""The highest file descriptor number that libnftables can use.
 
-Code that opens descriptors by the thousand moves them out of the way: :mod:`agent.linux.descriptors`.
+The library calls select(2), which aborts the process for higher numbers. Code that opens thousands
+of descriptors must renumber them with :mod:`agent.linux.descriptors`.
 """
 
 _MARGIN: Final = 24
-"""Descriptors that other threads may open between the check and libnftables opening its socket."""
+"""Number of descriptors reserved for other threads while libnftables is opening its socket."""
 
 # NFT_CTX_OUTPUT_*, nftables/libnftables.h
 _OUTPUT_STATELESS, _OUTPUT_HANDLES, _OUTPUT_JSON = 1 << 2, 1 << 3, 1 << 4
@@ -33,11 +34,11 @@ Listing = list[dict[str, Any]]
 
 
 class NftablesError(HostError):
-    """nftables rejected a transaction; nothing of it took effect."""
+    """nftables rejected a transaction, so none of its commands took effect."""
 
 
 class Nftables:
-    """A libnftables context of the network namespace in which it was created.
+    """A libnftables context, bound to the network namespace in which it was created.
 
     Creating one takes 0.15 ms. Not thread-safe.
 
@@ -65,10 +66,10 @@ class Nftables:
         self.close()
 
     def close(self) -> None:
-        """Free the context in the background.
+        """Free the context in a background thread.
 
-        After a deletion this takes the kernel 5 to 40 ms (``nft_rcv_nl_event`` waits for an RCU grace
-        period). Nothing depends on the result, but other changes in the same namespace wait for it.
+        After a deletion, this takes the kernel 5 to 40 ms, because ``nft_rcv_nl_event`` waits for
+        an RCU grace period. Other changes in the same namespace are delayed until then.
         """
         context, self._context = self._context, None
         if context is not None:
@@ -80,16 +81,16 @@ class Nftables:
         """Run nft commands as one transaction.
 
         Raises:
-            NftablesError: they were rejected; nothing changed.
+            NftablesError: the transaction was rejected, and nothing changed.
         """
         self._run(commands)
 
     def query(self, command: str) -> Listing:
-        """Return what a ``list`` command shows.
+        """Run a ``list`` command and return its JSON objects.
 
         Raises:
-            NftablesError: it was rejected, for example because the object does not exist, or
-                the library's answer is damaged.
+            NftablesError: the command was rejected, for example because the object does not exist,
+                or the library returned invalid JSON.
         """
         try:
             listed: Listing = json.loads(self._run(command))["nftables"]
@@ -98,11 +99,11 @@ class Nftables:
         return [item for item in listed if "metainfo" not in item]
 
     def text(self, command: str) -> str:
-        """Return what a ``list`` command prints, with handles. Raises as :meth:`query`."""
+        """Run a ``list`` command and return its text, with handles. Raises NftablesError."""
         return self._text(command, _OUTPUT_HANDLES)
 
     def script(self, table: str) -> str:
-        """Return a table (family and name) as nft can load it; empty if there is no such table."""
+        """Return an nft script that recreates a table ("FAMILY NAME"), or "" if it is missing."""
         try:
             return self._text(f"list table {table}", _OUTPUT_STATELESS)
         except NftablesError as error:
@@ -118,7 +119,7 @@ class Nftables:
             self._library.nft_ctx_output_set_flags(self._context, _OUTPUT_JSON)
 
     def list_table(self, family: str, name: str) -> Listing | None:
-        """Return the objects of a table, None if there is no such table."""
+        """Return the JSON objects of a table, or None if it does not exist."""
         try:
             return self.query(f"list table {family} {name}")
         except NftablesError as error:
@@ -127,14 +128,14 @@ class Nftables:
             raise
 
     def chains(self, family: str, name: str) -> set[str]:
-        """Return the names of a table's chains; none if there is no such table."""
+        """Return the names of a table's chains, or an empty set if it does not exist."""
         listing = self.list_table(family, name) or ()
         return {item["chain"]["name"] for item in listing if "chain" in item}
 
     def drop_cache(self) -> None:
-        """Free the library's copy of the last command's tables, which takes half a MiB for each.
+        """Free the library's cache of the last command's tables, about 0.5 MiB per table.
 
-        It has no function for that, but it does so when a command fails.
+        libnftables has no function for this, but it clears the cache whenever a command fails.
         """
         self.list_table("inet", "overswarm-no-such-table")
 

@@ -1,1 +1,6 @@
-"""Facts and assessments that the daemons share with the diagnostic commands."""
+"""Facts and assessments that the daemons share with the diagnostic commands.
+
+Start with ``facts``, which defines diagnostic queries and their answers. ``flows`` adds recorded
+connections, and ``problems`` a problem with its remedy. ``homes``, ``job_health`` and ``writers``
+assess services. ``mesh`` has the addresses of the routing mesh.
+"""

@@ -1,6 +1,7 @@
-"""Questions to a node about its part of the network, and its answers; ``diagnostics.proto`` documents them.
+"""Diagnostic queries to a node, and their answers. ``diagnostics.proto`` documents the fields.
 
-Facts come from other nodes. Before printing them, pass them through :func:`swarmctl.text.printable`.
+Answers come from other nodes. Pass their text through :func:`swarmctl.text.printable` before
+printing it.
 """
 
 from __future__ import annotations
@@ -13,10 +14,13 @@ from swarm.reports.flows import FlowFacts, FlowsQuestion, RecordingFacts
 from swarm.reports.problems import Problem
 
 INGRESS_MODE: Final = "ingress"
-"""The ``mode`` of PolicyFacts about an address on the ingress network. With ``outbound``, the connection is refused."""
+"""The value of ``PolicyFacts.mode`` for an address on the ingress network.
+
+If ``outbound`` is also set, the connection is refused.
+"""
 
 FAST_PATH_DISABLED: Final = "the daemon's option fast-path is false"
-"""The reason in :attr:`NodeFacts.fast_path` that is no problem."""
+"""The reason in :attr:`NodeFacts.fast_path` when the operator has disabled the fast path."""
 
 # Questions
 

@@ -1,4 +1,4 @@
-"""The connections that nodes record on networks with a policy; ``diagnostics.proto`` documents the fields."""
+"""Connection records from networks with a policy. ``diagnostics.proto`` documents the fields."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class FlowFacts:
     last_seen: int = 0
 
     def plus(self, other: FlowFacts) -> FlowFacts:
-        """Return the sum of two counts of the same flow."""
+        """Merge two records of the same flow, adding their connection counts."""
         return FlowFacts(
             key=self.key,
             connections=self.connections + other.connections,

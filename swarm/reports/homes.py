@@ -1,4 +1,7 @@
-"""Whether the home of a sticky slot is available, and what to do if it is not. No I/O."""
+"""Assesses the availability of a sticky slot's home, the node that holds its data.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +12,13 @@ from swarm.model import Node, NodeAvailability, NodeState, SlotHome
 
 
 class HomeStatus(NamedTuple):
-    """The state of a home.
+    """The availability of the node that holds a sticky slot's data.
 
     Attributes:
-        problem: completes "The node ...", such as ``is down``; empty if it is available.
-        successor: the id of a node that has joined under the name of a lost home. Only the user
-            knows whether it has the same disk.
-        advice: how to start the slot while its home cannot run it.
+        problem: a phrase about the node, such as ``is down``. Empty if the node is available.
+        successor: the ID of a node that has joined under the lost node's name. Only the user knows
+            whether it has the same disk.
+        advice: instructions for starting the slot while the node is unavailable.
     """
 
     hostname: str
@@ -25,7 +28,7 @@ class HomeStatus(NamedTuple):
 
 
 def status_of(home: SlotHome, nodes: Collection[Node]) -> HomeStatus:
-    """Describe a home, given all nodes of the cluster."""
+    """Return the status of a sticky slot's home node, given all nodes of the cluster."""
     node = next((node for node in nodes if node.id == home.node_id), None)
     hostname = (_hostname(node) if node else home.hostname) or home.node_id
     release = f"swarm service release {home.service}.{home.slot}"

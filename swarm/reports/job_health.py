@@ -1,4 +1,4 @@
-"""Whether a job does its work, for findings and metrics alike. No I/O."""
+"""Assesses the health of jobs, for diagnostics and metrics. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -16,17 +16,20 @@ def is_scheduled(status: JobStatus) -> bool:
 
 
 def last_success(status: JobStatus) -> int | None:
-    """Return when a run last succeeded. Release 0.3.0 recorded only the start of the last run."""
+    """Return the time of a job's last successful run, or None if none is recorded.
+
+    Compatibility with 0.3 and earlier: only the start of the last run was recorded.
+    """
     if status.last_success is None and status.last_result == COMPLETED and not status.running:
         return status.last_execution
     return status.last_success
 
 
 def failure_of(service: Service, tasks: Iterable[Task]) -> str:
-    """Return why the latest run of a job has failed or is failing; empty if it is not.
+    """Return the reason why a job's latest run has failed or is failing, or else "".
 
-    A failed run counts until a later one succeeds. ``tasks`` are the job's; between the runs of a
-    schedule, they are not needed.
+    A failure is reported until a later run succeeds. ``tasks`` are the job's tasks. They are not
+    needed between the runs of a scheduled job.
     """
     status = service.job_status
     if status is None:
@@ -42,7 +45,7 @@ def failure_of(service: Service, tasks: Iterable[Task]) -> str:
 
 
 def _task_error(job: Service, tasks: Iterable[Task]) -> str:
-    """Return the last error in a slot of this run that has not completed since."""
+    """Return the latest task error of the current run, ignoring slots that have completed."""
 
     def slot(task: Task) -> int | str:
         return task.slot if job.spec.global_job is None else task.node_id

@@ -1,4 +1,4 @@
-"""What a host's firewall sees of the routing mesh."""
+"""The addresses of the routing mesh as they appear to a host's firewall."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When two tasks of a service could write to the same data at once. No I/O."""
+"""Detects services in which two tasks could write to the same data. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _PER_TASK: Final = re.compile(r"\.Task\.(ID|Name)\b")
 
 
 class Risk(NamedTuple):
-    """How data could get two writers, and what prevents it."""
+    """A warning that two tasks could write to the same data, with its remedy."""
 
     text: str
     fix: str
@@ -38,7 +38,7 @@ def start_first_orders(spec: ServiceSpec) -> list[str]:
 
 
 def sticky_warnings(spec: ServiceSpec) -> list[str]:
-    """Return what the user must know about the writers of a sticky service."""
+    """Return warnings about concurrent writes and the update order of a sticky service."""
     if not must_stop_first(spec) or SCHEDULER_LABEL in spec.annotations.labels:
         return []
     warnings = [f"{risk.text}; {risk.fix}" for risk in two_writers(spec)]
@@ -51,7 +51,10 @@ def sticky_warnings(spec: ServiceSpec) -> list[str]:
 
 
 def two_writers(spec: ServiceSpec) -> list[Risk]:
-    """Return how a service's data could get two writers; nothing if it is declared not sticky."""
+    """Return the ways in which two tasks could write to a service's data at the same time.
+
+    The result is empty if the service is explicitly labelled as not sticky.
+    """
     name, labels, data = spec.annotations.name, spec.annotations.labels, inherited_data(spec)
     if not data or SCHEDULER_LABEL in labels:
         return []

@@ -1,18 +1,20 @@
-"""Finds out why a cluster does not work: ``swarm trace``, ``swarm doctor`` and ``swarm connectivity``.
+"""Diagnoses cluster faults for ``swarm trace``, ``swarm doctor`` and ``swarm connectivity``.
 
-Each node answers questions about its own part of the network (:mod:`~swarm.reports.facts`). A manager passes the
-questions on, so only users of a manager get answers about other nodes. Pure functions evaluate the answers:
+Each node answers queries about its own part of the network (:mod:`~swarm.reports.facts`). Managers
+relay the queries, so a command on a worker can examine only that worker. Functions named
+``judge_*`` do no I/O and turn the answers into results. Start with ``check``, which defines a
+result, and then read the module of one command:
 
-- :mod:`~swarmctl.diagnose.trace`: the hops between two containers, and the first one that fails. ``names`` evaluates
-  the two ends, ``path`` the hops, and ``policy`` the rules. ``addressing`` and ``delivery`` explain addresses that are
-  no container's own.
-- :mod:`~swarmctl.diagnose.doctor`: what is wrong with a host and its cluster, and how to fix it. The checks are in
-  ``host`` (with ``netstate``) and ``cluster`` (with ``members``, ``services`` and ``policy_findings``), which judges
-  the ``cluster_facts`` from ``collect`` for the web page too; ``bundle`` writes an archive for bug reports.
-- :mod:`~swarmctl.diagnose.connectivity`: which nodes can reach which. ``workload`` starts the test containers, which
-  run ``echo``.
+- :mod:`~swarmctl.diagnose.trace` finds the first failing hop between two containers. ``names``
+  evaluates the two ends, ``path`` and ``encryption`` the hops, and ``policy`` the network policy.
+  ``addressing``, ``client_lists`` and ``delivery`` handle targets that are not containers.
+- :mod:`~swarmctl.diagnose.doctor` reports problems and their remedies. ``host`` checks this host,
+  using ``firewall``, ``interfaces`` and ``netstate``. ``collect`` gathers the ``cluster_facts``.
+  ``cluster`` evaluates them, also for the web UI, using ``members``, ``services``, ``confinement``
+  and ``policy_findings``. ``bundle`` writes an archive for bug reports.
+- :mod:`~swarmctl.diagnose.connectivity` tests every pair of nodes. ``workload`` starts the test
+  containers, which run ``echo``.
 
-``nodes`` queries the nodes, ``check`` defines a result, and ``output`` prints results.
-
-See ``docs/operations/troubleshoot.md``.
+``nodes`` sends the queries, and ``output`` prints the results. See also
+``docs/operations/troubleshoot.md``.
 """

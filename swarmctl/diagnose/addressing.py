@@ -1,4 +1,4 @@
-"""Explains a failed trace by the addresses and names that services have chosen. Pure."""
+"""Explains a failed trace using the address settings of services. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from swarmctl.diagnose.names import Names
 
 
 def explain(check: Check, names: Names, port: int, services: Iterable[Service]) -> Check:
-    """Return a better reason why the target of a trace was not found or does not answer, or else ``check``."""
+    """Return a more specific failure for a missing or unreachable target, or else ``check``."""
     if check.fault not in {"unknown-name", "outside"}:
         return check
     texts = (names.target, *(names.resolved.addresses if names.resolved else ()))
@@ -28,6 +28,7 @@ def explain(check: Check, names: Names, port: int, services: Iterable[Service]) 
 
 
 def _empty_slot(service: Service, target: str, addresses: list[IPAddress]) -> Iterator[Check]:
+    """Yield a failure if the target is the name or fixed address of a slot without a task."""
     spec, name = service.spec, service.spec.annotations.name
     settings = addressing.parse_lenient(spec.annotations.labels)
     fix = f"'swarm service ps {name}' shows why"
@@ -47,6 +48,7 @@ def _empty_slot(service: Service, target: str, addresses: list[IPAddress]) -> It
 
 
 def _closed(service: Service, addresses: list[IPAddress], port: int) -> Iterator[Check]:
+    """Yield a failure if the service publishes the port only on other host addresses."""
     spec, name = service.spec, service.spec.annotations.name
     settings = addressing.parse_lenient(spec.annotations.labels)
     wanted = spec.endpoint.ports if spec.endpoint else ()

@@ -1,7 +1,7 @@
-"""Writes the archive for a bug report: the state of host and cluster, and the daemon's log, without secrets.
+"""Writes a bug report archive with the daemon's log and the state of the host and cluster.
 
-Nothing is included that has keys, tokens, or the environment and arguments of containers. As a second line of
-defence, everything passes through :func:`redact`.
+The archive omits keys, tokens, and the environment and arguments of containers. As a second line of
+defence, all content passes through :func:`redact`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from swarmctl.diagnose.check import Check
 from swarmctl.diagnose.output import as_json
 
 MAX_TEXT: Final = 4 << 20
-"""Characters of each file; of a longer text, the end is kept."""
+"""Maximum number of characters in each archived file. Longer files keep only their end."""
 
 COMMAND_TIMEOUT: Final = 10.0
 
@@ -52,18 +52,18 @@ _SECRETS: Final = re.compile(
 
 
 def redact(text: str) -> str:
-    """Replace join tokens, unlock keys, private keys and passwords."""
+    """Replace join tokens, unlock keys, private keys and passwords with a placeholder."""
     return _SECRETS.sub("[removed]", text)
 
 
 def write_bundle(path: Path, client: Client, checks: Iterable[Check], run_dir: Path) -> None:
-    """Write the archive.
+    """Write a bug report archive, a compressed tar file that only its owner may read.
 
     Args:
-        path: of the archive, a compressed tar file that only its owner may read.
-        client: of the daemon, which may not run.
-        checks: results of ``swarm doctor``.
-        run_dir: of the daemon.
+        path: the file to write.
+        client: a client of the local daemon, which need not be running.
+        checks: the results of ``swarm doctor``.
+        run_dir: the daemon's run directory.
 
     Raises:
         HostError: the file cannot be written.
@@ -79,7 +79,7 @@ def write_bundle(path: Path, client: Client, checks: Iterable[Check], run_dir: P
 
 
 def _contents(client: Client, checks: Iterable[Check], run_dir: Path) -> Iterator[tuple[str, str]]:
-    """Yield the name and text of each file."""
+    """Yield the name and text of each file in the archive."""
     yield "doctor.json", _json(list(map(as_json, checks)))
     for name, question in _QUESTIONS.items():
         try:
@@ -118,7 +118,7 @@ def _run(command: str) -> str:
 
 
 def _network(netns: Path | None) -> str:
-    """Return the configuration of a network namespace, by default of ours."""
+    """Return the configuration of a network namespace as JSON. None selects the current one."""
     try:
         with in_netns(netns) if netns else contextlib.nullcontext():
             return _json(netstate.dump())
@@ -127,7 +127,7 @@ def _network(netns: Path | None) -> str:
 
 
 def _rules(netns: Path) -> str:
-    """Return the nftables rules of a network namespace; the program nft may not be installed."""
+    """Return the nftables rules of a network namespace, without needing the nft program."""
     try:
         with in_netns(netns), Nftables() as nft:
             return nft.text("list ruleset")
@@ -136,7 +136,7 @@ def _rules(netns: Path) -> str:
 
 
 def _log(run_dir: Path) -> str:
-    """Return the end of the daemon's log, from the file to which it writes or from the journal."""
+    """Return the end of the daemon's log, from its log file or from the journal."""
     try:
         pid = int((run_dir / "daemon.lock").read_text())
         log = Path(f"/proc/{pid}/fd/1").resolve()

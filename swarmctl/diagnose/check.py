@@ -1,4 +1,4 @@
-"""The result of a check, which every command of this package prints in the same way."""
+"""The result type shared by all diagnostic commands."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from swarm.contract import VXLAN_PORT
 class Status(StrEnum):
     OK = "ok"
     WARNING = "warning"
-    """It works, but somebody should look at it."""
+    """The subject of the check works, but needs attention."""
     FAILED = "failed"
     UNKNOWN = "unknown"
-    """It could not be checked."""
+    """The check could not determine a result."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,16 +24,16 @@ class Check:
     """The result of one check.
 
     Attributes:
-        name: what was checked.
-        status: whether it works.
-        text: what was found.
-        fault: the kind of problem, if there is one.
-        fix: what to do about it.
-        command: the part of ``fix`` that cures the problem when it is run on a manager.
-        title: a headline, if the text does not begin with one and a colon.
-        node: the id of the node that it is about.
-        service: likewise.
-        is_note: a warning about something that may be intended.
+        name: the subject of the check.
+        status: the outcome.
+        text: a description of the finding.
+        fault: a short identifier for the kind of problem, if there is one.
+        fix: the remedy.
+        command: the part of ``fix`` that solves the problem when it is run on a manager.
+        title: a headline. It is needed unless ``text`` begins with a headline and a colon.
+        node: the ID of the affected node.
+        service: the ID of the affected service.
+        is_note: whether this is a warning about something that may be intended.
     """
 
     name: str
@@ -51,12 +51,15 @@ class Check:
         return replace(self, node=node, service=service)
 
     def cured_by(self, command: str) -> Check:
-        """Set the command. ``tests/lab/test_advice.py`` must run every kind of them."""
+        """Return a copy with the command that fixes the problem.
+
+        ``tests/lab/test_advice.py`` must run every kind of command that is passed here.
+        """
         return replace(self, command=command)
 
 
 def quoted_command(advice: str) -> str:
-    """Return the command that our own advice says to run. Never pass text from a node or a task."""
+    """Extract the command from a remedy. Never pass untrusted text from a node or a task."""
     match = re.search(r"run '(swarm [^']+)'", advice)
     return match[1] if match else ""
 

@@ -1,4 +1,4 @@
-"""The findings about a cluster, for both ``swarm doctor`` and the web page. Pure."""
+"""Evaluates a cluster's health for ``swarm doctor`` and the web UI. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -26,21 +26,27 @@ from swarmctl.diagnose.services import judge_services
 SECOND: Final = 1_000_000_000
 DAY: Final = 24 * 3600 * SECOND
 MAX_SKEW: Final = 2 * SECOND
-"""Difference between clocks that is reported; the answer's way takes less."""
+"""Largest clock difference between nodes that causes no warning, in nanoseconds."""
 
 MIN_FREE: Final = 1 << 30
-"""Bytes that should be free on the disks with the node's state and with its engine's data."""
+"""Minimum free space in bytes on the disks that hold the node's state and the engine's data."""
 MIN_FREE_INODES: Final = 10_000
 
 MIN_CLIENT_VALIDITY: Final = 14 * DAY
-"""Nobody renews client certificates."""
+"""Remaining lifetime of a client certificate below which a warning appears, in nanoseconds.
+
+Client certificates are not renewed automatically.
+"""
 
 MIN_VALIDITY: Final = 7 * DAY
-"""Nodes renew their certificates long before they expire."""
+"""Remaining lifetime of a node certificate below which a warning appears, in nanoseconds.
+
+A healthy node renews its certificate long before that.
+"""
 
 
 def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
-    """Yield a check for each subject, or for each problem with it."""
+    """Yield a check for each problem in the cluster, and a passed one for each healthy area."""
     if facts.outage:
         fix = "start the other managers, or see docs/operations/managers.md"
         title = "the state of the cluster cannot be read"
@@ -90,7 +96,7 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
 
 
 def _without_cut_off_nodes(facts: ClusterFacts) -> ClusterFacts:
-    """Leave out nodes with a known problem such as NAT, whose effects would look like closed ports."""
+    """Omit nodes with a known problem such as NAT, whose effects would look like closed ports."""
     known = {
         *facts.problems,
         *(name for name, node in facts.nodes.items() if node.status.state is not NodeState.READY),
@@ -111,7 +117,7 @@ def _count(nodes: Sized) -> str:
 
 
 def _or_passed(problems: Iterator[Check], name: str, text: str) -> Iterator[Check]:
-    """Yield the problems, or that there are none."""
+    """Yield the problems, or one passed check if there are none."""
     found = list(problems)
     yield from found or [passed(name, text)]
 
@@ -176,7 +182,7 @@ def _judge_clients(facts: ClusterFacts) -> Iterator[Check]:
 
 
 def _judge_exposure(facts: ClusterFacts) -> Iterator[Check]:
-    """Yield the nodes whose ports everybody can reach, unless there is a firewall. Nobody here can see that."""
+    """Note nodes with a public address. An external firewall cannot be detected from here."""
     public = [name for name, each in facts.answers.items() if _is_public(each.advertise_addr)]
     if public:
         yield note(
@@ -221,7 +227,7 @@ def _judge_engine_disk(node: str, disk: DiskFacts) -> Iterator[Check]:
 
 
 def check_disk(node: str, free: int, size: int) -> Check:
-    """Judge the space on the disk with a node's state."""
+    """Check the free space on the disk that holds a node's state."""
     text = f"{free / (1 << 30):.1f} of {size / (1 << 30):.0f} GiB are free on {node}"
     if free >= MIN_FREE:
         return passed("disk", text)
@@ -232,7 +238,7 @@ def check_disk(node: str, free: int, size: int) -> Check:
 def _judge_gossip(facts: ClusterFacts) -> Iterator[Check]:
     names = {answer.advertise_addr: name for name, answer in facts.answers.items()}
     for name, answer in facts.answers.items():
-        # A node that answers questions is alive, whatever gossip says about it.
+        # A node that has answered our query is alive, regardless of its state in gossip.
         missing = sorted(names[each] for each in answer.gossip_missing if each in names)
         if missing:
             yield failed(

@@ -1,4 +1,4 @@
-"""What is known about a cluster, from which all findings are derived. Pure."""
+"""The snapshot of a cluster from which all findings are derived. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from swarmctl.policy.findings import Finding
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Connection:
-    """A port of one node as another one sees it; ``error`` is empty if it is open."""
+    """A TCP connection attempt between two nodes. ``error`` is empty if it succeeded."""
 
     source: str
     target: str
@@ -35,7 +35,7 @@ class Connection:
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterFacts:
-    """What is known about the cluster.
+    """A snapshot of the managers' state and the nodes' diagnostic answers.
 
     Attributes:
         nodes: as managers see them, by host name; none on a worker.
@@ -87,7 +87,10 @@ class ClusterFacts:
         return sorted(own, key=lambda home: home.slot)
 
     def is_in_use(self, home: SlotHome) -> bool:
-        """Return whether a home's slot exists; homes outlive scaling and their service."""
+        """Return whether the sticky slot that is bound to a home node still exists.
+
+        The binding is kept when its service is scaled down or removed.
+        """
         service = self.services_by_name.get(home.service)
         if service is None:
             return False
@@ -99,7 +102,7 @@ class ClusterFacts:
         )
 
     def is_running(self, task: Task) -> bool:
-        """Return whether a task is running, according to a node that still reports."""
+        """Return whether a task is running on a node that is not down."""
         return task.status.state is TaskState.RUNNING and task.node_id in self._reporting
 
     def count_tasks(self, service: Service) -> tuple[int, int]:
@@ -116,7 +119,7 @@ class ClusterFacts:
 
     @cached_property
     def ready(self) -> Collection[str]:
-        """The ids of the nodes that are ready."""
+        """The IDs of the nodes that are ready."""
         return {node.id for node in self.nodes.values() if node.status.state is NodeState.READY}
 
     @cached_property

@@ -1,4 +1,4 @@
-"""Adds what the managers and the nodes know to :class:`ClusterFacts`. Every function blocks."""
+"""Collects :class:`ClusterFacts` from the managers and agents. All functions block."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from swarmctl.diagnose.nodes import Nodes
 from swarmctl.text import natural
 
 QUICK_TIMEOUT: Final = 4.0
-"""Seconds for questions that need no packets."""
+"""Timeout in seconds for queries that a node can answer without sending probes."""
 
 
 def read_cluster(client: Client, nodes: Nodes) -> ClusterFacts:
-    """Return the nodes and the cluster's own settings, as far as this node may read them."""
+    """Read the cluster's nodes and settings. On a worker, the result is mostly empty."""
     cluster = None if nodes.limit else client.cluster()
     info = client.info()
     return ClusterFacts(
@@ -33,7 +33,7 @@ def read_cluster(client: Client, nodes: Nodes) -> ClusterFacts:
 
 
 def with_answers(facts: ClusterFacts, nodes: Nodes) -> ClusterFacts:
-    """Ask all nodes about themselves."""
+    """Query the status of all nodes, and return a copy of ``facts`` with their answers."""
     start = time.time_ns()
     answers: dict[str, NodeFacts] = {}
     errors: dict[str, str] = {}
@@ -50,7 +50,7 @@ def with_answers(facts: ClusterFacts, nodes: Nodes) -> ClusterFacts:
 
 
 def _skew(there: int, start: int, end: int) -> int:
-    """Return by how much a clock that was read between two times is certainly ahead or behind."""
+    """Return the minimum skew of a remote clock that was read between ``start`` and ``end``."""
     if there > end:
         return there - end
     return min(there - start, 0)

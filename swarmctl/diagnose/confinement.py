@@ -1,4 +1,7 @@
-"""Finds containers that still have the confinement of a release before 0.4.0. Pure."""
+"""Reports containers that can access the host's disks. This module does no I/O.
+
+Compatibility with 0.3 and earlier: containers that they created keep their weaker isolation.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from swarmctl.diagnose.check import Check, warning
 
 
 def judge_confinement(answers: Mapping[str, NodeFacts]) -> Iterator[Check]:
-    """Yield a warning for each such container; ``answers`` are by host name."""
+    """Yield a warning for each weakly isolated container. ``answers`` is keyed by host name."""
     for node, facts in answers.items():
         for container, service in sorted(facts.unconfined.items()):
             yield warning(

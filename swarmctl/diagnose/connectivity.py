@@ -1,4 +1,4 @@
-"""Tests which nodes of the cluster can reach which, with a container on each of them."""
+"""Tests connectivity between all pairs of nodes, using a test container on each node."""
 
 from __future__ import annotations
 
@@ -28,15 +28,16 @@ from swarmctl.diagnose.trace import trace
 from swarmctl.diagnose.workload import Workload, workload
 
 ROUNDS: Final = 4
-"""Attempts of a test that fails: names spread by gossip, which takes a moment."""
+"""Maximum number of attempts per test. New DNS names take a moment to spread by gossip."""
 
 PAUSE: Final = 1.0
+"""Delay between attempts, in seconds."""
 MAX_TARGETS: Final = 500
-"""Targets in one question."""
+"""Maximum number of targets in one query to a node."""
 
 
 class Kind(StrEnum):
-    """What is tested, from each container to each other one or from each node."""
+    """The kind of a connectivity test."""
 
     NAME = "name"
     TCP = "tcp"
@@ -63,8 +64,9 @@ class Result:
     """The result of one test.
 
     Attributes:
-        source, target: host names; the target is empty if no other node is tested.
-        error: empty if it works.
+        source: the host name of the node that ran the test.
+        target: the host name of the destination, or empty if that is not a specific node.
+        error: the reason for the failure, or empty if the test passed.
     """
 
     source: str
@@ -75,13 +77,13 @@ class Result:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Connectivity:
-    """All results.
+    """The results of ``swarm connectivity``.
 
     Attributes:
         nodes: host names of the nodes that were tested.
-        skipped: why others were not, by host name.
-        broken: why a node lacks its test container, by host name.
-        cause: what is wrong with the first connection that failed, hop by hop.
+        skipped: the reason why each other node was not tested, by host name.
+        broken: the reason why a node has no test container, by host name.
+        cause: the trace of the first connection that failed.
         encryption: the findings about nodes that share an encrypted network.
     """
 
@@ -100,7 +102,7 @@ class Connectivity:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Case:
-    """A test, and where it starts: in a container, or on the host if ``endpoint_id`` is empty."""
+    """A test to run. It starts in a container, or on the host if ``endpoint_id`` is empty."""
 
     node_id: str
     endpoint_id: str = ""
@@ -118,8 +120,9 @@ def check_connectivity(
     """Test every pair of nodes.
 
     Args:
-        client: of a manager's daemon.
-        outbound: ``host:port`` that containers must reach outside the overlay; by default a manager.
+        client: a client of the daemon on a manager.
+        outbound: a ``host:port`` outside the overlay that containers must reach. The default is a
+            manager's address.
         progress: called with a description before each step.
         warn: called if the trace or the cleanup fails.
     """
@@ -161,7 +164,7 @@ def _manager(client: Client) -> str:
 
 
 def _choose(nodes: Nodes) -> tuple[dict[str, str], dict[str, str], list[str]]:
-    """Return the nodes that cannot take part, those that should be able to but are not, and the others."""
+    """Return the skipped and the broken nodes with their reasons, and the IDs of nodes to test."""
     skipped: dict[str, str] = {}
     broken: dict[str, str] = {}
     chosen = []
@@ -218,7 +221,7 @@ def _pair(endpoint: EndpointFacts) -> Iterator[tuple[Kind, Target]]:
 def _run(
     nodes: Nodes, cases: Sequence[_Case], progress: Callable[[str], None]
 ) -> tuple[Result, ...]:
-    """Run all tests, and repeat those that fail a few times."""
+    """Run all tests, retrying failed ones for up to ROUNDS attempts."""
     results: dict[_Case, Result] = {}
     for number in range(ROUNDS):
         progress(f"Testing {len(cases)} connections" + (" again" if number else ""))
@@ -236,7 +239,7 @@ def _run(
 
 
 def _run_once(nodes: Nodes, cases: Iterable[_Case]) -> Iterator[tuple[_Case, Result]]:
-    """Run tests: in all containers at the same time, and those of one container together."""
+    """Run the tests concurrently, batching those that start in the same container."""
     grouped: dict[tuple[str, str], list[_Case]] = {}
     for case in cases:
         grouped.setdefault((case.node_id, case.endpoint_id), []).append(case)
@@ -255,7 +258,7 @@ def _run_once(nodes: Nodes, cases: Iterable[_Case]) -> Iterator[tuple[_Case, Res
 
 
 def _check_encryption(nodes: Nodes, containers: Workload) -> Iterator[Check]:
-    """Probe the paths of existing encrypted networks; the test's own network is a plain one."""
+    """Probe the links of existing encrypted networks, because the test network is unencrypted."""
     names = {end.vtep: nodes.name(node_id) for node_id, end in containers.endpoints.items()}
     calls = []
     for answer in nodes.ask(Question(status=StatusQuestion()), *containers.endpoints):
@@ -280,7 +283,7 @@ def _find_cause(
     results: Iterable[Result],
     progress: Callable[[str], None],
 ) -> tuple[Check, ...]:
-    """Follow the path between the first two containers that do not reach each other."""
+    """Trace the path between the first two containers that cannot reach each other."""
     broken = {(each.source, each.target) for each in results if each.error and each.target}
     for case in cases:
         ends = case.result.source, case.result.target

@@ -1,4 +1,7 @@
-"""Evaluates the way to an address that is no container's own: a group, a floating address, or one behind a gateway. Pure."""
+"""Evaluates traces to multicast, broadcast, floating and gateway-routed addresses.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ GROUPS = frozenset({"multicast", "broadcast"})
 def choose(
     answers: Iterable[tuple[Located, PathFacts | None]],
 ) -> tuple[Located, PathFacts, DeliveryFacts] | None:
-    """Return the source's endpoint whose network carries the packets, as its routing table would choose."""
+    """Select the source endpoint that would send the packets, by longest prefix match."""
     found = [
         (source, facts, facts.delivery) for source, facts in answers if facts and facts.delivery
     ]
@@ -28,7 +31,7 @@ def _length(prefix: str) -> int:
 
 
 def judge_delivery(source: Located, facts: PathFacts, delivery: DeliveryFacts) -> Iterator[Check]:
-    """Yield what the source's node does with the packets."""
+    """Yield checks of how the source's node routes or replicates the packets."""
     if wrong := [each.text for each in facts.differences]:
         yield failed(
             "router",
@@ -106,7 +109,7 @@ def _judge_route(source: Located, delivery: DeliveryFacts) -> Check:
 def judge_holder(
     holder: Located, wanted: DeliveryFacts, facts: PathFacts | None
 ) -> Iterator[Check]:
-    """Yield a failure if the holder's node does not pass the packets on to it."""
+    """Check that the node of a gateway or floating address routes to the expected container."""
     if facts is None or facts.delivery is None:
         return
     if facts.delivery.holder != wanted.holder:
@@ -123,7 +126,7 @@ def judge_holder(
 def judge_destination(
     address: str, port: int, delivery: DeliveryFacts, tried: ConnectionFacts
 ) -> Check:
-    """Return whether the address itself answers."""
+    """Evaluate the attempt to reach a floating or gateway-routed address."""
     what = f"port {port} of {address}" if port else address
     if not tried.error:
         return passed("destination", f"{what} answers")

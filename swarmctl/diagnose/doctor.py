@@ -1,4 +1,4 @@
-"""Checks this host and its cluster: asks the daemon, and through it all nodes, and evaluates the answers."""
+"""Implements ``swarm doctor``: checks this host, then queries and evaluates all nodes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from swarmctl.policy.cluster import read_specs
 MAX_POLICY_FINDINGS: Final = 10
 
 MAX_ALL_TUNNELS: Final = 50
-"""Nodes up to which each tests its tunnels to all others."""
+"""Largest cluster, in nodes, in which the tunnels between all pairs of nodes are tested."""
 
 _STATES: Final = {
     local_pb2.NODE_LIFECYCLE_PENDING: "is not connected to a manager",
@@ -52,11 +52,11 @@ def examine(
     *,
     progress: Callable[[str], None] = lambda _: None,
 ) -> Iterator[Check]:
-    """Yield a check for each subject; without a daemon, only what concerns this host.
+    """Yield all checks of this host and its cluster. Without a daemon, check only the host.
 
     Args:
-        client: of this host's daemon, which may not run.
-        state_dir: of the daemon.
+        client: a client of the local daemon, which need not be running.
+        state_dir: the daemon's state directory.
         progress: called with a description before each step.
     """
     progress("Checking this host")
@@ -99,7 +99,7 @@ def examine(
 
 
 def _ask_this_host(client: Client) -> dict[str, NodeFacts]:
-    """Ask a daemon that is not part of a swarm, and may still run containers."""
+    """Query the local daemon while it is not in a swarm. It may still be running containers."""
     question = codec.encode(Question(node=NodeQuestion()))
     try:
         answer = client.local.Diagnose(question, timeout=QUICK_TIMEOUT)
@@ -109,6 +109,7 @@ def _ask_this_host(client: Client) -> dict[str, NodeFacts]:
 
 
 def _shortened(checks: Iterable[Check]) -> Iterator[Check]:
+    """Limit the number of policy findings, and summarise the rest in one warning."""
     count = 0
     for check in checks:
         count += check.name == "policy"
@@ -121,7 +122,7 @@ def _shortened(checks: Iterable[Check]) -> Iterator[Check]:
 
 
 def _collect(client: Client, nodes: Nodes, progress: Callable[[str], None]) -> ClusterFacts:
-    """Read the cluster's state, ask all nodes about themselves, and test the paths between them."""
+    """Read the cluster's state, query all nodes, and test the paths between them."""
     progress("Asking the nodes")
     facts = read_cluster(client, nodes)
     if not nodes.limit:
@@ -203,7 +204,7 @@ def _test_paths(
 
 
 def _known_by_gossip(client: Client) -> dict[str, NodeFacts]:
-    """Return the addresses of the other nodes, for a node that cannot ask them."""
+    """Return the other nodes' addresses from gossip, for use when they cannot be queried."""
     try:
         status = client.local.GossipStatus(local_pb2.GossipStatusRequest())
     except SwarmError:  # gossip does not run; the node reports why

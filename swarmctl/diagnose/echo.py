@@ -1,6 +1,6 @@
-"""Accepts TCP connections and echoes UDP datagrams: the program in the containers of ``swarm connectivity``.
+"""The test server of ``swarm connectivity``. It accepts TCP connections and echoes UDP datagrams.
 
-Its source is the argument of ``python3 -c`` there, so it needs nothing but Python's standard library.
+Containers run this source with ``python3 -c``, so it may use only the standard library.
 """
 
 import socket
@@ -10,7 +10,7 @@ PORT = 7007
 
 
 def bound(kind: socket.SocketKind) -> socket.socket:
-    """Return a socket for both IPv4 and IPv6, or for IPv4 if the kernel has no IPv6."""
+    """Return a dual-stack socket bound to PORT, or an IPv4 socket if the kernel lacks IPv6."""
     try:
         sock = socket.socket(socket.AF_INET6, kind)
         sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)

@@ -1,4 +1,4 @@
-"""Findings about the encrypted paths between nodes, from their probes. Pure."""
+"""Evaluates probes of the encrypted links between nodes. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _OPEN_PORT: Final = (
 
 
 def judge_encrypted_paths(probes: Mapping[tuple[str, str], ProbeFacts]) -> Iterator[Check]:
-    """Yield each kind of problem once for each receiver, or else the formats in use."""
+    """Yield one check per receiving node and kind of problem, or a summary if all links work."""
     problems: dict[tuple[str, str, str], list[Check]] = {}
     formats: dict[frozenset[str], str] = {}
     for (node, peer), probe in sorted(probes.items()):
@@ -48,7 +48,7 @@ def judge_encrypted_paths(probes: Mapping[tuple[str, str], ProbeFacts]) -> Itera
 
 
 def judge_encrypted_path(node: str, peer: str, probe: ProbeFacts, back: ProbeFacts | None) -> Check:
-    """Return whether encrypted packets from a node arrive; ``back`` is the peer's own probe."""
+    """Check that encrypted packets from ``node`` reach ``peer``. ``back`` is the reverse probe."""
     way, between = f"from {node} to {peer}", f"between {node} and {peer}"
     gossip = f"start the daemon on {peer}, or open UDP 7946 {between}"
     if probe.ipsec_conflict:

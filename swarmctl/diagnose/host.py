@@ -1,4 +1,4 @@
-"""Checks this host without the daemon: it may not be running, or the host may not be in a cluster yet."""
+"""Checks of this host that need neither a running daemon nor a cluster."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from swarmctl.diagnose.cluster import check_disk
 from swarmctl.diagnose.firewall import check_firewall
 
 PROGRAMS: Final = {"swarm run": ("conmon", "crun", "tini-static"), "swarm lab": ("ip",)}
-"""The commands that need programs from the host. Everything else works without them."""
+"""The external programs that each command needs. Other commands work without them."""
 
 PORTS: Final = (
     ("TCP", MANAGER_PORT),
@@ -38,11 +38,11 @@ KERNEL_TIMEOUT: Final = 120.0
 _STANDARD_KERNEL: Final = "use the distribution's standard kernel; in a container, use --privileged"
 _TIME_ERROR: Final = 5  # adjtimex(2): the clock is not synchronised
 _TIMEX: Final = 512
-"""Bytes; more than ``struct timex`` has."""
+"""Size in bytes of a buffer that is large enough for ``struct timex``."""
 
 
 def check_host(state_dir: Path, *, daemon_runs: bool) -> Iterator[Check]:
-    """Yield everything that can be checked without the daemon."""
+    """Check this host's kernel, programs, clock, interfaces and firewall."""
     if os.geteuid() == 0:
         yield from _check_kernel()
     else:
@@ -64,7 +64,7 @@ def check_host(state_dir: Path, *, daemon_runs: bool) -> Iterator[Check]:
 
 
 def _check_kernel() -> list[Check]:
-    """Have the agent's own code try every feature that it uses."""
+    """Test the kernel features that the agent needs, by running its code in a child process."""
     command = [sys.executable, "-P", "-m", "agent.diagnostics.kernel"]
     try:
         ended = subprocess.run(
@@ -79,7 +79,7 @@ def _check_kernel() -> list[Check]:
 
 
 def judge_features(release: str, features: Sequence[Mapping[str, Any]]) -> Iterator[Check]:
-    """Yield a check for the required features together, and a warning for each missing optional one."""
+    """Yield a check for each missing kernel feature, and a pass if all required ones exist."""
     missing = [each for each in features if each["error"]]
     if all(each["optional"] for each in missing):
         yield passed("kernel", f"Linux {release} has all required features")

@@ -1,4 +1,4 @@
-"""Findings about interfaces of other programs that get in the way of ours. Pure."""
+"""Finds other programs' network interfaces that conflict with ours. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from swarm.contract import VXLAN_PORT
 from swarmctl.diagnose.check import Check, passed, warning
 
 Links = Sequence[Mapping[str, Any]]
-"""As :func:`swarmctl.diagnose.netstate.dump` returns them."""
+"""Network interfaces in the format of :func:`swarmctl.diagnose.netstate.dump`."""
 
 LIKELY_VNIS: Final = range(4096, 8192)
 """The VNIs of a swarm's first networks."""
@@ -18,7 +18,10 @@ _OUR_GROUP: Final = 0x6F76
 
 
 def judge_vxlan_devices(links: Links) -> Check:
-    """Return whether the host's devices can share our port; ours are in other namespaces."""
+    """Check that other programs' VXLAN devices can share the data path port.
+
+    The agent's own devices are in other network namespaces, so ``links`` does not include them.
+    """
     devices = {
         link["ifname"]: info["info_data"]
         for link in links
@@ -40,7 +43,7 @@ def judge_vxlan_devices(links: Links) -> Check:
 
 
 def judge_names_with_firewalld(links: Links) -> Iterator[Check]:
-    """Yield the interfaces that firewalld cannot tell from those of containers."""
+    """Warn about host interfaces that firewalld would mistake for container interfaces."""
     for link in links:
         if link["ifname"].startswith("gw") and link.get("group") != _OUR_GROUP:
             yield warning(

@@ -1,4 +1,4 @@
-"""Findings about the nodes and managers of a cluster, from the managers' state. Pure."""
+"""Finds problems with the nodes and managers of a cluster. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def _judge_node(facts: ClusterFacts, name: str, node: Node) -> Iterator[Check]:
 
 
 def _judge_lost(facts: ClusterFacts, name: str, node: Node) -> Check:
-    """Say what the loss of a node means. Its removal is advised only if no slot depends on it."""
+    """Report a down node and the effects. Advise its removal only if no slot depends on it."""
     status = status_of(SlotHome(node_id=node.id), facts.nodes.values())
     homes = [home for home in facts.homes if home.node_id == node.id]
     sentences = [f"{name} is down: {node.status.message or 'no heartbeat'}"]

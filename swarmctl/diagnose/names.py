@@ -1,4 +1,4 @@
-"""Identifies the two ends of a trace, and checks whether they share a network. Pure."""
+"""Checks that both ends of a trace exist and share a network. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ class Located:
     """An endpoint and its node.
 
     Attributes:
-        node: host name; the tunnel address if the node has not answered itself.
-        node_id: empty in that case.
+        node: the node's host name, or its tunnel address if the node is not known.
+        node_id: the node's ID, or empty if the node is not known.
     """
 
     node: str
@@ -25,16 +25,16 @@ class Located:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Names:
-    """What the nodes know about the two ends.
+    """The results of looking up the source and target of a trace on all nodes.
 
     Attributes:
-        source, target: as the user named them.
-        sources, targets: what has these names.
-        silent: why some nodes have not answered, by host name.
-        limit: why only this node was asked; empty if all were.
-        attachable: whether containers may join a network, by its id; empty on a worker.
-        services: names of all services.
-        resolved: how the source resolves the target's name; None if that is an address.
+        source, target: the names that the user gave.
+        sources, targets: the endpoints that match these names.
+        silent: the error of each node that did not answer, by host name.
+        limit: the reason why only this node was queried, or empty if all were.
+        attachable: whether containers may join a network, by network ID. Empty on a worker.
+        services: the names of all services.
+        resolved: the source's DNS lookup of the target, or None if the target is an address.
     """
 
     source: str
@@ -49,7 +49,7 @@ class Names:
 
     @property
     def pairs(self) -> list[tuple[Located, Located]]:
-        """Source and target for each network that both are on, and for each task of a service."""
+        """All pairs of a source endpoint and a target endpoint that share a network."""
         return [
             (source, target)
             for source in self.sources
@@ -61,7 +61,7 @@ class Names:
 
 
 def judge_source(names: Names) -> Check:
-    """Return whether the source is one running container."""
+    """Check that the source of a trace identifies exactly one running container or service."""
     problem = _judge_end("source", names.source, names.sources, names)
     if problem is not None:
         return problem
@@ -69,14 +69,14 @@ def judge_source(names: Names) -> Check:
 
 
 def judge_target(names: Names) -> Check:
-    """Return whether the target exists, and has an address that the source knows and can reach."""
+    """Check that the target exists, shares a network with the source and resolves correctly."""
     problem = _judge_end("name", names.target, names.targets, names)
     if problem is not None:
         return problem
     if not names.pairs:
         return _no_common_network(names)
     source, target = names.pairs[0]
-    # Names of a node disappear soon after its agent has died; the next check says that.
+    # A node's DNS names expire soon after its agent dies. The next check reports that cause.
     if names.resolved is not None and target.node not in names.silent:
         expected = {
             address
@@ -104,7 +104,7 @@ def describe(located: Located) -> str:
 
 
 def _judge_end(name: str, text: str, found: Sequence[Located], names: Names) -> Check | None:
-    """Return what is wrong with one of the two ends; None if it is fine."""
+    """Return a failure if one end of a trace is unknown, disconnected or ambiguous, else None."""
     if not found:
         return _unknown_name(name, text, names)
     connected = [each for each in found if each.endpoint.endpoint_id]

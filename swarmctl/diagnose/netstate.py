@@ -1,4 +1,4 @@
-"""Reads the links, addresses, routes and neighbours of this thread's network namespace, with pyroute2."""
+"""Reads the network configuration of the calling thread's namespace with pyroute2."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _NOISE: Final = frozenset(
 
 
 def dump(*kinds: str) -> dict[str, list[dict[str, Any]]]:
-    """Return the objects of some kinds, by default of all, as JSON values.
+    """Return links, addresses, routes or other kinds of object as JSON values (default: all).
 
     Raises:
         HostError: the kernel refuses a request.
@@ -37,7 +37,7 @@ def dump(*kinds: str) -> dict[str, list[dict[str, Any]]]:
 
 
 def _plain(value: Any) -> Any:
-    """Return a message with its attributes as keys: ``IFLA_MTU`` becomes ``mtu``."""
+    """Convert a netlink message to a dictionary. For example, ``IFLA_MTU`` becomes ``mtu``."""
     if isinstance(value, list | tuple):
         return [_plain(each) for each in value]
     if not isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""Asks nodes questions about their part of the network."""
+"""Sends diagnostic queries to the nodes of the cluster."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from swarm.model import Node
 from swarm.reports.facts import ConnectionFacts, Facts, Question
 
 TIMEOUT: Final = 15.0
-"""Seconds a node has for an answer. Probing a path that is blocked takes seven."""
+"""Timeout for a node's answer, in seconds. Probing a blocked path takes seven seconds."""
 
 NOTHING: Final = Facts()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """A node's answer.
+    """A node's answer to a diagnostic query.
 
     Attributes:
-        node_id: the node's id.
-        node: its host name.
-        facts: the answer; empty if there is none.
-        error: why there is none.
-        unasked: the node cannot be asked, which does not mean that something is wrong with it.
+        node_id: the node's ID.
+        node: the node's host name.
+        facts: the content of the answer, or empty if the query failed.
+        error: the reason why the query failed.
+        unasked: whether the node cannot be queried from here. This does not indicate a fault.
     """
 
     node_id: str
@@ -41,18 +41,18 @@ class Answer:
     unasked: bool = False
 
     def connections(self, count: int) -> Sequence[ConnectionFacts | None]:
-        """Return the results of a ConnectQuestion with ``count`` targets; None for each if there are none."""
+        """Return the ``count`` results of a ConnectQuestion, all None if the query failed."""
         found = self.facts.connections
         return found if len(found) == count else (None,) * count
 
 
 class Nodes:
-    """The nodes that can be asked.
+    """Queries all nodes through the local manager, or only this node if that is not possible.
 
     Attributes:
-        local: id of this node.
-        all: the nodes of the cluster; none if only this node can be asked.
-        limit: why only this node can be asked; empty if all can.
+        local: the ID of this node.
+        all: the nodes of the cluster, or empty if only this node can be queried.
+        limit: the reason why only this node can be queried, or empty if all can.
 
     Raises:
         PreconditionError: this host is not part of a swarm.
@@ -88,9 +88,9 @@ class Nodes:
         self._engines = {node.id for node in self.all if _is_docker_engine(node)}
 
     def name(self, node_id: str) -> str:
-        """Return a node's host name, with a part of its id if others have the same one.
+        """Return a node's host name, with a prefix of its ID appended if the name is ambiguous.
 
-        Before a node has registered, its name is its id.
+        A node that has not registered yet is named by its ID.
         """
         return self._names.get(node_id) or node_id
 
@@ -98,12 +98,12 @@ class Nodes:
         return node_id in self._engines
 
     def ask(self, question: Question, *node_ids: str, timeout: float = TIMEOUT) -> Iterator[Answer]:
-        """Send a question now; return the answers as they arrive.
+        """Send a query, and return an iterator over the answers in the order of their arrival.
 
         Args:
-            question: for all of them.
-            node_ids: of the nodes; all if there are none.
-            timeout: seconds that each node has.
+            question: the query that every node receives.
+            node_ids: the nodes to query. The default is all nodes.
+            timeout: the time limit for each node, in seconds.
         """
         if self.limit:
             return self._ask_this_node(question, node_ids)

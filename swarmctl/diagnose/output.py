@@ -13,7 +13,7 @@ from swarmctl.text import natural, printable
 
 FIRST_CELL: Final = "from / to"
 MAX_FAILURES: Final = 10
-"""Pairs of nodes whose errors are printed."""
+"""Maximum number of node pairs whose errors are printed."""
 
 _MARKS: Final = {
     Status.OK: ("✓", "green"),
@@ -24,7 +24,7 @@ _MARKS: Final = {
 
 
 def print_checks(checks: Iterable[Check], *, fixes: bool) -> None:
-    """Print a line for each check; with ``fixes``, also what to do about those that have a problem."""
+    """Print one line per check. If ``fixes`` is true, also print the remedies."""
     checks = list(checks)
     width = max((len(each.name) for each in checks), default=0)
     for each in checks:
@@ -34,7 +34,7 @@ def print_checks(checks: Iterable[Check], *, fixes: bool) -> None:
 
 
 def print_trace(hops: Sequence[Check]) -> None:
-    """Print the hops of a path, and what to do about the first that fails, or about all warnings."""
+    """Print the hops of a trace, then the remedy for the first failure or for all warnings."""
     print_checks(hops, fixes=False)
     failure = first_failure(hops)
     for each in hops:
@@ -53,7 +53,7 @@ def as_json(check: Check) -> dict[str, Any]:
 
 
 def print_connectivity(found: Connectivity) -> None:
-    """Print a matrix of the nodes, a line for each kind of test, and what has failed."""
+    """Print the connectivity matrix, a summary of each kind of test, and the failures."""
     nodes = sorted(found.nodes, key=natural)
     width = max(map(len, [FIRST_CELL, *nodes]))
     failures: dict[tuple[str, str], list[Result]] = {}

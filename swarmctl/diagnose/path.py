@@ -1,6 +1,6 @@
-"""Evaluates the path between two endpoints on one network from the answers of the nodes along it. Pure.
+"""Evaluates each hop between two endpoints on one network. This module does no I/O.
 
-The first failure is the cause as far as the facts tell; what follows may only be its consequence.
+The first failure is the likely cause. Later failures may only be its consequences.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from swarmctl.diagnose.names import Located, Names
 from swarmctl.diagnose.policy import judge_policy
 
 OWN_TABLES: Final = "overswarm-"
-"""Beginning of the names of our nftables tables."""
+"""Name prefix of the agent's nftables tables."""
 
 _PARTS: Final = {
     "interface": {"interface"},
@@ -24,25 +24,25 @@ _PARTS: Final = {
     "neighbour": {"neighbour"},
     "forwarding": {"forwarding"},
 }
-"""Parts of the path on one node, with the kinds of differences that concern them."""
+"""The hops within one node, each with the kinds of configuration drift that affect it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Path:
-    """What is known about the path.
+    """The facts and test results collected about the path between two endpoints.
 
     Attributes:
         source, target: the endpoints.
-        port: TCP port to reach; 0 for any.
-        errors: why a node has not answered, by host name.
-        unasked: why a node cannot be asked, by host name.
-        engines: host names of nodes that are known to be Docker engines, which never answer probes.
-        there, back: how the nodes of source and target send packets to each other; None if unknown.
-        probe, probe_back: what the tunnels between them carry; None on the same node, or if unknown.
-        ping, full_ping: whether small and full-size packets reach the target from the source.
-        connection: whether the port accepts connections; None without a port.
-        virtual: whether the service's virtual address answers; None without one.
-        policy: what the network's rules say; None if it is open.
+        port: the TCP port to reach, or 0 for any.
+        errors: the error of each node that did not answer, by host name.
+        unasked: the reason why a node cannot be queried, by host name.
+        engines: the host names of nodes that are Docker engines, which never answer probes.
+        there, back: the forwarding state of the source's and the target's node, if known.
+        probe, probe_back: the tunnel probes in each direction. None if unknown or on one node.
+        ping, full_ping: the results of a small and a full-size ping from source to target.
+        connection: the result of connecting to the port, or None without a port.
+        virtual: the result of pinging the service's virtual address, if it has one.
+        policy: the network policy for this connection, or None if the network is open.
     """
 
     source: Located
@@ -63,7 +63,7 @@ class Path:
 
     @property
     def ends(self) -> tuple[str, str]:
-        """The host names of the two nodes."""
+        """The host names of the source's node and the target's node."""
         return self.source.node, self.target.node
 
 
@@ -71,7 +71,7 @@ def judge_path(path: Path) -> Iterator[Check]:
     """Yield a check for each hop."""
     source, target = path.source, path.target
     remote = source.node != target.node
-    # Without a handshake there are no keys, and the encrypted path's hop says why.
+    # There are no keys before the handshake. The hop "encrypted path" reports that cause.
     has_keys = not any(
         probe and probe.encryption == "pending" for probe in (path.probe, path.probe_back)
     )
@@ -155,7 +155,7 @@ def _judge_node(
 
 
 def _stale(source: Located, target: Located, facts: PathFacts) -> str:
-    """Return in which way a node has an outdated idea of an endpoint on another one."""
+    """Describe how a node's record of a remote endpoint is outdated. Empty if it is current."""
     endpoint = target.endpoint
     if not facts.vtep:
         return f"{source.node} does not know where {endpoint.addresses[0]} is"
@@ -198,7 +198,7 @@ def _judge_encryption(node: str, peer: str, facts: PathFacts, other: PathFacts |
 
 
 def _judge_tunnel(path: Path) -> Iterator[Check]:
-    """Yield whether packets of all sizes pass between the nodes."""
+    """Check that packets of all sizes pass through the tunnel between the two nodes."""
     there, back, (source, target) = path.probe, path.probe_back, path.ends
     if there is None or back is None:
         probe, node, peer = (there, source, target) if there else (back, target, source)
@@ -228,7 +228,7 @@ def _judge_encrypted_tunnel(path: Path) -> Iterator[Check]:
 
 
 def _judge_from_one_side(path: Path, node: str, peer: str, probe: ProbeFacts) -> Iterator[Check]:
-    """Yield what the probes of ``node`` prove when ``peer`` cannot be asked."""
+    """Evaluate a tunnel from the probes of ``node`` alone, because ``peer`` has no results."""
     if probe.answered:
         yield from [*judge_probe(node, peer, probe)] or [
             passed("underlay", f"{peer} answers packets of up to {probe.mtu} bytes from {node}")
@@ -250,9 +250,9 @@ def _judge_from_one_side(path: Path, node: str, peer: str, probe: ProbeFacts) ->
 
 
 def judge_probe(node: str, peer: str, probe: ProbeFacts) -> Iterator[Check]:
-    """Yield what is wrong with packets that arrive in principle.
+    """Report MTU and checksum problems on a tunnel whose probes were answered.
 
-    It is a failure when it is new. After that the agent has adapted, and everything works.
+    A newly discovered problem is a failure. Later it is a warning, because the agent has adapted.
     """
     problem = failed if probe.changed else warning
     advice = "The agent has adapted to it"
@@ -294,7 +294,7 @@ def _judge_drops(node: str, peer: str, probe: ProbeFacts) -> Check:
 
 
 def _judge_silence(path: Path, there: ProbeFacts, back: ProbeFacts) -> Check:
-    """Return why probes get no answer, by where they have been seen."""
+    """Explain unanswered probes, based on which nodes received or dropped them."""
     ends = path.ends
     for node, peer, probe in ((*ends, there), (*ends[::-1], back)):
         if probe.drops:
@@ -352,7 +352,7 @@ def _judge_container(path: Path) -> Check:
 
 
 def _untested(path: Path) -> str:
-    """Return what to do if the cause may lie on a node that could not be asked; else nothing."""
+    """Return advice if the cause may be on a node that could not be queried, or else ""."""
     for node in path.ends:
         if node in path.engines:
             return f"the cause is unknown, because the Docker engine on {node} cannot be examined"
@@ -426,7 +426,7 @@ def _ports(listeners: Sequence[ListenerFacts]) -> str:
 
 
 def judge_outside(names: Names, tried: ConnectionFacts) -> Check:
-    """Return whether a container reaches an address outside the cluster's networks."""
+    """Evaluate a container's attempt to reach an address outside the cluster's networks."""
     address = ", ".join(tried.addresses) or names.target
     if not tried.error:
         return passed("outside", f"{address}, outside the cluster's networks, answers")

@@ -1,4 +1,4 @@
-"""Names the rule that allows a connection, or the rule that is missing. Pure."""
+"""Explains why network policy allows or refuses a traced connection. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from swarmctl.diagnose.check import Check, failed, passed, warning
 
 
 def judge_policy(facts: PolicyFacts, network: str, port: int) -> Check:
-    """Return what a network's policy does with a connection to a TCP port; 0 stands for any."""
+    """Check whether a network's policy allows a connection to a TCP port (0 means any port)."""
     if facts.rule:
         return passed("policy", f"allowed by this rule of {facts.server}: {facts.rule}")
     rule = f"{port or 'PORT'} from {facts.client}"
@@ -28,9 +28,9 @@ def judge_policy(facts: PolicyFacts, network: str, port: int) -> Check:
 
 
 def judge_outbound(facts: PolicyFacts, address: str, port: int, name: str = "") -> Check:
-    """Return what a container's outbound rules do with a connection to a TCP port, or with a ping.
+    """Check whether a container's outbound rules allow a TCP connection, or a ping for port 0.
 
-    ``name`` is the one that the container has just looked up to get the address.
+    ``name`` is the host name that the container has just resolved to ``address``.
     """
     if facts.rule:
         return passed("policy", f"allowed by this outbound rule of {facts.client}: {facts.rule}")
@@ -49,7 +49,10 @@ def judge_outbound(facts: PolicyFacts, address: str, port: int, name: str = "") 
 
 
 def judge_ingress(facts: PolicyFacts, address: str, tried: ConnectionFacts | None) -> Check:
-    """Return whether a task reaches an address on the ingress network; ``tried`` is None if its rules forbid that."""
+    """Check whether a task reaches an address on the ingress network.
+
+    ``tried`` is None if the task's outbound rules forbid the attempt.
+    """
     fix = "connect over a network that both are on, or to the published port on a node's address"
     if tried is None:
         text = f"refused: {address} is on the ingress network, where {facts.client or 'a task'} opens no connections because it has outbound rules"

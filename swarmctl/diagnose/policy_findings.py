@@ -1,4 +1,4 @@
-"""The findings of :mod:`swarmctl.policy` as checks."""
+"""Converts the findings of :mod:`swarmctl.policy` to checks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _NAME: Final = "policy"
 
 
 def as_checks(findings: Iterable[Finding]) -> list[Check]:
-    """Return a failed check for each problem, then a warning for each note; or one that has passed."""
+    """Convert problems to failures and notes to warnings. No findings give one passed check."""
     checks = [
         (failed if each.is_problem else warning)(_NAME, each.text, each.fix, each.fault)
         for each in sorted(findings, key=lambda each: not each.is_problem)
@@ -23,7 +23,7 @@ def as_checks(findings: Iterable[Finding]) -> list[Check]:
 
 
 def judge_specs(facts: ClusterFacts) -> Iterator[Check]:
-    """Yield warnings at most, because the cluster itself works."""
+    """Report policy findings. They are never failures, because the cluster itself works."""
     if facts.spec_findings is not None and not facts.spec_findings:
         yield from as_checks(())
     for finding in sorted(facts.spec_findings or (), key=lambda finding: not finding.is_problem):

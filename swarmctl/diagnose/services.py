@@ -1,4 +1,4 @@
-"""Findings about services, their data and jobs, from the managers' state. Pure."""
+"""Finds problems with services, their data and jobs. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.text import listed
 
 MAX_DELAY: Final = 120 * SECOND
-"""After this, a run that has not started is overdue."""
+"""Delay in nanoseconds after which a scheduled run that has not started is overdue."""
 
 
 def judge_services(facts: ClusterFacts) -> Iterator[Check]:
-    """Yield warnings at most, because the cluster itself works."""
+    """Report problems of services. They are never failures, because the cluster itself works."""
     for service in sorted(facts.services.values(), key=lambda it: it.spec.annotations.name):
         waiting = list(_judge_homes(facts, service))
         if service.job_status is None:
@@ -39,6 +39,7 @@ def judge_services(facts: ClusterFacts) -> Iterator[Check]:
 
 
 def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> Iterator[Check]:
+    """Report paused updates, and missing tasks beyond the number that is already ``explained``."""
     name, update = service.spec.annotations.name, service.update_status
     running, wanted = facts.count_tasks(service)
     if running + explained < wanted:
@@ -61,7 +62,10 @@ def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> It
 
 
 def _judge_clients(facts: ClusterFacts, service: Service) -> Iterator[Check]:
-    """Docker and earlier releases store an allowlist without checking the nodes."""
+    """Warn about nodes that cannot enforce a service's allowlist.
+
+    Docker and earlier releases store an allowlist without checking that the nodes support it.
+    """
     key = effective_key(service.spec)
     unable = [
         name
@@ -83,6 +87,7 @@ def _see_tasks(check: str, text: str, name: str, fault: str) -> Check:
 
 
 def _judge_homes(facts: ClusterFacts, service: Service) -> Iterator[Check]:
+    """Report sticky slots that cannot start because the node with their data is unavailable."""
     homes = [home for home in facts.homes_of(service) if facts.is_in_use(home)]
     running = {task.slot for task in facts.tasks_of(service) if homes and facts.is_running(task)}
     for home in homes:
@@ -131,7 +136,7 @@ def _judge_data(facts: ClusterFacts, service: Service) -> Iterator[Check]:
 
 
 def _former_nodes(facts: ClusterFacts, service: Service) -> set[str]:
-    """Return the nodes where, by the task history, a slot ran before it came to another one."""
+    """Return the names of the nodes that a service's slots have moved away from."""
     tasks = [task for task in facts.tasks_of(service) if task.node_id]
     current = {task.slot: task.node_id for task in tasks if task.desired_state < TaskState.SHUTDOWN}
     former = {

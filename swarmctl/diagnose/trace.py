@@ -1,4 +1,4 @@
-"""Follows the path from one container to another: asks the nodes along it, and evaluates their answers."""
+"""Traces the path between two containers by querying the nodes along it."""
 
 from __future__ import annotations
 
@@ -34,15 +34,15 @@ from swarmctl.diagnose.path import Path, judge_outside, judge_path
 from swarmctl.diagnose.policy import judge_ingress, judge_outbound, judge_policy
 
 MAX_TASKS: Final = 16
-"""Tasks of a service to which the path is followed, until one cannot be reached."""
+"""Maximum number of a service's tasks that one trace tests."""
 
 SHORT_ID: Final = 12
-"""Digits of a container's id that are also a name of it."""
+"""Length of a short container ID, which is also a DNS name of the container."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trace:
-    """The result: a check for each hop, in order."""
+    """The result of a trace, with one check for each hop in path order."""
 
     source: str
     target: str
@@ -66,10 +66,10 @@ def trace(
     """Follow the path from a container to a container, service, name or address.
 
     Args:
-        client: of this host's daemon. On a worker, only this node is asked.
-        source: name, id or address of a container, or the address of a published port's client.
-        target: the same, or that of a service, or anything outside.
-        port: TCP port that must accept connections; 0 for none.
+        client: a client of the local daemon. On a worker, only this node is queried.
+        source: a container's name, ID or address, or the address of a published port's client.
+        target: a container, a service, or an external host name or address.
+        port: the TCP port that must accept connections, or 0 to test none.
         progress: called with a description before each step.
     """
     progress(f"Looking for {source} and {target}")
@@ -79,7 +79,7 @@ def trace(
     if first_failure(hops) is None:
         names = replace(names, resolved=_resolve(nodes, names))
         if not names.targets and names.resolved and names.resolved.addresses:
-            # Another form of a container's name, such as NAME.NETWORK, or a name outside
+            # The target may be another form of a container's name, such as NAME.NETWORK.
             found = _find(client, nodes, source, names.resolved.addresses[0])
             names = found if found.targets else names
         if not names.targets and (routed := _follow_delivery(client, nodes, names, port)):
@@ -125,7 +125,7 @@ def _find(client: Client, nodes: Nodes, source: str, target: str) -> Names:
 
 
 def _locate(nodes: Nodes, answers: Iterable[Answer]) -> list[Located]:
-    """Return all endpoints; what gossip says about one counts only if its own node has not answered."""
+    """Return the reported endpoints. Gossip records count only for nodes that did not answer."""
     own: dict[tuple[str, str], Located] = {}
     rumoured: dict[tuple[str, str], Located] = {}
     hosts = {node.status.addr: node.id for node in nodes.all}
@@ -150,7 +150,7 @@ def _locate(nodes: Nodes, answers: Iterable[Answer]) -> list[Located]:
 
 
 def _is_usable(endpoint: EndpointFacts) -> bool:
-    """Tell whether other nodes can be asked about an endpoint: any node can answer anything."""
+    """Validate the addresses of an endpoint, because a node's answer is untrusted input."""
     addresses = [*endpoint.addresses, *endpoint.virtual_ips]
     if endpoint.endpoint_id:
         addresses.append(endpoint.vtep)
@@ -158,7 +158,7 @@ def _is_usable(endpoint: EndpointFacts) -> bool:
 
 
 def _resolve(nodes: Nodes, names: Names) -> ConnectionFacts | None:
-    """Return how the source resolves the target; None if that is no name."""
+    """Resolve the target from the source container. Return None for an address or ID prefix."""
     target = names.target
     if _is_address(target) or any(
         len(target) != SHORT_ID and each.endpoint.container_id.startswith(target)
@@ -203,7 +203,7 @@ def _try_outside(nodes: Nodes, names: Names, port: int) -> Iterator[Check]:
 
 
 def _follow_delivery(client: Client, nodes: Nodes, names: Names, port: int) -> list[Check]:
-    """Return the hops to an address that a network of the source delivers, but that is no container's own."""
+    """Trace a multicast, broadcast, floating or gateway-routed address. Others give no hops."""
     address = next(iter(names.resolved.addresses), "") if names.resolved else names.target
     if not _is_address(address):
         return []
@@ -242,7 +242,7 @@ def _ask_path(nodes: Nodes, located: Located, address: str) -> PathFacts | None:
 def _follow(
     nodes: Nodes, names: Names, port: int, progress: Callable[[str], None]
 ) -> tuple[Check, ...]:
-    """Return the hops to the first target that cannot be reached, or to the first one if all can."""
+    """Return the hops to the first unreachable target, or else those to the first target."""
     source = names.pairs[0][0]
     first: tuple[Check, ...] = ()
     for start, target in [pair for pair in names.pairs if pair[0] == source][:MAX_TASKS]:
@@ -256,7 +256,10 @@ def _follow(
 
 
 def _with_version_first(located: Located, target: str) -> Located:
-    """Put the IPv6 addresses first if the target is one: routes and rules differ between the versions."""
+    """Put an endpoint's IPv6 addresses first if the target is an IPv6 address.
+
+    The trace uses the first address, and routes and rules differ between the IP versions.
+    """
     if ":" not in target:
         return located
 
@@ -269,7 +272,10 @@ def _with_version_first(located: Located, target: str) -> Located:
 
 
 def _collect(nodes: Nodes, source: Located, target: Located, port: int) -> Path:
-    """Ask both nodes. Pings that no rule allows are not sent: they would be recorded as flows."""
+    """Query the nodes at both ends of a path.
+
+    Pings that the policy does not allow are skipped, because they would be recorded as flows.
+    """
     one, other = source.endpoint, target.endpoint
     address = other.addresses[0]
     policy = _ask_policy(nodes, source, address, port)
@@ -338,7 +344,7 @@ def _ask_source(
 
 
 def _ask_policy(nodes: Nodes, source: Located, address: str, port: int) -> PolicyFacts | None:
-    """Return what the source's node says; None if no policy applies, or if that node does not know any."""
+    """Query the source's node for the policy on a connection. Return None if it reports none."""
     question = PolicyQuestion(endpoint_id=source.endpoint.endpoint_id, address=address, port=port)
     (answer,) = _ask(nodes, source, Question(policy=question))
     return answer.facts.policy

@@ -1,4 +1,4 @@
-"""The containers of ``swarm connectivity``: one on each node, on a network of their own, as a service."""
+"""Manages the temporary service and network that ``swarm connectivity`` uses for its tests."""
 
 from __future__ import annotations
 
@@ -39,27 +39,27 @@ from swarmctl.diagnose import echo
 from swarmctl.diagnose.nodes import Nodes
 
 NAME: Final = "swarm-connectivity"
-"""Prefix of the names of the service and its network."""
+"""Name prefix of the test service and its network."""
 
 LABEL: Final = "overswarm.connectivity"
 START_TIMEOUT: Final = 60.0
 REMOVE_TIMEOUT: Final = 60.0
 POLL: Final = 0.3
 MAX_AGE: Final = 600.0
-"""Seconds after which a service of this kind is a leftover of a command that was killed."""
+"""Age in seconds at which a test service is assumed to be left over from a killed command."""
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:
-    """The running containers.
+    """The running containers of a connectivity test.
 
     Attributes:
-        service: its name.
-        port: published port.
-        endpoints: the containers' endpoints, by node id.
-        errors: why there is no container on a node, by node id.
+        service: the name of the test service.
+        port: the service's published port.
+        endpoints: the containers' endpoints, by node ID.
+        errors: the reason why a node has no container, by node ID.
     """
 
     service: str
@@ -76,7 +76,7 @@ def workload(
     progress: Callable[[str], None],
     warn: Callable[[str], None],
 ) -> Iterator[Workload]:
-    """Run a container on each node; remove everything at the end, also after a signal."""
+    """Run a test container on each node, and clean up on exit, even after a signal."""
 
     def remove(name: str) -> None:
         for node_id in _remove(client, name):
@@ -141,7 +141,10 @@ def _create(client: Client, name: str) -> Service:
 
 
 def _place(client: Client, service: Service, hosts: Mapping[str, str]) -> None:
-    """Create the tasks on nodes, which have these host names. The built-in scheduler may be off."""
+    """Create a task on each node directly, because the built-in scheduler may be disabled.
+
+    ``hosts`` maps node IDs to host names.
+    """
     placements = [
         scheduler_pb2.TaskPlacement(
             node_id=node_id,
@@ -157,7 +160,7 @@ def _place(client: Client, service: Service, hosts: Mapping[str, str]) -> None:
 
 
 def _wait_until_running(client: Client, service: Service) -> dict[str, str]:
-    """Wait until all tasks run or have failed; return the errors by node id."""
+    """Wait until all tasks are running or have failed, and return the errors by node ID."""
     deadline = time.monotonic() + START_TIMEOUT
     while True:
         tasks = client.tasks(service_ids=[service.id])
@@ -181,7 +184,7 @@ def _error(task: Task) -> str:
 
 
 def _find_endpoints(nodes: Nodes, name: str) -> dict[str, EndpointFacts]:
-    """Return the endpoints on the service's own network by node id."""
+    """Return the endpoints on the test network, by node ID."""
     question = Question(find=FindQuestion(references=(name,)))
     return {
         answer.node_id: endpoint
@@ -192,9 +195,9 @@ def _find_endpoints(nodes: Nodes, name: str) -> dict[str, EndpointFacts]:
 
 
 def _remove(client: Client, name: str) -> list[str]:
-    """Remove service and network, whichever exist, and wait until the containers have ended.
+    """Remove the test service and network if they exist, and wait for the containers to exit.
 
-    Return the ids of the nodes that have not confirmed that.
+    Return the IDs of the nodes that have not confirmed the exit.
     """
     services = [each for each in client.services() if each.spec.annotations.name == name]
     for service in services:
@@ -218,7 +221,7 @@ def _remove(client: Client, name: str) -> list[str]:
 
 @contextlib.contextmanager
 def _signals_raise() -> Iterator[None]:
-    """Have signals end the command with an exception, so that it cleans up."""
+    """Turn termination signals into KeyboardInterrupt, so that cleanup code runs."""
 
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt

@@ -1,9 +1,10 @@
-"""Finds the firewall rule of this host that drops VXLAN packets, with the kernel's packet tracing.
+"""Uses the kernel's packet tracing to find the firewall rule that drops tunnel packets.
 
-A table marks the packets between this node and some others, and the kernel then reports every rule that
-matches them, including those of other programs. Rules of iptables-legacy are not reported.
+A temporary table marks the packets between this node and selected peers. The kernel then reports
+every rule that matches them, including other programs' rules, but not those of iptables-legacy.
 
-Source: nft(8), ``nftrace``; Linux ``include/uapi/linux/netfilter/nf_tables.h``, ``enum nft_trace_attributes``.
+Source: ``nftrace`` in nft(8), and ``enum nft_trace_attributes`` in Linux's
+``include/uapi/linux/netfilter/nf_tables.h``.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _FAMILIES: Final = {1: "inet", 2: "ip", 5: "netdev", 7: "bridge", 10: "ip6"}
 
 @dataclass(slots=True)
 class Trace:
-    """What the kernel has reported.
+    """The results of tracing tunnel packets through this host's firewall.
 
     Attributes:
         seen: the nodes from which packets have arrived at this host.
@@ -46,7 +47,7 @@ class Trace:
 
 
 def listen() -> socket.socket:
-    """Return a socket that receives the kernel's reports."""
+    """Return a netlink socket that receives nftables trace events."""
     return subscription.subscribe(NETLINK_NETFILTER, [_GROUP])
 
 
@@ -65,18 +66,18 @@ def start(nft: Nftables, port: int, peers: Collection[IPAddress]) -> None:
 
 
 def stop(nft: Nftables) -> None:
-    """Stop tracing, also for an agent that was killed."""
+    """Stop tracing, even if the trace was started by an agent that has since been killed."""
     nft.run(_DELETE)
 
 
 def finish(nft: Nftables, sock: socket.socket, peers: Collection[IPAddress]) -> Trace:
-    """Stop tracing, and return what was found about these nodes."""
+    """Stop tracing, and return the results for the given peers."""
     stop(nft)
     return _evaluate(nft, _read(sock), peers)
 
 
 def _read(sock: socket.socket) -> Iterator[dict[int, bytes]]:
-    """Yield the attributes of each event."""
+    """Yield the netlink attributes of each pending trace event."""
     for data, _ in subscription.receive(sock):
         for kind, _, _, body in split(data or b""):
             if kind == _TRACE:
@@ -103,7 +104,7 @@ def _evaluate(
 
 
 def _addresses(header: bytes) -> tuple[IPAddress, IPAddress]:
-    """Return source and destination in an IP header."""
+    """Return the source and destination addresses of an IP header."""
     start, size = (12, 4) if header[0] >> 4 == 4 else (8, 16)
     source, destination = header[start : start + size], header[start + size : start + 2 * size]
     return ipaddress.ip_address(source), ipaddress.ip_address(destination)
@@ -117,7 +118,7 @@ def _dropped(event: dict[int, bytes]) -> bool:
 
 
 def _describe(nft: Nftables, event: dict[int, bytes]) -> str:
-    """Return the rule or policy of an event as text."""
+    """Describe the rule or chain policy that caused a trace event."""
     family = _FAMILIES.get(event[0][0], "")
     table, chain = to_text(event.get(_TABLE)), to_text(event.get(_CHAIN))
     place = f"chain {chain} of table {family} {table}"

@@ -1,7 +1,7 @@
-"""Registers our interfaces with firewalld, which rejects packets forwarded from untrusted interfaces.
+"""Adds the agent's interfaces to firewalld's zone "trusted", so that it forwards their packets.
 
-They are in its zone "trusted" until firewalld is reloaded. :mod:`agent.dataplane.watch.monitor` notices that, and they are
-added again.
+Reloading firewalld removes them from the zone. :mod:`agent.dataplane.watch.monitor` detects the
+reload, and the agent adds them again.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from swarm.errors import HostError
 from swarm.linux.nftables import Listing, Nftables, NftablesError
 
 INTERFACES: Final = (f"{OUTBOUND_PREFIX}+", MESH_DEVICE)
-"""As firewalld writes them: a plus sign stands for any end."""
+"""The agent's interfaces in firewalld's notation, where a trailing plus sign is a wildcard."""
 
 ZONE_CHAINS: Final = ("filter_FORWARD_ZONES", "filter_FORWARD_POLICIES")
-"""Where firewalld 1 and 2 choose the zone of a forwarded packet."""
+"""The chains in which firewalld 1.x and 2.x, respectively, select a forwarded packet's zone."""
 
 _TRUSTED: Final = "filter_FWD_trusted"
 _TIMEOUT: Final = 20.0
 
 
 def is_used(nft: Nftables) -> bool:
-    """Tell whether firewalld filters what the host forwards."""
+    """Return whether firewalld filters the packets that this host forwards."""
     return bool(_zone_chain(nft))
 
 
@@ -45,7 +45,7 @@ def observe(nft: Nftables) -> Iterator[TrustedInterface]:
 
 
 def change(item: TrustedInterface, *, put: bool) -> None:
-    """Add an interface to the trusted ones, or remove it.
+    """Add an interface to firewalld's trusted zone, or remove it.
 
     Raises:
         HostError: firewalld refused.
@@ -63,7 +63,7 @@ def change(item: TrustedInterface, *, put: bool) -> None:
 
 
 def _zone_chain(nft: Nftables) -> Listing:
-    """Return the chain that chooses zones; empty without firewalld."""
+    """List firewalld's zone dispatch chain. The result is empty if firewalld is not running."""
     for chain in ZONE_CHAINS:
         with suppress(NftablesError):
             return nft.query(f"list chain inet firewalld {chain}")

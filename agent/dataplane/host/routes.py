@@ -11,14 +11,14 @@ from swarm.util.ip import IPNetwork
 
 
 class HostRoutes:
-    """Notices new routes, and keeps networks and outbound addresses clear of them."""
+    """Tracks the host's routes, so that networks and outbound addresses do not overlap them."""
 
     def __init__(self, kernel: Kernel, outbound: OutboundAccess) -> None:
         self._kernel, self._outbound = kernel, outbound
         self._known: set[IPNetwork] = set()
 
     def read(self) -> bool:
-        """Read the routes; return whether the managers should be notified of a new one."""
+        """Read the host's routes, and return whether there is a new one to report to managers."""
         routes = self._outbound.host_routes = self._kernel.routes()
         # Engines often create bridges from their own pools, so the managers are not notified.
         own = (route for route in routes if not ENGINE_BRIDGE.fullmatch(route.interface))
@@ -27,7 +27,7 @@ class HostRoutes:
         return bool(new)
 
     def check(self, network: OverlayNetwork) -> None:
-        """Reject a network whose subnet hides something that the host can reach."""
+        """Raise ConflictError if a network's subnet would shadow one of the host's routes."""
         for route in self._kernel.routes():
             for cidr in (subnet.cidr for subnet in network.subnets):
                 if route.rules_out(cidr):
