@@ -67,8 +67,9 @@ class Answers:
     async def answer(self, question: Question) -> Facts:
         if question.find is not None:
             references = _limited(question.find.references)
-            found = islice(self._find(references), MAX_ITEMS)
-            return Facts(endpoints=tuple([await self._with_listeners(each) for each in found]))
+            matches = islice(self._find(references), MAX_ITEMS)
+            endpoints = [await self._with_listeners(endpoint) for endpoint in matches]
+            return Facts(endpoints=tuple(endpoints))
         if question.path is not None:
             return Facts(path=await self._path(question.path))
         if question.policy is not None:
@@ -91,18 +92,20 @@ class Answers:
         """Yield the endpoints and containers that match any of the names, addresses or IDs."""
         networks = self._member.networks()
         containers = self._runtime.list()
-        states = {each.spec.id: each.state.value for each in containers}
+        states = {container.spec.id: container.state.value for container in containers}
         for reference in references:
             attached = set()
             for network in networks.local.in_use():
                 if network.network.spec.ingress:
                     continue  # containers are not addressed there
-                for each in network.attachments.values():
-                    if _matches(reference, _names(each), each.ips, each.container_id):
-                        attached.add(each.container_id)
-                        default = "starting" if each.waiting else "running"
-                        state = states.get(each.container_id, default)
-                        yield self._local(reference, network, each, state)
+                for attachment in network.attachments.values():
+                    if _matches(
+                        reference, _names(attachment), attachment.ips, attachment.container_id
+                    ):
+                        attached.add(attachment.container_id)
+                        default = "starting" if attachment.waiting else "running"
+                        state = states.get(attachment.container_id, default)
+                        yield self._local(reference, network, attachment, state)
                 yield from _remote(reference, network)
             for container in containers:
                 spec = container.spec
@@ -145,9 +148,13 @@ class Answers:
 
     def _attachment(self, endpoint_id: str) -> Attachment:
         """Look up an attachment by endpoint ID. Its container must have a network namespace."""
-        for each in self._member.networks().attachments():
-            if each.endpoint_id == endpoint_id and each.netns and not each.waiting:
-                return each
+        for attachment in self._member.networks().attachments():
+            if (
+                attachment.endpoint_id == endpoint_id
+                and attachment.netns
+                and not attachment.waiting
+            ):
+                return attachment
         raise NotFoundError("the container is not running on this node, or has not started yet")
 
     # -- paths -------------------------------------------------------------------------------
@@ -157,7 +164,8 @@ class Answers:
         return await self._dataplane().examine_path(question.endpoint_id, address)
 
     def _policy(self, question: PolicyQuestion) -> PolicyFacts | None:
-        networks, attachment = self._member.networks(), self._attachment(question.endpoint_id)
+        networks = self._member.networks()
+        attachment = self._attachment(question.endpoint_id)
         return networks.local.explain(attachment, _address(question.address), question.port)
 
     async def _probe(self, question: ProbeQuestion) -> tuple[ProbeFacts, ...]:
@@ -187,15 +195,17 @@ class Answers:
             attachment = self._attachment(question.endpoint_id)
             place = Place(netns=attachment.netns, interface=attachment.interface)
         targets = _limited(question.targets)
-        return tuple(await asyncio.gather(*(connect(place, each) for each in targets)))
+        return tuple(await asyncio.gather(*(connect(place, target) for target in targets)))
 
     # -- the node ----------------------------------------------------------------------------
 
     async def _node(self) -> NodeFacts:
         disks = await engine_disks(self._member.engine.last)
-        member, running = self._member, self._member.running
+        member = self._member
+        running = self._member.running
         state_dir = member.settings.state_dir  # may not exist outside a swarm
-        disk = shutil.disk_usage(next(filter(Path.exists, (state_dir, *state_dir.parents))))
+        existing = next(filter(Path.exists, (state_dir, *state_dir.parents)))
+        disk = shutil.disk_usage(existing)
         facts = NodeFacts(
             hostname=member.settings.node_name,
             version=version(),
@@ -249,7 +259,7 @@ class Answers:
         """Return the conflicts between the routing mesh and the host's programs and firewall."""
         try:
             local = self._member.networks().local
-        except SwarmError:  # they have not started
+        except SwarmError:  # The networks have not started.
             return ()
         ingress = (network for network in local.in_use() if network.ingress)
         tasks = [task for network in ingress for task in network.endpoints.rows.values()]
@@ -257,8 +267,8 @@ class Answers:
 
     async def _status(self) -> StatusFacts:
         attached = self._member.networks().attachments()
-        names = {each.container_id: each.container_name for each in attached}
-        names |= {each.spec.id: each.spec.name for each in self._runtime.list()}
+        names = {attachment.container_id: attachment.container_name for attachment in attached}
+        names |= {container.spec.id: container.spec.name for container in self._runtime.list()}
         return StatusFacts(
             containers=tuple(ContainerFacts(id=key, name=name) for key, name in names.items()),
             peers=await self._dataplane().peers(),
@@ -280,7 +290,8 @@ def _address(text: str) -> IPAddress:
 
 def _names(attachment: Attachment) -> list[str]:
     names = [attachment.container_name, *attachment.aliases]
-    if (service := attachment.service) is not None:
+    service = attachment.service
+    if service is not None:
         names += [service.service_name, *service.aliases, *service.virtual_ips]
     return names
 

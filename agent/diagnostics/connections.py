@@ -110,17 +110,17 @@ async def _resolve(place: Place, host: str) -> tuple[IPAddress, ...]:
         return (ipaddress.ip_address(host),)
     except ValueError:
         pass
-    found: list[IPAddress] = []
+    addresses: list[IPAddress] = []
     if not place.netns:
         loop = asyncio.get_running_loop()
         infos = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-        found = [ipaddress.ip_address(info[4][0]) for info in infos]
+        addresses = [ipaddress.ip_address(sockaddr[0]) for *_, sockaddr in infos]
     else:
         for kind in ("A", "AAAA"):
-            found += await _query(place, host, kind)
-    if not found:
+            addresses += await _query(place, host, kind)
+    if not addresses:
         raise NotFoundError("the name does not exist")
-    return tuple(found)
+    return tuple(addresses)
 
 
 async def _query(place: Place, name: str, kind: str) -> list[IPAddress]:
@@ -141,12 +141,11 @@ async def _query(place: Place, name: str, kind: str) -> list[IPAddress]:
             answer = dns.message.from_wire(await loop.sock_recv(sock, 65_535))
         except dns.exception.DNSException as error:
             raise WireError(f"the name server's answer is malformed: {error}") from error
-    return [
-        ipaddress.ip_address(record.to_text())
-        for records in answer.answer
-        if records.rdtype in {dns.rdatatype.A, dns.rdatatype.AAAA}
-        for record in records
-    ]
+    addresses = []
+    for records in answer.answer:
+        if records.rdtype in {dns.rdatatype.A, dns.rdatatype.AAAA}:
+            addresses += [ipaddress.ip_address(record.to_text()) for record in records]
+    return addresses
 
 
 async def _connect_tcp(place: Place, ip: IPAddress, port: int) -> None:
@@ -161,7 +160,8 @@ async def _exchange(place: Place, ip: IPAddress, target: Target) -> None:
     if target.full_size:
         size = await _inside(place, lambda: _mtu(place.interface))
     icmp = target.protocol == "icmp"
-    kind, protocol = (socket.SOCK_RAW, _ICMP[ip.version]) if icmp else (socket.SOCK_DGRAM, 0)
+    kind = socket.SOCK_RAW if icmp else socket.SOCK_DGRAM
+    protocol = _ICMP[ip.version] if icmp else 0
     with await _open(place, ip.version, kind, protocol) as sock:
         sock.connect((str(ip), 0 if icmp else target.port))  # does not wait for anything
         while True:
@@ -195,8 +195,12 @@ def _echo_request(version: int, content: bytes) -> bytes:
 def _is_answer(packet: bytes, nonce: bytes, *, icmp: bool) -> bool:
     if not icmp:
         return packet.startswith(nonce)
-    start = 4 * (packet[0] & 0xF) if packet[0] >> 4 == 4 else 0  # IPv6 sockets get no IP header
-    return packet[start : start + 1] in _ECHO_REPLIES and packet[start + 8 :].startswith(nonce)
+    version, header_words = divmod(packet[0], 16)
+    if version == 4:  # Only IPv4 raw sockets receive the IP header.
+        packet = packet[4 * header_words :]
+    message_type = packet[:1]
+    payload = packet[8:]
+    return message_type in _ECHO_REPLIES and payload.startswith(nonce)
 
 
 def _mtu(interface: str) -> int:

@@ -13,8 +13,10 @@ from agent.dataplane.kernel.features import try_features
 
 if __name__ == "__main__":
     # A host without IPsec is healthy: it refuses encrypted networks and runs all others.
-    found = [
-        dataclasses.replace(each, optional=True) if each.name == "IPsec" else each
-        for each in try_features()
-    ]
-    json.dump([dataclasses.asdict(each) for each in found], sys.stdout)
+    results = []
+    for feature in try_features():
+        result = dataclasses.asdict(feature)
+        if feature.name == "IPsec":
+            result["optional"] = True
+        results.append(result)
+    json.dump(results, sys.stdout)

@@ -27,18 +27,16 @@ def listeners(netns: str) -> tuple[ListenerFacts, ...]:
     """
     with in_netns(netns):
         namespace = Path("/proc/thread-self/ns/net").stat()
-        found = [each for each in sockets.listeners() if str(each.ip) != NAME_SERVER][
-            :MAX_LISTENERS
-        ]
-    owners = dict(_owners(namespace)) if found else {}
+        listening = [sock for sock in sockets.listeners() if str(sock.ip) != NAME_SERVER]
+    owners = dict(_owners(namespace)) if listening else {}
     return tuple(
         ListenerFacts(
-            protocol=each.protocol,
-            address=str(each.ip),
-            port=each.port,
-            process=owners.get(each.inode, ""),
+            protocol=sock.protocol,
+            address=str(sock.ip),
+            port=sock.port,
+            process=owners.get(sock.inode, ""),
         )
-        for each in found
+        for sock in listening[:MAX_LISTENERS]
     )
 
 
@@ -53,4 +51,4 @@ def _owners(namespace: os.stat_result) -> Iterator[tuple[str, str]]:
                 if match := _INODE.fullmatch(str(descriptor.readlink())):
                     yield match[1], name
         except OSError:
-            continue  # it has ended
+            continue  # The process has exited.

@@ -50,7 +50,8 @@ def _warnings(table: Filter, targets: Mapping[PortConfig, IPAddress]) -> Iterato
         for rule in rules:
             named.update(part for part in rule.conditions if part.field in {"daddr", "dport"})
     for port, task in targets.items():
-        protocol, mesh = port.protocol.name.lower(), MESH_ADDRESSES[task.version]
+        protocol = port.protocol.name.lower()
+        mesh = MESH_ADDRESSES[task.version]
         packet = {"oifname": MESH_DEVICE, "l4proto": protocol, "state": "new", "status": "dnat"}
         former = packet | {"daddr": str(task), "dport": str(port.target_port)}
         current = packet | {"daddr": str(mesh), "dport": str(port.published_port)}
@@ -59,7 +60,9 @@ def _warnings(table: Filter, targets: Mapping[PortConfig, IPAddress]) -> Iterato
 
 
 def _describe(table: Filter, former: Packet, current: Packet) -> Iterator[Problem]:
-    port, protocol, mesh = current["dport"], current["l4proto"], current["daddr"]
+    port = current["dport"]
+    protocol = current["l4proto"]
+    mesh = current["daddr"]
     for rule, effect in _outdated(table, former, current):
         fields = {part.field for part in rule.conditions if _lists_only(part, former, current)}
         changes = [f"port {port}"] if "dport" in fields else []
@@ -73,8 +76,9 @@ def _describe(table: Filter, former: Packet, current: Packet) -> Iterator[Proble
 
 
 def _outdated(table: Filter, former: Packet, current: Packet) -> Iterator[tuple[Rule, str]]:
-    """Yield the rules that single out the former packet, each with "open" or "closed" as its risk."""
-    before, now = table.walk(former), table.walk(current)
+    """Yield each outdated rule, and whether it may leave the port "open" or "closed"."""
+    before = table.walk(former)
+    now = table.walk(current)
     may_drop = any(rule.target == DROP for rule in now)
     for rule in before | now:
         if not any(_lists_only(part, former, current) for part in rule.conditions):

@@ -169,8 +169,10 @@ def resolve(
         advertise_ip = route or _only(host)
         advertise_interface = interface_of(advertise_ip, host)
     else:
-        advertise_ip, advertise_interface = listen_ip, listen_interface
-    data_ip, data_interface = advertise_ip, advertise_interface
+        advertise_ip = listen_ip
+        advertise_interface = listen_interface
+    data_ip = advertise_ip
+    data_interface = advertise_interface
     if data_path:
         data_ip, data_interface = _find(data_path, "data path", host)
 
@@ -182,15 +184,14 @@ def resolve(
         return str(local_address(ip, what, host, (*likely, route_to(ip))))
 
     advertise_nat = behind_nat(advertise_ip, "advertise", listen_ip, route)
+    data_path_nat = advertise_nat if data_ip == advertise_ip else behind_nat(data_ip, "data path")
     return Addresses(
         listen=join_address(str(listen_ip), listen_port),
         advertise=str(advertise_ip),
         advertise_port=advertise_port,
         data_path=str(data_ip),
         advertise_nat=advertise_nat,
-        data_path_nat=advertise_nat
-        if data_ip == advertise_ip
-        else behind_nat(data_ip, "data path"),
+        data_path_nat=data_path_nat,
         listen_interface=listen_interface,
         advertise_interface=advertise_interface,
         data_path_interface=data_interface,
@@ -216,21 +217,21 @@ def local_address(
     missing = f"the {what} address {public} is not an address of this host"
     if public.is_loopback or public.is_link_local or public.is_multicast or public.is_reserved:
         raise InvalidArgumentError(missing)
-    found = [entry for entry in host if entry.reachable and entry.ip.version == public.version]
+    candidates = [entry for entry in host if entry.reachable and entry.ip.version == public.version]
     for ip in likely:
-        if ip is not None and interface_of(ip, found):
+        if ip is not None and interface_of(ip, candidates):
             return ip
-    found = likely_uplinks(found)
-    if not found:
+    candidates = likely_uplinks(candidates)
+    if not candidates:
         raise InvalidArgumentError(
             f"{missing}, which has no IPv{public.version} address that NAT could translate it to"
         )
-    if len(found) > 1:
+    if len(candidates) > 1:
         raise InvalidArgumentError(
             f"{missing}, and there is no route to it: if it is translated by NAT, add a route "
             "through the interface at which its packets arrive"
         )
-    return found[0].ip
+    return candidates[0].ip
 
 
 def _find(text: str, what: str, host: Sequence[HostAddress]) -> tuple[IPAddress, str]:
@@ -238,29 +239,29 @@ def _find(text: str, what: str, host: Sequence[HostAddress]) -> tuple[IPAddress,
     ip = _parse_ip(text)
     if ip is not None:
         return ip, ""
-    found = preferred([entry for entry in host if entry.interface == text])
-    if not found:
+    candidates = preferred([entry for entry in host if entry.interface == text])
+    if not candidates:
         raise InvalidArgumentError(
             f"the {what} address {text!r} is neither an IP address nor an interface with an address"
         )
-    if len(found) > 1:
+    if len(candidates) > 1:
         raise PreconditionError(
-            f"interface {text} has more than one address ({found[0].ip} and {found[1].ip}): "
-            f"give the {what} address itself"
+            f"interface {text} has more than one address ({candidates[0].ip} and "
+            f"{candidates[1].ip}): give the {what} address itself"
         )
-    return found[0].ip, text
+    return candidates[0].ip, text
 
 
 def _only(host: Sequence[HostAddress]) -> IPAddress:
     """Return this host's only address that can be advertised."""
-    found = preferred(likely_uplinks(host))
-    if not found:
+    candidates = preferred(likely_uplinks(host))
+    if not candidates:
         raise PreconditionError(
             "could not find the system's IP address - specify one with --advertise-addr"
         )
-    if len(found) == 1:
-        return found[0].ip
-    one, other = found[:2]
+    if len(candidates) == 1:
+        return candidates[0].ip
+    one, other = candidates[:2]
     if one.interface == other.interface:
         where = f"on interface {one.interface} ({one.ip} and {other.ip})"
     else:
@@ -284,16 +285,16 @@ def likely_uplinks(host: Sequence[HostAddress]) -> list[HostAddress]:
     return clear or reachable
 
 
-def preferred(found: Sequence[HostAddress]) -> Sequence[HostAddress]:
+def preferred(candidates: Sequence[HostAddress]) -> Sequence[HostAddress]:
     """Keep the addresses of the best available kind.
 
     The order of preference is IPv4, stable IPv6, transient IPv6 and link-local IPv6.
     """
     return (
-        [entry for entry in found if entry.ip.version == 4]
-        or [entry for entry in found if not (entry.ip.is_link_local or entry.transient)]
-        or [entry for entry in found if not entry.ip.is_link_local]
-        or found
+        [entry for entry in candidates if entry.ip.version == 4]
+        or [entry for entry in candidates if not (entry.ip.is_link_local or entry.transient)]
+        or [entry for entry in candidates if not entry.ip.is_link_local]
+        or candidates
     )
 
 
@@ -309,13 +310,15 @@ def host_addresses() -> list[HostAddress]:
     try:
         with RouteSocket() as netlink:
             names = {link.index: link.name for link in netlink.links()}
-            found = netlink.addresses()
+            addresses = netlink.addresses()
     except OSError as error:
         raise HostError(f"cannot ask the kernel for addresses: {error}") from error
     transient = _transient_addresses()
     return [
-        HostAddress(interface=names.get(index, ""), ip=each.ip, transient=each.ip in transient)
-        for index, each in found
+        HostAddress(
+            interface=names.get(index, ""), ip=address.ip, transient=address.ip in transient
+        )
+        for index, address in addresses
     ]
 
 
@@ -324,7 +327,11 @@ def _transient_addresses() -> set[IPAddress]:
         rows = [line.split() for line in _IPV6_ADDRESSES.read_bytes().splitlines()]
     except OSError:  # IPv6 is disabled
         return set()
-    return {ipaddress.IPv6Address(int(row[0], 16)) for row in rows if int(row[4], 16) & _TRANSIENT}
+    transient: set[IPAddress] = set()
+    for address, _index, _prefix_length, _scope, flags, *_ in rows:
+        if int(flags, 16) & _TRANSIENT:
+            transient.add(ipaddress.IPv6Address(int(address, 16)))
+    return transient
 
 
 def source_address(host: str, port: int, *, within: float | None = None) -> IPAddress | None:
@@ -335,10 +342,10 @@ def source_address(host: str, port: int, *, within: float | None = None) -> IPAd
     """
     kind = socket.SOCK_DGRAM if within is None else socket.SOCK_STREAM
     try:
-        found = socket.getaddrinfo(host, port, type=kind)
+        candidates = socket.getaddrinfo(host, port, type=kind)
     except (OSError, UnicodeError) as error:
         raise InvalidArgumentError(f"cannot resolve the manager's address {host!r}") from error
-    for family, _, protocol, _, address in found:
+    for family, _, protocol, _, address in candidates:
         with contextlib.suppress(OSError), socket.socket(family, kind, protocol) as probe:
             probe.settimeout(within)
             if family == socket.AF_INET6:

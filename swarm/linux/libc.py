@@ -5,9 +5,19 @@ from __future__ import annotations
 import ctypes
 import os
 
-CLONE_FS, CLONE_NEWNS, CLONE_NEWUTS, CLONE_NEWNET = 0x200, 0x2_0000, 0x0400_0000, 0x4000_0000
-MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_REMOUNT = 0x1, 0x2, 0x4, 0x8, 0x20
-MS_BIND, MS_REC, MS_PRIVATE, MS_SHARED = 0x1000, 0x4000, 0x4_0000, 0x10_0000
+CLONE_FS = 0x200
+CLONE_NEWNS = 0x2_0000
+CLONE_NEWUTS = 0x0400_0000
+CLONE_NEWNET = 0x4000_0000
+MS_RDONLY = 0x1
+MS_NOSUID = 0x2
+MS_NODEV = 0x4
+MS_NOEXEC = 0x8
+MS_REMOUNT = 0x20
+MS_BIND = 0x1000
+MS_REC = 0x4000
+MS_PRIVATE = 0x4_0000
+MS_SHARED = 0x10_0000
 MNT_DETACH = 0x2
 _MFD_CLOEXEC = 0x1
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
@@ -48,7 +58,7 @@ def pidfd_send_signal(descriptor: int, number: int) -> None:
 
 
 def ptrace(request: int, pid: int, data: int = 0) -> None:
-    """Make a ptrace(2) request that takes no address and returns no value."""
+    """Make a ptrace request that takes no address and returns no value."""
     _check(_libc.ptrace(request, pid, None, ctypes.c_void_p(data)), "ptrace")
 
 

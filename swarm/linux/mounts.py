@@ -22,13 +22,15 @@ def read_mounts(process: int | str = "thread-self") -> list[MountEntry]:
     entries = []
     for line in Path(f"/proc/{process}/mountinfo").read_bytes().split(b"\n")[:-1]:
         fields = os.fsdecode(line).split(" ")
-        path = re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), fields[4])
+        _id, _parent, device, _root, escaped_path, options, *rest = fields
+        major, minor = device.split(":")
+        path = re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), escaped_path)
         entries.append(
             MountEntry(
                 path=Path(path),
-                options=frozenset(fields[5].split(",")),
-                device=os.makedev(*map(int, fields[2].split(":"))),
-                file_system=fields[fields.index("-", 6) + 1],
+                options=frozenset(options.split(",")),
+                device=os.makedev(int(major), int(minor)),
+                file_system=rest[rest.index("-") + 1],
             )
         )
     return entries

@@ -67,8 +67,7 @@ def own_netns() -> int:
 
 def same_netns(one: int, other: int) -> bool:
     """Return whether two descriptors refer to the same namespace."""
-    first, second = os.fstat(one), os.fstat(other)
-    return (first.st_dev, first.st_ino) == (second.st_dev, second.st_ino)
+    return os.path.sameopenfile(one, other)
 
 
 @contextlib.contextmanager
@@ -220,8 +219,9 @@ def _in_first_mount_namespace() -> bool:
 
     This compares mount IDs, because reading the namespace itself needs additional capabilities.
     """
-    first, ours = (_mounts(process)[0].split(" ")[0] for process in ("1", "thread-self"))
-    return first == ours
+    init_mount_id, _, _ = _mounts("1")[0].partition(" ")
+    own_mount_id, _, _ = _mounts("thread-self")[0].partition(" ")
+    return init_mount_id == own_mount_id
 
 
 def _is_mounted(target: str, process: str = "thread-self") -> bool:

@@ -28,7 +28,9 @@ _MARGIN: Final = 24
 """Number of descriptors reserved for other threads while libnftables is opening its socket."""
 
 # NFT_CTX_OUTPUT_*, nftables/libnftables.h
-_OUTPUT_STATELESS, _OUTPUT_HANDLES, _OUTPUT_JSON = 1 << 2, 1 << 3, 1 << 4
+_OUTPUT_STATELESS = 1 << 2
+_OUTPUT_HANDLES = 1 << 3
+_OUTPUT_JSON = 1 << 4
 
 Listing = list[dict[str, Any]]
 
@@ -48,7 +50,8 @@ class Nftables:
 
     def __init__(self) -> None:
         self._library = _load()
-        if (lowest := _lowest_free_descriptor()) > LAST_DESCRIPTOR - _MARGIN:
+        lowest = _lowest_free_descriptor()
+        if lowest > LAST_DESCRIPTOR - _MARGIN:
             raise HostError(
                 f"too many open files for nftables: the next one would be number {lowest}"
             )

@@ -34,13 +34,12 @@ def status_of(home: SlotHome, nodes: Collection[Node]) -> HomeStatus:
     release = f"swarm service release {home.service}.{home.slot}"
     if node is None or node.status.state is NodeState.DOWN:
         joined_at = (node.meta.created_at or 0) if node else 0
-        namesakes = [
-            other.id
-            for other in nodes
-            if _hostname(other) == hostname
-            and other.status.state is not NodeState.DOWN
-            and (other.meta.created_at or 0) >= joined_at
-        ]
+        namesakes = []
+        for other in nodes:
+            is_newer = (other.meta.created_at or 0) >= joined_at
+            is_up = other.status.state is not NodeState.DOWN
+            if _hostname(other) == hostname and is_newer and is_up:
+                namesakes.append(other.id)
         if len(namesakes) == 1:
             advice = f"if it still has its volumes, run '{release} --to {namesakes[0]}'"
             return HomeStatus(hostname, "has joined again as a new node", namesakes[0], advice)

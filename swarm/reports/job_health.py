@@ -36,8 +36,10 @@ def failure_of(service: Service, tasks: Iterable[Task]) -> str:
         return ""
     if service.spec.replicated_job is not None and not job_size(service.spec).completions:
         return ""
-    if (status.running or not is_scheduled(status)) and (error := _task_error(service, tasks)):
-        return error
+    if status.running or not is_scheduled(status):
+        error = _task_error(service, tasks)
+        if error:
+            return error
     if status.last_result in {"", COMPLETED}:
         return ""
     result = status.last_result.removeprefix("failed: ")
@@ -53,10 +55,10 @@ def _task_error(job: Service, tasks: Iterable[Task]) -> str:
     iteration = job.job_status and job.job_status.job_iteration
     of_run = [task for task in tasks if task.job_iteration == iteration]
     completed = {slot(task) for task in of_run if task.status.state is TaskState.COMPLETE}
-    errors = [
-        (task.status.timestamp or 0, task.status.err or task.status.state.name.lower())
-        for task in of_run
-        if task.status.state in {TaskState.FAILED, TaskState.REJECTED}
-        and slot(task) not in completed
-    ]
-    return max(errors)[1] if errors else ""
+    errors = []
+    for task in of_run:
+        status = task.status
+        if status.state in {TaskState.FAILED, TaskState.REJECTED} and slot(task) not in completed:
+            errors.append((status.timestamp or 0, status.err or status.state.name.lower()))
+    _, latest = max(errors, default=(0, ""))
+    return latest

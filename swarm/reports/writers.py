@@ -55,10 +55,13 @@ def two_writers(spec: ServiceSpec) -> list[Risk]:
 
     The result is empty if the service is explicitly labelled as not sticky.
     """
-    name, labels, data = spec.annotations.name, spec.annotations.labels, inherited_data(spec)
+    name = spec.annotations.name
+    labels = spec.annotations.labels
+    data = inherited_data(spec)
     if not data or SCHEDULER_LABEL in labels:
         return []
-    if STICKY_LABEL not in labels and (orders := start_first_orders(spec)):
+    orders = start_first_orders(spec)
+    if orders and STICKY_LABEL not in labels:
         options = " ".join(f"--{kind}-order stop-first" for kind in orders)
         text = (
             f"service {name} has the order start-first, so a task and its replacement can both"

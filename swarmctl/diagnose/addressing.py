@@ -16,20 +16,21 @@ def explain(check: Check, names: Names, port: int, services: Iterable[Service]) 
     """Return a more specific failure for a missing or unreachable target, or else ``check``."""
     if check.fault not in {"unknown-name", "outside"}:
         return check
-    texts = (names.target, *(names.resolved.addresses if names.resolved else ()))
-    addresses = list(_addresses(texts))
+    addresses = list(_addresses([names.target]))
+    if names.resolved:
+        addresses += _addresses(names.resolved.addresses)
     for service in services:
-        for found in (
-            *_empty_slot(service, names.target, addresses),
-            *_closed(service, addresses, port),
-        ):
-            return found
+        for reason in _empty_slot(service, names.target, addresses):
+            return reason
+        for reason in _closed(service, addresses, port):
+            return reason
     return check
 
 
 def _empty_slot(service: Service, target: str, addresses: list[IPAddress]) -> Iterator[Check]:
     """Yield a failure if the target is the name or fixed address of a slot without a task."""
-    spec, name = service.spec, service.spec.annotations.name
+    spec = service.spec
+    name = service.spec.annotations.name
     settings = addressing.parse_lenient(spec.annotations.labels)
     fix = f"'swarm service ps {name}' shows why"
     for address, slot in settings.fixed():
@@ -38,10 +39,15 @@ def _empty_slot(service: Service, target: str, addresses: list[IPAddress]) -> It
             text = f"{address} is reserved for {owner}, which has no running task"
             yield failed("name", text, fix, "not-running")
     label, _, number = target.rpartition(".")
-    aliases = (alias for each in spec.task.networks or spec.networks for alias in each.aliases)
-    if number.isdecimal() and label.lower() in map(str.lower, (name, *aliases)):
+    service_names = [name]
+    for attachment in spec.task.networks or spec.networks:
+        service_names += attachment.aliases
+    if number.isdecimal() and label.lower() in map(str.lower, service_names):
         if not settings.early:
-            fix += f". With the label {addressing.DISCOVERY}=early, tasks have names before they are healthy"
+            fix += (
+                f". With the label {addressing.DISCOVERY}=early, tasks have names before they are "
+                "healthy"
+            )
         yield failed(
             "name", f"slot {number} of service {name} has no running task", fix, "not-running"
         )
@@ -49,24 +55,21 @@ def _empty_slot(service: Service, target: str, addresses: list[IPAddress]) -> It
 
 def _closed(service: Service, addresses: list[IPAddress], port: int) -> Iterator[Check]:
     """Yield a failure if the service publishes the port only on other host addresses."""
-    spec, name = service.spec, service.spec.annotations.name
+    spec = service.spec
+    name = service.spec.annotations.name
     settings = addressing.parse_lenient(spec.annotations.labels)
-    wanted = spec.endpoint.ports if spec.endpoint else ()
-    for in_spec, actual in zip(
-        wanted, service.endpoint.ports if service.endpoint else (), strict=False
-    ):
+    if not (port and addresses and spec.endpoint and service.endpoint):
+        return
+    for in_spec, actual in zip(spec.endpoint.ports, service.endpoint.ports, strict=False):
+        if actual.published_port != port or actual.protocol.name != "TCP":
+            continue
         prefixes = settings.prefixes(in_spec)
-        is_open = not prefixes or any(each in prefix for each in addresses for prefix in prefixes)
-        if (
-            port
-            and addresses
-            and (actual.published_port, actual.protocol.name) == (port, "TCP")
-            and not is_open
-        ):
+        is_listed = any(address in prefix for address in addresses for prefix in prefixes)
+        if prefixes and not is_listed:
             yield failed(
                 "outside",
-                f"{addresses[0]} does not answer on port {port}, which service {name} publishes only on"
-                f" {', '.join(map(addressing.show_prefix, prefixes))}",
+                f"{addresses[0]} does not answer on port {port}, which service {name} publishes "
+                f"only on {', '.join(map(addressing.show_prefix, prefixes))}",
                 f"connect to such an address of a node, or to {name} on one of its networks",
                 "outside",
             )

@@ -73,7 +73,8 @@ def write_bundle(path: Path, client: Client, checks: Iterable[Check], run_dir: P
         for name, text in _contents(client, checks, run_dir):
             data = redact(text)[-MAX_TEXT:].encode(errors="replace")
             entry = tarfile.TarInfo(f"swarm/{name}")
-            entry.size, entry.mtime = len(data), int(time.time())
+            entry.size = len(data)
+            entry.mtime = int(time.time())
             archive.addfile(entry, io.BytesIO(data))
     replace_file(path, buffer.getvalue())
 
@@ -186,14 +187,14 @@ def _networks(client: Client) -> Any:
             "internal": network.spec.internal,
             "ingress": network.spec.ingress,
             "options": dict(network.driver_state.options) if network.driver_state else {},
-            "subnets": [each.subnet for each in network.ipam.configs] if network.ipam else [],
+            "subnets": [config.subnet for config in network.ipam.configs] if network.ipam else [],
         }
         for network in client.networks()
     ]
 
 
 def _tasks(client: Client) -> Any:
-    services = {each.id: each.spec.annotations.name for each in client.services()}
+    services = {service.id: service.spec.annotations.name for service in client.services()}
     return [
         {
             "id": task.id,
@@ -202,7 +203,9 @@ def _tasks(client: Client) -> Any:
             "desired": task.desired_state.name,
             "state": task.status.state.name,
             "error": task.status.err,
-            "addresses": [address for each in task.networks for address in each.addresses],
+            "addresses": [
+                address for attachment in task.networks for address in attachment.addresses
+            ],
         }
         for task in client.tasks()
     ]

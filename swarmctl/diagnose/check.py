@@ -94,4 +94,4 @@ def failed(name: str, text: str, fix: str, fault: str = "") -> Check:
 
 
 def first_failure(checks: Iterable[Check]) -> Check | None:
-    return next((each for each in checks if each.status is Status.FAILED), None)
+    return next((check for check in checks if check.status is Status.FAILED), None)

@@ -56,8 +56,9 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
         yield judge_managers(facts)
     facts = _without_cut_off_nodes(facts)
     count = _count(facts.answers)
-    versions = Counter(each.version for each in facts.answers.values())
+    versions = Counter(answer.version for answer in facts.answers.values())
     has_all = facts.nodes and len(facts.probes) >= len(facts.answers) * (len(facts.answers) - 1)
+    tested = "all nodes" if has_all else "this node and all others"
     for problems, name, text in (
         (_judge_errors(facts), "agents", f"{count} without errors"),
         (_judge_versions(versions), "versions", f"{count} with version {', '.join(versions)}"),
@@ -70,11 +71,7 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
             "ports",
             "TCP 2377 is open on managers, and TCP 7946 on all nodes",
         ),
-        (
-            _judge_tunnels(facts),
-            "tunnels",
-            f"full-size packets pass between {'all nodes' if has_all else 'this node and all others'}",
-        ),
+        (_judge_tunnels(facts), "tunnels", f"full-size packets pass between {tested}"),
     ):
         if facts.answers or facts.errors:
             is_tested = facts.probes or name not in {"ports", "tunnels"}
@@ -97,18 +94,20 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
 
 def _without_cut_off_nodes(facts: ClusterFacts) -> ClusterFacts:
     """Omit nodes with a known problem such as NAT, whose effects would look like closed ports."""
-    known = {
-        *facts.problems,
-        *(name for name, node in facts.nodes.items() if node.status.state is not NodeState.READY),
-    }
+    known = set(facts.problems)
+    for name, node in facts.nodes.items():
+        if node.status.state is not NodeState.READY:
+            known.add(name)
     return replace(
         facts,
-        answers={name: each for name, each in facts.answers.items() if name not in known},
-        errors={name: each for name, each in facts.errors.items() if name not in known},
+        answers={name: answer for name, answer in facts.answers.items() if name not in known},
+        errors={name: error for name, error in facts.errors.items() if name not in known},
         connections=[
-            each for each in facts.connections if known.isdisjoint((each.source, each.target))
+            attempt
+            for attempt in facts.connections
+            if known.isdisjoint((attempt.source, attempt.target))
         ],
-        probes={pair: each for pair, each in facts.probes.items() if known.isdisjoint(pair)},
+        probes={pair: probe for pair, probe in facts.probes.items() if known.isdisjoint(pair)},
     )
 
 
@@ -118,8 +117,7 @@ def _count(nodes: Sized) -> str:
 
 def _or_passed(problems: Iterator[Check], name: str, text: str) -> Iterator[Check]:
     """Yield the problems, or one passed check if there are none."""
-    found = list(problems)
-    yield from found or [passed(name, text)]
+    yield from list(problems) or [passed(name, text)]
 
 
 def _judge_errors(facts: ClusterFacts) -> Iterator[Check]:
@@ -160,30 +158,33 @@ def _judge_certificates(facts: ClusterFacts) -> Iterator[Check]:
             yield judge(
                 "certificates",
                 f"the certificate of {name} {when}, and was not renewed",
-                f"check that {name} reaches a manager on TCP 2377; once it expires, the node must join again",
+                f"check that {name} reaches a manager on TCP 2377; once it expires, the node must "
+                "join again",
             )
 
 
 def _judge_clients(facts: ClusterFacts) -> Iterator[Check]:
-    for each in facts.clients:
-        left = (each.expiry or 0) - facts.now
+    for client in facts.clients:
+        left = (client.expiry or 0) - facts.now
         if 0 < left < MIN_CLIENT_VALIDITY:
-            name = shlex.quote(each.name)
-            rights = " --deploy" * each.deploy + (each.docker and f" --docker {each.docker}")
+            name = shlex.quote(client.name)
+            rights = " --deploy" if client.deploy else ""
+            if client.docker:
+                rights += f" --docker {client.docker}"
             command = (
                 f"swarm client-cert revoke {name} && swarm client-cert create{rights}"
-                f" --out {name}-{(each.expiry or 0) // SECOND} {name}"
+                f" --out {name}-{(client.expiry or 0) // SECOND} {name}"
             )
             yield warning(
                 "certificates",
-                f"client certificate {each.name} expires in {left // DAY} days",
+                f"client certificate {client.name} expires in {left // DAY} days",
                 f"run '{command}', and give the client its new files: the old ones stop working",
             ).cured_by(command)
 
 
 def _judge_exposure(facts: ClusterFacts) -> Iterator[Check]:
     """Note nodes with a public address. An external firewall cannot be detected from here."""
-    public = [name for name, each in facts.answers.items() if _is_public(each.advertise_addr)]
+    public = [name for name, answer in facts.answers.items() if _is_public(answer.advertise_addr)]
     if public:
         yield note(
             "exposure",
@@ -207,18 +208,21 @@ def _judge_disks(facts: ClusterFacts) -> Iterator[Check]:
             yield check
         for disk in answer.engine_disks:
             is_reported = check.status is not Status.OK and disk.size == answer.disk_size
-            yield from () if is_reported else _judge_engine_disk(name, disk)
+            if not is_reported:
+                yield from _judge_engine_disk(name, disk)
 
 
 def _judge_engine_disk(node: str, disk: DiskFacts) -> Iterator[Check]:
     if disk.size and disk.free < MIN_FREE:
-        amount, is_full = f"{disk.free >> 20} of {disk.size >> 20} MiB", disk.free < MIN_FREE // 10
+        amount = f"{disk.free >> 20} of {disk.size >> 20} MiB"
+        is_full = disk.free < MIN_FREE // 10
     elif disk.inodes and disk.free_inodes < MIN_FREE_INODES:
         amount = f"{disk.free_inodes} of {disk.inodes} inodes"
         is_full = disk.free_inodes < MIN_FREE_INODES // 10
     else:
         return
-    yield (failed if is_full else warning)(
+    report = failed if is_full else warning
+    yield report(
         "disk",
         f"{amount} are free for the container engine on {node}, in {disk.path}",
         f"on {node}: delete unused images, volumes or logs ('docker system df' shows their sizes);"
@@ -239,7 +243,7 @@ def _judge_gossip(facts: ClusterFacts) -> Iterator[Check]:
     names = {answer.advertise_addr: name for name, answer in facts.answers.items()}
     for name, answer in facts.answers.items():
         # A node that has answered our query is alive, regardless of its state in gossip.
-        missing = sorted(names[each] for each in answer.gossip_missing if each in names)
+        missing = sorted(names[address] for address in answer.gossip_missing if address in names)
         if missing:
             yield failed(
                 "gossip",
@@ -253,8 +257,8 @@ def _judge_gossip(facts: ClusterFacts) -> Iterator[Check]:
                 f"unless other nodes are down, {name} is overloaded or losing packets: check its"
                 " CPU load first",
             )
-    keys = {name: set(each.gossip_keys) for name, each in facts.answers.items() if each.gossip_keys}
-    if keys and not set.intersection(*keys.values()):
+    keys = [set(answer.gossip_keys) for answer in facts.answers.values() if answer.gossip_keys]
+    if keys and not set.intersection(*keys):
         yield failed(
             "gossip",
             "the nodes have no common encryption key",
@@ -263,24 +267,24 @@ def _judge_gossip(facts: ClusterFacts) -> Iterator[Check]:
 
 
 def _judge_connections(facts: ClusterFacts) -> Iterator[Check]:
-    for each in facts.connections:
-        if each.error:
+    for attempt in facts.connections:
+        if attempt.error:
             yield failed(
                 "ports",
-                f"TCP {each.port} of {each.target} is closed for {each.source} ({each.error})",
-                f"open it in the firewall of {each.target}, and in those between the two hosts",
+                f"TCP {attempt.port} of {attempt.target} is closed for {attempt.source} "
+                f"({attempt.error})",
+                f"open it in the firewall of {attempt.target}, and in those between the two hosts",
             )
 
 
 def _judge_tunnels(facts: ClusterFacts) -> Iterator[Check]:
     drops = {pair: probe.drops for pair, probe in facts.probes.items() if not probe.answered}
-    found = {
-        (source, each.fault): replace(each, name="tunnels")  # one example for each node
-        for (source, target), probe in facts.probes.items()
-        if probe.answered
-        for each in judge_probe(source, target, probe)
-    }
-    yield from found.values()
+    examples = {}  # One for each node and kind of fault.
+    for (source, target), probe in facts.probes.items():
+        if probe.answered:
+            for check in judge_probe(source, target, probe):
+                examples[source, check.fault] = replace(check, name="tunnels")
+    yield from examples.values()
     for source, rules in dict.fromkeys((source, rules) for (source, _), rules in drops.items()):
         if rules:
             yield failed(
@@ -288,9 +292,14 @@ def _judge_tunnels(facts: ClusterFacts) -> Iterator[Check]:
                 f"on {source}, {' and '.join(rules)} drops VXLAN packets",
                 f"on {source}, accept {_tunnel_port(facts)} from the other nodes before this rule",
             )
-    lost = {tuple(sorted(pair)) for pair in drops if not drops[pair] and not drops.get(pair[::-1])}
-    while lost:  # first the node with most of them
-        node = max(sorted(set(chain(*lost))), key=lambda name: sum(name in pair for pair in lost))
+    lost = set()
+    for (source, target), rules in drops.items():
+        if not rules and not drops.get((target, source)):
+            lost.add(frozenset((source, target)))
+    while lost:
+        # Report the node with the most broken tunnels first, because it is the likely cause.
+        counts = Counter(sorted(chain.from_iterable(lost)))
+        node, _ = counts.most_common(1)[0]
         pairs = {pair for pair in lost if node in pair}
         others = ", ".join(sorted(set(chain(*pairs)) - {node}))
         lost -= pairs

@@ -38,24 +38,23 @@ class ClusterFacts:
     """A snapshot of the managers' state and the nodes' diagnostic answers.
 
     Attributes:
-        nodes: as managers see them, by host name; none on a worker.
-        outage: why a manager cannot read the cluster's state.
-        problems: why nodes cannot work, as they say themselves, by host name; the caller reports these.
+        nodes: the managers' node objects, by host name. Empty on a worker.
+        outage: the reason why a manager cannot read the cluster's state.
+        problems: faults that stop nodes from working, by host name. The caller reports these.
         answers: the nodes' answers, by host name.
-        skews: how much their clocks are ahead of this one, in nanoseconds.
-        errors: why nodes have not answered.
-        connections: between this node and all others.
-        probes: tunnel probes, by source and target; in a large cluster only those of this node.
-        autolock: None if only managers know.
+        skews: how far each node's clock is ahead of the local one, in nanoseconds.
+        errors: the error of each node that did not answer.
+        connections: TCP connection attempts between this node and all others.
+        probes: tunnel probes, by source and target. In a large cluster, only this node's tunnels
+            are probed.
+        autolock: whether autolock is enabled, or None on a worker.
         has_etcd: whether the swarm's state is in etcd, so that one manager is enough.
-        clients: certificates of schedulers and other programs.
-        networks: all networks of the swarm.
-        encrypts_networks: whether new overlay networks are encrypted by default.
-        services: by id.
-        tasks: of all services and standalone containers.
-        homes: of sticky slots.
-        spec_findings: those of ``swarm policy check``; None if the specs are not known.
-        now: the time, in nanoseconds since the epoch.
+        clients: the certificates of schedulers and other programs.
+        services: all services, by ID.
+        tasks: the tasks of all services and standalone containers.
+        homes: the nodes to which sticky slots are bound.
+        spec_findings: the findings of ``swarm policy check``, or None if the specs were not read.
+        now: the time of the snapshot, in nanoseconds since the epoch.
     """
 
     nodes: Mapping[str, Node] = field(default_factory=dict)
@@ -82,8 +81,9 @@ class ClusterFacts:
 
     def homes_of(self, service: Service) -> list[SlotHome]:
         name = service.spec.annotations.name
-        homes = self.homes if is_sticky(service.spec) else ()
-        own = (home for home in homes if home.service == name and home.node_id)
+        if not is_sticky(service.spec):
+            return []
+        own = [home for home in self.homes if home.service == name and home.node_id]
         return sorted(own, key=lambda home: home.slot)
 
     def is_in_use(self, home: SlotHome) -> bool:
@@ -111,7 +111,8 @@ class ClusterFacts:
         if service.job_status is not None:
             tasks = [task for task in tasks if task.status.state <= TaskState.RUNNING]
         replicated = service.spec.replicated
-        return sum(map(self.is_running, tasks)), replicated.replicas if replicated else len(tasks)
+        desired = replicated.replicas if replicated else len(tasks)
+        return sum(map(self.is_running, tasks)), desired
 
     @cached_property
     def services_by_name(self) -> Mapping[str, Service]:

@@ -40,7 +40,8 @@ def with_answers(facts: ClusterFacts, nodes: Nodes) -> ClusterFacts:
     skews: dict[str, int] = {}
     absent = {node.id for node in nodes.all if node.status.state is not NodeState.READY}
     for answer in nodes.ask(Question(node=NodeQuestion()), timeout=QUICK_TIMEOUT):
-        if (own := answer.facts.node) is not None:
+        own = answer.facts.node
+        if own is not None:
             answers[answer.node] = own
             skews[answer.node] = _skew(own.time or 0, start, time.time_ns())
         elif not answer.unasked and answer.node_id not in absent:
@@ -49,8 +50,8 @@ def with_answers(facts: ClusterFacts, nodes: Nodes) -> ClusterFacts:
     return replace(facts, answers=answers, errors=errors, skews=skews)
 
 
-def _skew(there: int, start: int, end: int) -> int:
+def _skew(remote_time: int, start: int, end: int) -> int:
     """Return the minimum skew of a remote clock that was read between ``start`` and ``end``."""
-    if there > end:
-        return there - end
-    return min(there - start, 0)
+    if remote_time > end:
+        return remote_time - end
+    return min(remote_time - start, 0)

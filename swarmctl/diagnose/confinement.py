@@ -16,12 +16,16 @@ def judge_confinement(answers: Mapping[str, NodeFacts]) -> Iterator[Check]:
     """Yield a warning for each weakly isolated container. ``answers`` is keyed by host name."""
     for node, facts in answers.items():
         for container, service in sorted(facts.unconfined.items()):
+            if service:
+                remedy = f"swarm service update --force {shlex.quote(service)}"
+            else:
+                remedy = (
+                    f"on {node}, save its files, run 'swarm rm -f {shlex.quote(container)}', "
+                    "and start it again"
+                )
             yield warning(
                 "confinement",
                 f"container {container} on {node} was created before release 0.4.0, "
                 "so root in it can read and write the host's disks",
-                f"swarm service update --force {shlex.quote(service)}"
-                if service
-                else f"on {node}, save its files, run 'swarm rm -f {shlex.quote(container)}', "
-                "and start it again",
+                remedy,
             )

@@ -160,7 +160,8 @@ def check_connectivity(
 def _manager(client: Client) -> str:
     """Return the address of a manager, on another host if possible."""
     info = client.info()
-    return max((peer.node_id != info.node_id, peer.addr) for peer in info.managers)[1]
+    remote = [peer.addr for peer in info.managers if peer.node_id != info.node_id]
+    return max(remote or [peer.addr for peer in info.managers])
 
 
 def _choose(nodes: Nodes) -> tuple[dict[str, str], dict[str, str], list[str]]:
@@ -231,11 +232,11 @@ def _run(
             break
         time.sleep(PAUSE)
     order = list(Kind)
-    return tuple(
-        sorted(
-            results.values(), key=lambda each: (each.source, each.target, order.index(each.test))
-        )
-    )
+
+    def sort_key(result: Result) -> tuple[str, str, int]:
+        return result.source, result.target, order.index(result.test)
+
+    return tuple(sorted(results.values(), key=sort_key))
 
 
 def _run_once(nodes: Nodes, cases: Iterable[_Case]) -> Iterator[tuple[_Case, Result]]:
@@ -253,7 +254,9 @@ def _run_once(nodes: Nodes, cases: Iterable[_Case]) -> Iterator[tuple[_Case, Res
     for part, call in calls:
         (answer,) = call
         for case, facts in zip(part, answer.connections(len(part)), strict=True):
-            error = answer.error or "not tested" if facts is None else facts.error
+            error = answer.error or "not tested"
+            if facts is not None:
+                error = facts.error
             yield case, replace(case.result, error=error)
 
 
@@ -284,7 +287,9 @@ def _find_cause(
     progress: Callable[[str], None],
 ) -> tuple[Check, ...]:
     """Trace the path between the first two containers that cannot reach each other."""
-    broken = {(each.source, each.target) for each in results if each.error and each.target}
+    broken = {
+        (result.source, result.target) for result in results if result.error and result.target
+    }
     for case in cases:
         ends = case.result.source, case.result.target
         if ends in broken and case.result.test is Kind.TCP:

@@ -19,20 +19,26 @@ def choose(
     answers: Iterable[tuple[Located, PathFacts | None]],
 ) -> tuple[Located, PathFacts, DeliveryFacts] | None:
     """Select the source endpoint that would send the packets, by longest prefix match."""
-    found = [
-        (source, facts, facts.delivery) for source, facts in answers if facts and facts.delivery
-    ]
-    return max(found, key=lambda each: (each[2].routed, _length(each[2].target)), default=None)
+    best = None
+    best_rank = (False, -1)
+    for source, facts in answers:
+        if facts is None or facts.delivery is None:
+            continue
+        rank = (facts.delivery.routed, _prefix_length(facts.delivery.target))
+        if rank > best_rank:
+            best = (source, facts, facts.delivery)
+            best_rank = rank
+    return best
 
 
-def _length(prefix: str) -> int:
+def _prefix_length(prefix: str) -> int:
     length = prefix.rpartition("/")[2]
     return int(length) if length.isascii() and length.isdecimal() and len(length) < 4 else 0
 
 
 def judge_delivery(source: Located, facts: PathFacts, delivery: DeliveryFacts) -> Iterator[Check]:
     """Yield checks of how the source's node routes or replicates the packets."""
-    if wrong := [each.text for each in facts.differences]:
+    if wrong := [difference.text for difference in facts.differences]:
         yield failed(
             "router",
             f"on {source.node}, {'; '.join(wrong[:5])}",
@@ -47,21 +53,28 @@ def judge_delivery(source: Located, facts: PathFacts, delivery: DeliveryFacts) -
 
 
 def _judge_group(source: Located, delivery: DeliveryFacts) -> Iterator[Check]:
-    kind, network, node = delivery.kind, source.endpoint.network, source.node
+    kind = delivery.kind
+    network = source.endpoint.network
+    node = source.node
     recreate = f"create network {network} with --opt {MULTICAST_OPTION}={Scope.SWARM}"
     if delivery.scope == Scope.OFF:
         text = f"network {network} carries no {kind} on {node}"
-        fix = f"{recreate}. If it has no such option, 'swarm doctor' on {node} shows what the kernel lacks"
+        fix = (
+            f"{recreate}. If it has no such option, 'swarm doctor' on {node} shows what the "
+            "kernel lacks"
+        )
         yield failed(kind, text, fix, "no-multicast")
         return
     if not delivery.routed:
         yield warning(
             "route",
             f"{source.endpoint.container} has no route that sends {kind} to network {network}",
-            f"configure the program to use {source.endpoint.interface}, or {recreate}, which adds the route",
+            f"configure the program to use {source.endpoint.interface}, or {recreate}, which adds "
+            "the route",
             "no-route",
         )
-    copies = f"{node} copies packets to {_count(delivery.receivers, 'other container')} on network {network}"
+    receivers = _count(delivery.receivers, "other container")
+    copies = f"{node} copies packets to {receivers} on network {network}"
     if delivery.scope == Scope.SWARM:
         yield passed(kind, f"{copies}, and to {_count(delivery.nodes, 'other node')}")
     elif delivery.nodes:
@@ -72,8 +85,8 @@ def _judge_group(source: Located, delivery: DeliveryFacts) -> Iterator[Check]:
     if delivery.dropped:
         yield warning(
             "rate limit",
-            f"{node} has dropped {_count(delivery.dropped, 'packet')} of containers that sent more than"
-            f" {delivery.rate} per second",
+            f"{node} has dropped {_count(delivery.dropped, 'packet')} of containers that sent "
+            f"more than {delivery.rate} per second",
             f"send fewer, or create network {network} with a higher --opt {RATE_OPTION}",
             "rate-limit",
         )
@@ -84,7 +97,8 @@ def _count(number: int, noun: str) -> str:
 
 
 def _judge_route(source: Located, delivery: DeliveryFacts) -> Check:
-    network, target = source.endpoint.network, delivery.target
+    network = source.endpoint.network
+    target = delivery.target
     if delivery.kind == "floating":
         address = target.partition("/")[0]
         if delivery.holder:
@@ -93,14 +107,16 @@ def _judge_route(source: Located, delivery: DeliveryFacts) -> Check:
         return failed(
             "floating",
             f"{source.node} knows no holder of the floating address {address}",
-            f"{who} must add it to its interface on network {network}, which needs the capability NET_ADMIN",
+            f"{who} must add it to its interface on network {network}, which needs the capability "
+            "NET_ADMIN",
             "no-holder",
         )
     if delivery.holder:
         return passed("gateway", f"network {network} routes {target} through {delivery.holder}")
     return failed(
         "gateway",
-        f"network {network} routes {target} through {delivery.wanted}, which {source.node} does not know",
+        f"network {network} routes {target} through {delivery.wanted}, which {source.node} does "
+        "not know",
         f"start {delivery.wanted} on that network; a task counts once it is healthy",
         "no-gateway",
     )
@@ -120,7 +136,7 @@ def judge_holder(
             "stale",
         )
     else:
-        yield from (each for each in judge_delivery(holder, facts, facts.delivery) if each.fault)
+        yield from (check for check in judge_delivery(holder, facts, facts.delivery) if check.fault)
 
 
 def judge_destination(
@@ -133,7 +149,7 @@ def judge_destination(
     fix = f"check that a process in {delivery.holder} listens on it"
     if delivery.kind == "gateway":
         fix = (
-            f"the gateway {delivery.holder} needs net.ipv4.ip_forward=1 (or its IPv6 counterpart) and a route to"
-            f" {address}, which needs a route back or masquerading"
+            f"the gateway {delivery.holder} needs net.ipv4.ip_forward=1 (or its IPv6 counterpart) "
+            f"and a route to {address}, which needs a route back or masquerading"
         )
     return failed("destination", f"{what} does not answer ({tried.error})", fix, "no-answer")

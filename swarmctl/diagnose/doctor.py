@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -30,7 +31,7 @@ from swarmctl.diagnose.collect import QUICK_TIMEOUT, read_cluster, with_answers
 from swarmctl.diagnose.confinement import judge_confinement
 from swarmctl.diagnose.host import check_host
 from swarmctl.diagnose.members import judge_engine, judge_problem
-from swarmctl.diagnose.nodes import Nodes
+from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.diagnose.unencrypted import judge_unencrypted_traffic
 from swarmctl.policy.cluster import read_specs
 
@@ -87,9 +88,10 @@ def examine(
     else:
         yield passed("daemon", f"version {info.version} is running and connected to a manager")
     nodes = Nodes(client)
-    for text in info.error.split("; ") if nodes.limit else ():  # else the managers tell
-        if text.startswith(ENGINE_PROBLEM_PREFIX):
-            yield judge_engine("this node", text)
+    if nodes.limit:  # Otherwise, the managers' state includes this node's engine problem.
+        for text in info.error.split("; "):
+            if text.startswith(ENGINE_PROBLEM_PREFIX):
+                yield judge_engine("this node", text)
     if nodes.limit and not info.manager:
         text = "this node is a worker, so the other nodes are not checked"
         yield warning("cluster", text, "run 'swarm doctor' on a manager")
@@ -103,7 +105,7 @@ def _ask_this_host(client: Client) -> dict[str, NodeFacts]:
     question = codec.encode(Question(node=NodeQuestion()))
     try:
         answer = client.local.Diagnose(question, timeout=QUICK_TIMEOUT)
-    except SwarmError:  # an earlier release without a state directory
+    except SwarmError:  # Compatibility with 0.3 and earlier: it fails without a state directory.
         return {}
     return {answer.node.hostname: codec.decode(NodeFacts, answer.node)}
 
@@ -138,7 +140,9 @@ def _collect(client: Client, nodes: Nodes, progress: Callable[[str], None]) -> C
         )
     facts = with_answers(facts, nodes)
     progress("Testing the paths to the other nodes")
-    ids = {nodes.name(node_id): node_id for node_id in (nodes.local, *(it.id for it in nodes.all))}
+    ids = {nodes.name(nodes.local): nodes.local}
+    for node in nodes.all:
+        ids[nodes.name(node.id)] = node.id
     answers = {ids.get(name, name): answer for name, answer in facts.answers.items()}
     connections, probes = _test_paths(client, nodes, answers)
     problem = client.info().problem
@@ -162,22 +166,21 @@ def _test_paths(
         return [], {}
 
     def targets(node_ids: Mapping[str, NodeFacts]) -> list[tuple[str, Target]]:
-        return [
-            (node_id, Target(protocol="tcp", host=facts.advertise_addr, port=port))
-            for node_id, facts in node_ids.items()
-            for port in (GOSSIP_PORT, *([MANAGER_PORT] if facts.advertise_addr in managers else []))
-        ]
+        ports = []
+        for node_id, facts in node_ids.items():
+            gossip = Target(protocol="tcp", host=facts.advertise_addr, port=GOSSIP_PORT)
+            ports.append((node_id, gossip))
+            if facts.advertise_addr in managers:
+                ports.append((node_id, replace(gossip, port=MANAGER_PORT)))
+        return ports
 
-    ways = [
-        (nodes.local, targets(others)),
-        *((each, targets({nodes.local: here})) for each in others),
-    ]
-    connects = [
-        nodes.ask(
-            Question(connect=ConnectQuestion(targets=tuple(target for _, target in wanted))), source
-        )
-        for source, wanted in ways
-    ]
+    targets_by_source = {nodes.local: targets(others)}
+    for node_id in others:
+        targets_by_source[node_id] = targets({nodes.local: here})
+    connects = []
+    for source, wanted in targets_by_source.items():
+        question = ConnectQuestion(targets=tuple(target for _, target in wanted))
+        connects.append((wanted, nodes.ask(Question(connect=question), source)))
     vteps = {facts.data_path_addr: nodes.name(node_id) for node_id, facts in answers.items()}
     away = ProbeQuestion(vteps=tuple(facts.data_path_addr for facts in others.values()))
     between = answers.values() if len(answers) <= MAX_ALL_TUNNELS else (here,)
@@ -186,21 +189,24 @@ def _test_paths(
         nodes.ask(Question(probe=away), nodes.local),
         nodes.ask(Question(probe=back), *others),
     ]
-    connections = [
-        Connection(
-            source=answer.node, target=nodes.name(node_id), port=target.port, error=facts.error
-        )
-        for (_, wanted), call in zip(ways, connects, strict=True)
-        for answer in call
-        for (node_id, target), facts in zip(wanted, answer.facts.connections, strict=False)
-    ]
-    probes = {
-        (answer.node, vteps.get(probe.vtep, probe.vtep)): probe
-        for call in tunnels
-        for answer in call
-        for probe in answer.facts.probes
-    }
+    connections: list[Connection] = []
+    for wanted, call in connects:
+        connections += _read_connections(nodes, wanted, call)
+    probes = {}
+    for answer in chain.from_iterable(tunnels):
+        for probe in answer.facts.probes:
+            probes[answer.node, vteps.get(probe.vtep, probe.vtep)] = probe
     return connections, probes
+
+
+def _read_connections(
+    nodes: Nodes, targets: list[tuple[str, Target]], answers: Iterable[Answer]
+) -> Iterator[Connection]:
+    for answer in answers:
+        for (node_id, target), result in zip(targets, answer.facts.connections, strict=False):
+            yield Connection(
+                source=answer.node, target=nodes.name(node_id), port=target.port, error=result.error
+            )
 
 
 def _known_by_gossip(client: Client) -> dict[str, NodeFacts]:
@@ -209,9 +215,9 @@ def _known_by_gossip(client: Client) -> dict[str, NodeFacts]:
         status = client.local.GossipStatus(local_pb2.GossipStatusRequest())
     except SwarmError:  # gossip does not run; the node reports why
         return {}
-    addresses = [
-        split_target(member.address)[0]
-        for member in status.members
-        if member.state in {"alive", "suspect"} and member.name != status.self_name
-    ]
-    return {each: NodeFacts(advertise_addr=each, data_path_addr=each) for each in addresses}
+    others = {}
+    for member in status.members:
+        if member.state in {"alive", "suspect"} and member.name != status.self_name:
+            address, _ = split_target(member.address)
+            others[address] = NodeFacts(advertise_addr=address, data_path_addr=address)
+    return others

@@ -40,16 +40,17 @@ def judge_encrypted_paths(probes: Mapping[tuple[str, str], ProbeFacts]) -> Itera
         more = f" (and likewise from {len(others)} more)" if others else ""
         yield replace(first, text=first.text + more)
     if formats and not problems:
-        counts = ", ".join(
-            f"{name} between {count} pair{'s' * (count != 1)} of nodes"
-            for name, count in sorted(Counter(formats.values()).items())
-        )
-        yield passed(NAME, f"full-size encrypted packets pass: {counts}")
+        counts = []
+        for name, count in sorted(Counter(formats.values()).items()):
+            pairs = "pair" if count == 1 else "pairs"
+            counts.append(f"{name} between {count} {pairs} of nodes")
+        yield passed(NAME, f"full-size encrypted packets pass: {', '.join(counts)}")
 
 
 def judge_encrypted_path(node: str, peer: str, probe: ProbeFacts, back: ProbeFacts | None) -> Check:
     """Check that encrypted packets from ``node`` reach ``peer``. ``back`` is the reverse probe."""
-    way, between = f"from {node} to {peer}", f"between {node} and {peer}"
+    way = f"from {node} to {peer}"
+    between = f"between {node} and {peer}"
     gossip = f"start the daemon on {peer}, or open UDP 7946 {between}"
     if probe.ipsec_conflict:
         return failed(

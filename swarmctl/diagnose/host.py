@@ -67,27 +67,30 @@ def _check_kernel() -> list[Check]:
     """Test the kernel features that the agent needs, by running its code in a child process."""
     command = [sys.executable, "-P", "-m", "agent.diagnostics.kernel"]
     try:
-        ended = subprocess.run(
+        result = subprocess.run(
             command, capture_output=True, text=True, timeout=KERNEL_TIMEOUT, check=False
         )
     except subprocess.TimeoutExpired:
         return [unknown("kernel", f"its features could not be tested in {KERNEL_TIMEOUT:g} s")]
-    if ended.returncode:
-        reason = ended.stderr.strip().rpartition("\n")[2]
+    if result.returncode:
+        reason = result.stderr.strip().rpartition("\n")[2]
         return [failed("kernel", f"its features cannot be tested: {reason}", _STANDARD_KERNEL)]
-    return list(judge_features(platform.release(), json.loads(ended.stdout)))
+    return list(judge_features(platform.release(), json.loads(result.stdout)))
 
 
 def judge_features(release: str, features: Sequence[Mapping[str, Any]]) -> Iterator[Check]:
     """Yield a check for each missing kernel feature, and a pass if all required ones exist."""
-    missing = [each for each in features if each["error"]]
-    if all(each["optional"] for each in missing):
+    missing = [feature for feature in features if feature["error"]]
+    if all(feature["optional"] for feature in missing):
         yield passed("kernel", f"Linux {release} has all required features")
-    for each in missing:
-        text = f"Linux {release} lacks {each['name']}, which is needed for {each['needed_for']}"
-        yield (warning if each["optional"] else failed)(
-            "features" if each["optional"] else "kernel", text, each["error"]
+    for feature in missing:
+        text = (
+            f"Linux {release} lacks {feature['name']}, which is needed for {feature['needed_for']}"
         )
+        if feature["optional"]:
+            yield warning("features", text, feature["error"])
+        else:
+            yield failed("kernel", text, feature["error"])
 
 
 def check_programs(path: str) -> list[Check]:
@@ -107,7 +110,8 @@ def _check_clock() -> Check:
         return passed("clock", "the clock is synchronised")
     return warning(
         "clock",
-        "this host's clock is not synchronised; nodes refuse certificates if clocks differ by hours",
+        "this host's clock is not synchronised; nodes refuse certificates if clocks differ by "
+        "hours",
         how_to_install("an NTP client"),
     )
 
@@ -124,18 +128,20 @@ def _check_interfaces() -> Iterator[Check]:
 
 
 def _check_ports() -> Check:
-    taken = [
-        f"{kind} {port}"
-        for kind, port in PORTS
-        if port != VXLAN_PORT  # our networks use it also while the daemon does not run
-        and _is_taken(socket.SOCK_STREAM if kind == "TCP" else socket.SOCK_DGRAM, port)
-    ]
+    taken = []
+    for protocol, port in PORTS:
+        if port == VXLAN_PORT:
+            continue  # Our own networks keep using it while the daemon is stopped.
+        kind = socket.SOCK_STREAM if protocol == "TCP" else socket.SOCK_DGRAM
+        if _is_taken(kind, port):
+            taken.append(f"{protocol} {port}")
     if not taken:
         return passed("ports", "the daemon's ports are free")
     return failed(
         "ports",
         f"another program uses {', '.join(taken)}",
-        "'ss -lptnu' shows which one. If it is a Docker engine in swarm mode, see 'swarm migrate --help'",
+        "'ss -lptnu' shows which one. If it is a Docker engine in swarm mode, see 'swarm migrate "
+        "--help'",
     )
 
 

@@ -22,19 +22,20 @@ def judge_vxlan_devices(links: Links) -> Check:
 
     The agent's own devices are in other network namespaces, so ``links`` does not include them.
     """
-    devices = {
-        link["ifname"]: info["info_data"]
-        for link in links
-        if (info := link.get("linkinfo", {})).get("info_kind") == "vxlan"
-        and info["info_data"]["vxlan_port"] == VXLAN_PORT
-    }
-    port, otherwise = f"UDP port {VXLAN_PORT}", "or create the swarm with --data-path-port"
+    devices = {}
+    for link in links:
+        info = link.get("linkinfo", {})
+        if info.get("info_kind") == "vxlan" and info["info_data"]["vxlan_port"] == VXLAN_PORT:
+            devices[link["ifname"]] = info["info_data"]
+    port = f"UDP port {VXLAN_PORT}"
+    otherwise = "or create the swarm with --data-path-port"
     for name, device in devices.items():
         for key, option in _EXTENSIONS.items():
             if device.get(key, 0) != 0:
                 text = f"{name} of another program cannot share {port}, because of '{option}'"
                 return warning("vxlan", text, f"give it another port, {otherwise}")
-        if (vni := device["vxlan_id"]) in LIKELY_VNIS:
+        vni = device["vxlan_id"]
+        if vni in LIKELY_VNIS:
             text = f"{name} of another program uses VNI {vni} on {port}, which a network may need"
             return warning("vxlan", text, f"give it a VNI from 2 to 4095, {otherwise}")
     if devices:

@@ -26,7 +26,8 @@ def judge_problem(check: str, node: str, problem: str) -> Check:
     """Return the failure of a node that knows why it cannot work; the remedy comes last."""
     cause, separator, remedy = problem.rpartition(". " if ". " in problem else ": ")
     if not separator:
-        cause, remedy = problem, "see 'journalctl -u swarm' on that node"
+        cause = problem
+        remedy = "see 'journalctl -u swarm' on that node"
     return failed(check, f"{node} gets no tasks: {cause}", remedy, "cut-off")
 
 
@@ -37,16 +38,18 @@ def judge_engine(node: str, problem: str) -> Check:
 
 
 def judge_managers(facts: ClusterFacts) -> Check:
-    managers = {name: node.manager_status for name, node in facts.nodes.items()}
-    total = sum(status is not None for status in managers.values())
-    lost = [
-        name
-        for name, status in managers.items()
-        if status is not None and status.reachability is not Reachability.REACHABLE
-    ]
-    reachable, needed = total - len(lost), 1 if facts.has_etcd else total // 2 + 1
+    total = 0
+    lost = []
+    for name, node in facts.nodes.items():
+        if node.manager_status is not None:
+            total += 1
+            if node.manager_status.reachability is not Reachability.REACHABLE:
+                lost.append(name)
+    reachable = total - len(lost)
+    needed = 1 if facts.has_etcd else total // 2 + 1
     if lost:
-        return (warning if reachable > needed else failed)(
+        report = warning if reachable > needed else failed
+        return report(
             "managers",
             f"only {reachable} of {total} managers can be reached: the swarm needs {needed}",
             f"start the daemon on {listed(lost)}, and check that TCP 2377 is open there",
@@ -61,7 +64,8 @@ def judge_managers(facts: ClusterFacts) -> Check:
 
 
 def _judge_node(facts: ClusterFacts, name: str, node: Node) -> Iterator[Check]:
-    state, message = node.status.state, node.status.message
+    state = node.status.state
+    message = node.status.message
     engine = node.description.engine if node.description else None
     if state is NodeState.DISCONNECTED and message:
         yield judge_problem("nodes", name, message)
@@ -73,8 +77,8 @@ def _judge_node(facts: ClusterFacts, name: str, node: Node) -> Iterator[Check]:
     elif state is not NodeState.READY:
         text = f"{name} is {state.name.lower()}: {message or 'it has not connected yet'}"
         yield failed("nodes", text, f"if this lasts, run 'swarm doctor' on {name}", "down")
-    elif engine and (problem := engine.labels.get(ENGINE_PROBLEM_LABEL)):
-        yield judge_engine(name, problem)
+    elif engine and engine.labels.get(ENGINE_PROBLEM_LABEL):
+        yield judge_engine(name, engine.labels[ENGINE_PROBLEM_LABEL])
     if message.startswith(CLONE_PREFIX):
         cause, _, remedy = message.partition(". ")
         yield failed("nodes", f"{name}: {cause}", remedy, "clone")

@@ -50,14 +50,14 @@ class Names:
     @property
     def pairs(self) -> list[tuple[Located, Located]]:
         """All pairs of a source endpoint and a target endpoint that share a network."""
-        return [
-            (source, target)
-            for source in self.sources
-            for target in self.targets
-            if source.endpoint.network_id
-            and source.endpoint.network_id == target.endpoint.network_id
-            and source.endpoint.endpoint_id != target.endpoint.endpoint_id
-        ]
+        pairs = []
+        for source in self.sources:
+            network_id = source.endpoint.network_id
+            for target in self.targets:
+                is_same = source.endpoint.endpoint_id == target.endpoint.endpoint_id
+                if network_id and network_id == target.endpoint.network_id and not is_same:
+                    pairs.append((source, target))
+        return pairs
 
 
 def judge_source(names: Names) -> Check:
@@ -65,7 +65,10 @@ def judge_source(names: Names) -> Check:
     problem = _judge_end("source", names.source, names.sources, names)
     if problem is not None:
         return problem
-    return passed("source", describe(names.pairs[0][0] if names.pairs else names.sources[0]))
+    source = names.sources[0]
+    if names.pairs:
+        source, _ = names.pairs[0]
+    return passed("source", describe(source))
 
 
 def judge_target(names: Names) -> Check:
@@ -78,17 +81,17 @@ def judge_target(names: Names) -> Check:
     source, target = names.pairs[0]
     # A node's DNS names expire soon after its agent dies. The next check reports that cause.
     if names.resolved is not None and target.node not in names.silent:
-        expected = {
-            address
-            for _, each in names.pairs
-            for address in (*each.endpoint.addresses, *each.endpoint.virtual_ips)
-        }
+        expected: set[str] = set()
+        for _, candidate in names.pairs:
+            expected.update(candidate.endpoint.addresses, candidate.endpoint.virtual_ips)
         if not expected.intersection(names.resolved.addresses):
             answer = ", ".join(names.resolved.addresses) or names.resolved.error
             return failed(
                 "name",
-                f"{names.source} resolves {names.target} to {answer!r} instead of {', '.join(expected)}",
-                f"names spread by gossip: open TCP and UDP 7946 between {source.node} and {target.node}",
+                f"{names.source} resolves {names.target} to {answer!r} instead of "
+                f"{', '.join(expected)}",
+                f"names spread by gossip: open TCP and UDP 7946 between {source.node} and "
+                f"{target.node}",
                 "unresolved-name",
             )
     return passed("name", describe(target))
@@ -103,30 +106,31 @@ def describe(located: Located) -> str:
     )
 
 
-def _judge_end(name: str, text: str, found: Sequence[Located], names: Names) -> Check | None:
+def _judge_end(name: str, text: str, matches: Sequence[Located], names: Names) -> Check | None:
     """Return a failure if one end of a trace is unknown, disconnected or ambiguous, else None."""
-    if not found:
+    if not matches:
         return _unknown_name(name, text, names)
-    connected = [each for each in found if each.endpoint.endpoint_id]
+    connected = [located for located in matches if located.endpoint.endpoint_id]
     if not connected:
-        node, state = found[0].node, found[0].endpoint.state
+        node = matches[0].node
+        state = matches[0].endpoint.state
         return failed(
             name,
             f"container {text} on {node} has no network; its state is {state}",
             f"its log on {node} may say why it exited. Start it again, or connect it to a network",
             "not-running",
         )
-    containers = {
-        # The tasks of a service share its aliases.
-        each.endpoint.service
-        or each.endpoint.container_id
-        or (each.node, each.endpoint.container): each
-        for each in connected
-        if text != each.endpoint.service and text not in each.endpoint.virtual_ips
-    }
+    containers = {}
+    for located in connected:
+        endpoint = located.endpoint
+        if text == endpoint.service or text in endpoint.virtual_ips:
+            continue
+        # The tasks of a service share its aliases, so they count as one owner of the name.
+        owner = endpoint.service or endpoint.container_id or (located.node, endpoint.container)
+        containers[owner] = located
     if len(containers) > 1:
         owners = ", ".join(
-            f"{each.endpoint.addresses[0]} on {each.node}" for each in containers.values()
+            f"{located.endpoint.addresses[0]} on {located.node}" for located in containers.values()
         )
         return failed(
             name,
@@ -157,27 +161,31 @@ def _unknown_name(name: str, text: str, names: Names) -> Check:
         return failed(
             name,
             f"this node does not know {text}, and cannot ask the others: {names.limit}",
-            "run the command on the node of this container, or on a manager while the swarm has a leader",
+            "run the command on the node of this container, or on a manager while the swarm has "
+            "a leader",
             "unknown-name",
         )
     return failed(
         name,
         f"there is no container, service or address {text}",
-        "'swarm endpoints' lists the containers that this node knows, and 'swarm ps -a' those that it runs",
+        "'swarm endpoints' lists the containers that this node knows, and 'swarm ps -a' those "
+        "that it runs",
         "unknown-name",
     )
 
 
 def _no_common_network(names: Names) -> Check:
-    ours = {each.endpoint.network for each in names.sources}
-    theirs = {each.endpoint.network_id: each.endpoint.network for each in names.targets}
+    source_networks = {located.endpoint.network for located in names.sources}
+    target_networks = {
+        located.endpoint.network_id: located.endpoint.network for located in names.targets
+    }
     text = (
-        f"{names.source} is on network {', '.join(sorted(ours))}, "
-        f"but {names.target} on {', '.join(sorted(theirs.values()))}"
+        f"{names.source} is on network {', '.join(sorted(source_networks))}, "
+        f"but {names.target} on {', '.join(sorted(target_networks.values()))}"
     )
-    open_ = [name for key, name in theirs.items() if names.attachable.get(key, True)]
-    if not open_:
-        closed = next(iter(theirs.values()))
+    attachable = [name for key, name in target_networks.items() if names.attachable.get(key, True)]
+    if not attachable:
+        closed = next(iter(target_networks.values()))
         return failed(
             "network",
             f"{text}, which is not attachable: only services can join it",
@@ -188,6 +196,6 @@ def _no_common_network(names: Names) -> Check:
     return failed(
         "network",
         text,
-        f"on {source.node}: swarm network connect {open_[0]} {source.endpoint.container}",
+        f"on {source.node}: swarm network connect {attachable[0]} {source.endpoint.container}",
         "other-network",
     )

@@ -31,7 +31,7 @@ def dump(*kinds: str) -> dict[str, list[dict[str, Any]]]:
                 "neighbours": netlink.get_neighbours,
                 "forwarding": lambda: netlink.fdb("dump"),
             }
-            return {kind: [_plain(each) for each in readers[kind]()] for kind in kinds or readers}
+            return {kind: _plain(list(readers[kind]())) for kind in kinds or readers}
     except (NetlinkError, OSError) as error:
         raise HostError(f"cannot read the network configuration: {error}") from error
 
@@ -39,10 +39,10 @@ def dump(*kinds: str) -> dict[str, list[dict[str, Any]]]:
 def _plain(value: Any) -> Any:
     """Convert a netlink message to a dictionary. For example, ``IFLA_MTU`` becomes ``mtu``."""
     if isinstance(value, list | tuple):
-        return [_plain(each) for each in value]
+        return [_plain(item) for item in value]
     if not isinstance(value, dict):
         return value
-    plain = {key: _plain(each) for key, each in value.items() if key not in _NOISE}
+    plain = {key: _plain(item) for key, item in value.items() if key not in _NOISE}
     for attribute in value.get("attrs", ()):
         if attribute[0] not in _NOISE:
             plain[attribute[0].partition("_")[2].lower()] = _plain(attribute[1])

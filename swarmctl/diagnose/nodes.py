@@ -42,8 +42,8 @@ class Answer:
 
     def connections(self, count: int) -> Sequence[ConnectionFacts | None]:
         """Return the ``count`` results of a ConnectQuestion, all None if the query failed."""
-        found = self.facts.connections
-        return found if len(found) == count else (None,) * count
+        results = self.facts.connections
+        return results if len(results) == count else (None,) * count
 
 
 class Nodes:
@@ -81,10 +81,8 @@ class Nodes:
             node.id: node.description.hostname for node in self.all if node.description is not None
         }
         count = Counter(hostnames.values())
-        self._names |= {
-            node_id: name if count[name] == 1 else f"{name}-{node_id[:5]}"
-            for node_id, name in hostnames.items()
-        }
+        for node_id, name in hostnames.items():
+            self._names[node_id] = name if count[name] == 1 else f"{name}-{node_id[:5]}"
         self._engines = {node.id for node in self.all if _is_docker_engine(node)}
 
     def name(self, node_id: str) -> str:
@@ -111,13 +109,13 @@ class Nodes:
         return self._read(self._client.diagnostics.Ask(request))
 
     def _read(self, call: Any) -> Iterator[Answer]:
-        for each in call:
+        for response in call:
             yield Answer(
-                node_id=each.node_id,
-                node=self.name(each.node_id),
-                facts=codec.decode(Facts, each.facts),
-                error=each.error,
-                unasked=each.node_id in self._engines,
+                node_id=response.node_id,
+                node=self.name(response.node_id),
+                facts=codec.decode(Facts, response.facts),
+                error=response.error,
+                unasked=response.node_id in self._engines,
             )
 
     def _ask_this_node(self, question: Question, node_ids: tuple[str, ...]) -> Iterator[Answer]:

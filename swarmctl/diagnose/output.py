@@ -26,21 +26,23 @@ _MARKS: Final = {
 def print_checks(checks: Iterable[Check], *, fixes: bool) -> None:
     """Print one line per check. If ``fixes`` is true, also print the remedies."""
     checks = list(checks)
-    width = max((len(each.name) for each in checks), default=0)
-    for each in checks:
-        click.echo(f"{_mark(each.status)} {printable(each.name):<{width}}  {printable(each.text)}")
-        if fixes and each.fix:
-            print_fix(each, width + 4)
+    width = max((len(check.name) for check in checks), default=0)
+    for check in checks:
+        click.echo(
+            f"{_mark(check.status)} {printable(check.name):<{width}}  {printable(check.text)}"
+        )
+        if fixes and check.fix:
+            print_fix(check, width + 4)
 
 
 def print_trace(hops: Sequence[Check]) -> None:
     """Print the hops of a trace, then the remedy for the first failure or for all warnings."""
     print_checks(hops, fixes=False)
     failure = first_failure(hops)
-    for each in hops:
-        if each is failure or (failure is None and each.fix):
+    for hop in hops:
+        if hop is failure or (failure is None and hop.fix):
             click.echo()
-            print_fix(each)
+            print_fix(hop)
 
 
 def print_fix(check: Check, indent: int = 0) -> None:
@@ -49,17 +51,18 @@ def print_fix(check: Check, indent: int = 0) -> None:
 
 def as_json(check: Check) -> dict[str, Any]:
     fields = ("name", "status", "text", "fault", "fix", "command")
-    return {name.title(): str(value) for name in fields if (value := getattr(check, name))}
+    values = {name.title(): str(getattr(check, name)) for name in fields}
+    return {key: value for key, value in values.items() if value}
 
 
-def print_connectivity(found: Connectivity) -> None:
+def print_connectivity(report: Connectivity) -> None:
     """Print the connectivity matrix, a summary of each kind of test, and the failures."""
-    nodes = sorted(found.nodes, key=natural)
+    nodes = sorted(report.nodes, key=natural)
     width = max(map(len, [FIRST_CELL, *nodes]))
     failures: dict[tuple[str, str], list[Result]] = {}
-    for each in found.results:
-        if each.error:
-            failures.setdefault((each.source, each.target), []).append(each)
+    for result in report.results:
+        if result.error:
+            failures.setdefault((result.source, result.target), []).append(result)
     click.echo(f"{FIRST_CELL:<{width}}  " + "  ".join(map(printable, nodes)))
     for source in nodes:
         cells = []
@@ -70,16 +73,16 @@ def print_connectivity(found: Connectivity) -> None:
         click.echo(f"{printable(source):<{width}}  " + "  ".join(cells).rstrip())
     click.echo()
     for test, description in DESCRIPTIONS.items():
-        results = [each for each in found.results if each.test is test]
-        works = sum(not each.error for each in results)
+        results = [result for result in report.results if result.test is test]
+        works = sum(not result.error for result in results)
         status = Status.OK if works == len(results) else Status.FAILED
         click.echo(f"{_mark(status)} {works:>4} of {len(results):<4} {description}")
-    print_checks(found.encryption, fixes=True)
-    for kind, untested in ((Status.FAILED, found.broken), (Status.UNKNOWN, found.skipped)):
+    print_checks(report.encryption, fixes=True)
+    for kind, untested in ((Status.FAILED, report.broken), (Status.UNKNOWN, report.skipped)):
         for node, reason in untested.items():
             click.echo(f"{_mark(kind)} {printable(node)} was not tested: {printable(reason)}")
     for (source, target), results in list(failures.items())[:MAX_FAILURES]:
-        tests = ", ".join(f"{each.test} ({printable(each.error)})" for each in results)
+        tests = ", ".join(f"{result.test} ({printable(result.error)})" for result in results)
         path = printable(f"{source} to {target or 'the service or outside'}")
         click.echo(f"{_mark(Status.FAILED)} {path}: {tests}")
     if len(failures) > MAX_FAILURES:

@@ -69,7 +69,8 @@ class Path:
 
 def judge_path(path: Path) -> Iterator[Check]:
     """Yield a check for each hop."""
-    source, target = path.source, path.target
+    source = path.source
+    target = path.target
     remote = source.node != target.node
     # There are no keys before the handshake. The hop "encrypted path" reports that cause.
     has_keys = not any(
@@ -83,15 +84,16 @@ def judge_path(path: Path) -> Iterator[Check]:
         yield from _judge_agent(path, target.node)
         yield from _judge_tunnel(path)
     if path.back is not None:
-        for each in _judge_node(target, source, path.back, path.there, remote=remote):
-            if each.fault == "keys" and not has_keys:
+        for hop in _judge_node(target, source, path.back, path.there, remote=remote):
+            if hop.fault == "keys" and not has_keys:
                 continue
-            if remote or each.name == "interface":  # the router is the same on the same node
-                yield replace(each, name=f"remote {each.name}" if remote else f"other {each.name}")
+            if remote or hop.name == "interface":  # the router is the same on the same node
+                yield replace(hop, name=f"remote {hop.name}" if remote else f"other {hop.name}")
     if remote and any(facts and facts.encrypted for facts in (path.there, path.back)):
         yield from _judge_encrypted_tunnel(path)
     if path.policy is not None:
-        yield (verdict := judge_policy(path.policy, source.endpoint.network, path.port))
+        verdict = judge_policy(path.policy, source.endpoint.network, path.port)
+        yield verdict
         if verdict.status is Status.FAILED:
             return
     if path.policy is None or path.policy.ping:
@@ -109,7 +111,8 @@ def _judge_agent(path: Path, node: str) -> Iterator[Check]:
         yield failed(
             "agent",
             f"{node}: {path.errors[node]}",
-            f"on {node}: systemctl start swarm. Containers keep running meanwhile, but receive no updates",
+            f"on {node}: systemctl start swarm. Containers keep running meanwhile, but receive no "
+            "updates",
             "agent",
         )
 
@@ -122,7 +125,7 @@ def _judge_node(
 ) -> Iterator[Check]:
     """Yield the hops on the node of ``source``, for packets to ``target``."""
     address = target.endpoint.addresses[0]
-    right = {
+    descriptions = {
         "interface": f"{source.endpoint.interface} of {source.endpoint.container}, MTU {facts.mtu}",
         "router": f"of network {source.endpoint.network} on {source.node}",
         "neighbour": f"{address} has MAC address {facts.mac}",
@@ -131,7 +134,7 @@ def _judge_node(
     for part, kinds in _PARTS.items():
         if part in {"neighbour", "forwarding"} and not remote:
             continue
-        wrong = [each.text for each in facts.differences if each.kind in kinds]
+        wrong = [difference.text for difference in facts.differences if difference.kind in kinds]
         if wrong:
             yield failed(
                 part,
@@ -144,12 +147,13 @@ def _judge_node(
             yield failed(
                 part,
                 text,
-                f"nodes learn this by gossip: open TCP and UDP 7946 between {source.node} and {target.node}",
+                f"nodes learn this by gossip: open TCP and UDP 7946 between {source.node} and "
+                f"{target.node}",
                 "stale",
             )
             return
         else:
-            yield passed(part, right[part])
+            yield passed(part, descriptions[part])
     if remote and facts.encrypted:
         yield _judge_encryption(source.node, target.node, facts, other)
 
@@ -162,18 +166,19 @@ def _stale(source: Located, target: Located, facts: PathFacts) -> str:
     if endpoint.remote or (facts.vtep, facts.mac) == (endpoint.vtep, endpoint.mac):
         return ""
     return (
-        f"{source.node} sends packets for {endpoint.addresses[0]} to {facts.mac} behind {facts.vtep}, "
-        f"but it is {endpoint.mac} behind {endpoint.vtep}"
+        f"{source.node} sends packets for {endpoint.addresses[0]} to {facts.mac} behind "
+        f"{facts.vtep}, but it is {endpoint.mac} behind {endpoint.vtep}"
     )
 
 
 def _judge_encryption(node: str, peer: str, facts: PathFacts, other: PathFacts | None) -> Check:
-    wrong = [each.text for each in facts.differences if each.kind == "encryption"]
+    wrong = [difference.text for difference in facts.differences if difference.kind == "encryption"]
     if wrong:
         return failed(
             "encryption",
             f"on {node}, {'; '.join(wrong[:3])}",
-            "another program has changed IPsec. The agent repairs that at once; if it comes back, stop that program",
+            "another program has changed IPsec. The agent repairs that at once; if it comes "
+            "back, stop that program",
             "encryption",
         )
     sending = {(key.spi, key.fingerprint) for key in facts.keys if key.outbound}
@@ -181,12 +186,14 @@ def _judge_encryption(node: str, peer: str, facts: PathFacts, other: PathFacts |
     if other is not None:
         accepted = {(key.spi, key.fingerprint) for key in other.keys if not key.outbound}
     if not sending & accepted:
+        text = f"{node} has no key"
+        if sending:
+            text = f"{peer} does not have the key that {node} encrypts with"
         return failed(
             "encryption",
-            f"{peer} does not have the key that {node} encrypts with"
-            if sending
-            else f"{node} has no key",
-            "the managers distribute the keys: look at 'swarm info' on both nodes, then run 'swarm rotate-keys'",
+            text,
+            "the managers distribute the keys: look at 'swarm info' on both nodes, then run "
+            "'swarm rotate-keys'",
             "keys",
         )
     if other is None:
@@ -199,29 +206,33 @@ def _judge_encryption(node: str, peer: str, facts: PathFacts, other: PathFacts |
 
 def _judge_tunnel(path: Path) -> Iterator[Check]:
     """Check that packets of all sizes pass through the tunnel between the two nodes."""
-    there, back, (source, target) = path.probe, path.probe_back, path.ends
+    there = path.probe
+    back = path.probe_back
+    source, target = path.ends
     if there is None or back is None:
-        probe, node, peer = (there, source, target) if there else (back, target, source)
-        if probe is None:
-            yield unknown("underlay", f"not tested: neither {source} nor {target} has probed it")
+        if there is not None:
+            yield from _judge_from_one_side(path, source, target, there)
+        elif back is not None:
+            yield from _judge_from_one_side(path, target, source, back)
         else:
-            yield from _judge_from_one_side(path, node, peer, probe)
+            yield unknown("underlay", f"not tested: neither {source} nor {target} has probed it")
         return
     if not there.answered or not back.answered:
         yield _judge_silence(path, there, back)
         return
-    found = [*judge_probe(source, target, there), *judge_probe(target, source, back)]
+    problems = [*judge_probe(source, target, there), *judge_probe(target, source, back)]
     size = min(there.mtu, back.mtu)
-    yield from found or [
+    yield from problems or [
         passed("underlay", f"packets of up to {size} bytes pass between {source} and {target}")
     ]
 
 
 def _judge_encrypted_tunnel(path: Path) -> Iterator[Check]:
     """Yield a check for each direction that was probed."""
+    source, target = path.ends
     for node, peer, probe, back in (
-        (*path.ends, path.probe, path.probe_back),
-        (*path.ends[::-1], path.probe_back, path.probe),
+        (source, target, path.probe, path.probe_back),
+        (target, source, path.probe_back, path.probe),
     ):
         if probe is not None and probe.encryption:
             yield replace(judge_encrypted_path(node, peer, probe, back), name="encrypted path")
@@ -243,8 +254,9 @@ def _judge_from_one_side(path: Path, node: str, peer: str, probe: ProbeFacts) ->
         yield failed(
             "underlay",
             f"VXLAN probes from {node} to {peer} get no answer",
-            f"allow {data_path_port(probe.port)} between {node} and {peer}, in both directions. A Docker engine or a stopped "
-            "daemon does not answer probes either; 'swarm trace' on a manager can tell these apart",
+            f"allow {data_path_port(probe.port)} between {node} and {peer}, in both directions. A "
+            "Docker engine or a stopped daemon does not answer probes either; 'swarm trace' on a "
+            "manager can tell these apart",
             "blocked",
         )
 
@@ -263,14 +275,15 @@ def judge_probe(node: str, peer: str, probe: ProbeFacts) -> Iterator[Check]:
             "underlay",
             f"packets above {probe.mtu} bytes from {node} to {peer} get lost, "
             f"although the interface of {node} allows {probe.device_mtu}",
-            f"{advice}. To repair it, raise the MTU of the network between the hosts, or lower that of "
-            f"their interfaces to {probe.mtu}",
+            f"{advice}. To repair it, raise the MTU of the network between the hosts, or lower "
+            f"that of their interfaces to {probe.mtu}",
             "mtu",
         )
     if not probe.checksum_offload:
         yield problem(
             "underlay",
-            f"the network card of {node} writes bad checksums into packets inside the tunnel to {peer}",
+            f"the network card of {node} writes bad checksums into packets inside the tunnel to "
+            f"{peer}",
             f"{advice}. To repair it, update the driver, or disable offloading: "
             "ethtool -K DEVICE tx-checksum-ip-generic off",
             "checksum",
@@ -288,32 +301,36 @@ def _judge_drops(node: str, peer: str, probe: ProbeFacts) -> Check:
     return failed(
         "underlay",
         f"on {node}, {' and '.join(probe.drops)} drops VXLAN packets",
-        f"on {node}, accept {data_path_port(probe.port)} from the other nodes in a rule above this one",
+        f"on {node}, accept {data_path_port(probe.port)} from the other nodes in a rule above "
+        "this one",
         "firewall",
     )
 
 
 def _judge_silence(path: Path, there: ProbeFacts, back: ProbeFacts) -> Check:
     """Explain unanswered probes, based on which nodes received or dropped them."""
-    ends = path.ends
-    for node, peer, probe in ((*ends, there), (*ends[::-1], back)):
-        if probe.drops:
-            return _judge_drops(node, peer, probe)
+    sender, receiver = path.ends
+    if there.drops:
+        return _judge_drops(sender, receiver, there)
+    if back.drops:
+        return _judge_drops(receiver, sender, back)
     if there.heard and back.heard:
         return failed(
             "underlay",
-            f"some packets between {ends[0]} and {ends[1]} get lost",
+            f"some packets between {sender} and {receiver} get lost",
             "look for errors in the network between them, for example with 'ping -f -c 10000'",
             "no-answer",
         )
-    vteps = back.vtep, there.vtep
-    if back.heard:  # packets from the source do arrive
-        ends, vteps = ends[::-1], vteps[::-1]
+    direction = f"from {back.vtep} to {there.vtep}"
+    if back.heard:  # Packets from the source arrive, so the other direction is blocked.
+        sender, receiver = receiver, sender
+        direction = f"from {there.vtep} to {back.vtep}"
     also = "" if there.heard or back.heard else ", nor in the other direction"
     return failed(
         "underlay",
-        f"VXLAN packets from {ends[0]} do not arrive at {ends[1]}{also}",
-        f"allow {data_path_port(there.port, back.port)} from {vteps[0]} to {vteps[1]} in the firewall or security group between them",
+        f"VXLAN packets from {sender} do not arrive at {receiver}{also}",
+        f"allow {data_path_port(there.port, back.port)} {direction} in the firewall or security "
+        "group between them",
         "blocked",
     )
 
@@ -322,7 +339,9 @@ def _judge_silence(path: Path, there: ProbeFacts, back: ProbeFacts) -> Check:
 
 
 def _judge_container(path: Path) -> Check:
-    name, ping, full = _name(path), path.ping, path.full_ping
+    name = _name(path)
+    ping = path.ping
+    full = path.full_ping
     if ping is None or full is None:
         return unknown("container", f"{name}: not tested")
     if ping.error:
@@ -357,7 +376,10 @@ def _untested(path: Path) -> str:
         if node in path.engines:
             return f"the cause is unknown, because the Docker engine on {node} cannot be examined"
         if node in path.unasked:
-            return f"the cause is unknown, because {node} was not examined: run 'swarm trace' on a manager"
+            return (
+                f"the cause is unknown, because {node} was not examined: run 'swarm trace' on a "
+                "manager"
+            )
     return ""
 
 
@@ -369,15 +391,18 @@ def _judge_virtual_address(path: Path, virtual: ConnectionFacts) -> Check:
     return failed(
         "service",
         f"{what} does not answer ({virtual.error})",
-        f"the agent of {path.source.node} restores its rules at once; if this persists, send a bug report",
+        f"the agent of {path.source.node} restores its rules at once; if this persists, send a "
+        "bug report",
         "virtual-address",
     )
 
 
 def _judge_process(path: Path) -> Check:
-    name, port, listeners = _name(path), path.port, path.target.endpoint.listeners
+    name = _name(path)
+    port = path.port
+    listeners = path.target.endpoint.listeners
     if path.connection is not None and not path.connection.error:
-        process = next((each.process for each in listeners if each.port == port), "")
+        process = next((sock.process for sock in listeners if sock.port == port), "")
         return passed("process", f"{process or name} accepts connections to port {port}")
     if path.target.endpoint.remote and path.connection is not None:
         return failed(
@@ -390,20 +415,22 @@ def _judge_process(path: Path) -> Check:
         return unknown("process", f"{name}: its node cannot be queried")
     if not port and listeners:
         return passed("process", f"{name} listens on {_ports(listeners)}")
-    found = [each for each in listeners if each.port == port and each.protocol == "tcp"]
-    if not found:
+    on_port = [sock for sock in listeners if sock.port == port and sock.protocol == "tcp"]
+    if not on_port:
         text = f"no process in {name} listens on " + (f"TCP port {port}" if port else "any port")
         return Check(
             name="process",
             status=Status.FAILED if port else Status.WARNING,
             text=f"{text}, only on {_ports(listeners)}" if listeners else text,
             fault="not-listening",
-            fix=f"start the server: the container's log on {path.target.node} may say why it is not running",
+            fix=f"start the server: the container's log on {path.target.node} "
+            "may show why it is not running",
         )
-    if all(each.address.startswith("127.") or each.address == "::1" for each in found):
+    if all(sock.address.startswith("127.") or sock.address == "::1" for sock in on_port):
         return failed(
             "process",
-            f"{found[0].process or name} listens on {found[0].address} only, which nobody else can reach",
+            f"{on_port[0].process or name} listens on {on_port[0].address} only, which nobody "
+            "else can reach",
             "configure it to listen on 0.0.0.0",
             "not-listening",
         )
@@ -421,7 +448,7 @@ def _name(path: Path) -> str:
 
 
 def _ports(listeners: Sequence[ListenerFacts]) -> str:
-    ports = sorted({(each.port, each.protocol) for each in listeners})
+    ports = sorted({(sock.port, sock.protocol) for sock in listeners})
     return ", ".join(f"{port}/{protocol}" for port, protocol in ports[:10])
 
 
@@ -433,7 +460,7 @@ def judge_outside(names: Names, tried: ConnectionFacts) -> Check:
     return failed(
         "outside",
         f"{address} is outside the cluster's networks and does not answer ({tried.error})",
-        f"check that the host {names.sources[0].node} reaches it, and that the container has a network that "
-        "is not internal",
+        f"check that the host {names.sources[0].node} reaches it, and that the container has a "
+        "network that is not internal",
         "outside",
     )

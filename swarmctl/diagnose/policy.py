@@ -15,11 +15,11 @@ def judge_policy(facts: PolicyFacts, network: str, port: int) -> Check:
     if facts.rule:
         return passed("policy", f"allowed by this rule of {facts.server}: {facts.rule}")
     rule = f"{port or 'PORT'} from {facts.client}"
-    fix = (
-        f"swarm service update --allow-add '{rule}' {facts.server}"
-        if facts.is_service
-        else f"swarm network update --allow '{facts.server}={'; '.join((*facts.rules, rule))}' {network}"
-    )
+    if facts.is_service:
+        fix = f"swarm service update --allow-add '{rule}' {facts.server}"
+    else:
+        rules = "; ".join((*facts.rules, rule))
+        fix = f"swarm network update --allow '{facts.server}={rules}' {network}"
     what = f"{facts.client} on port {port}" if port else facts.client
     text = f"no rule of {facts.server} allows {what} ({_listed(facts)})"
     if facts.mode == Mode.ENFORCE:
@@ -37,15 +37,16 @@ def judge_outbound(facts: PolicyFacts, address: str, port: int, name: str = "") 
     name = name.lower().removesuffix(".")
     by_name = is_host_name(name) and can_be_named(ip_address(address))
     rule = f"{port or 'icmp'} to {name if by_name else address}"
-    fix = (
-        f"swarm service update --outbound-add '{rule}' {facts.client}"
-        if facts.is_service
-        else f"start the container with '{rule}' in its label overswarm.outbound"
-    )
+    if facts.is_service:
+        fix = f"swarm service update --outbound-add '{rule}' {facts.client}"
+    else:
+        fix = f"start the container with '{rule}' in its label overswarm.outbound"
     text = f"refused: no outbound rule of {facts.client} allows {rule} ({_listed(facts)})"
     if not by_name and any(map(_has_names, facts.rules)):
         text += "; a host name allows only remote addresses from DNS answers that have not expired"
-    return failed("policy", text, fix if port else f"name a port with --port, or: {fix}", "policy")
+    if not port:
+        fix = f"name a port with --port, or: {fix}"
+    return failed("policy", text, fix, "policy")
 
 
 def judge_ingress(facts: PolicyFacts, address: str, tried: ConnectionFacts | None) -> Check:
@@ -55,13 +56,16 @@ def judge_ingress(facts: PolicyFacts, address: str, tried: ConnectionFacts | Non
     """
     fix = "connect over a network that both are on, or to the published port on a node's address"
     if tried is None:
-        text = f"refused: {address} is on the ingress network, where {facts.client or 'a task'} opens no connections because it has outbound rules"
+        text = (
+            f"refused: {address} is on the ingress network, where {facts.client or 'a task'} "
+            "opens no connections because it has outbound rules"
+        )
         return failed("policy", text, fix, "policy")
     if not tried.error:
         return passed("ingress", f"{address}, on the ingress network, answers")
     text = (
-        f"{address} is on the ingress network and does not answer ({tried.error}). There, a task reaches only"
-        " the published ports of tasks that are on no enforcing network"
+        f"{address} is on the ingress network and does not answer ({tried.error}). There, a task "
+        "reaches only the published ports of tasks that are on no enforcing network"
     )
     return failed("ingress", text, fix, "no-answer")
 

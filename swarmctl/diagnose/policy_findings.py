@@ -15,10 +15,10 @@ _NAME: Final = "policy"
 
 def as_checks(findings: Iterable[Finding]) -> list[Check]:
     """Convert problems to failures and notes to warnings. No findings give one passed check."""
-    checks = [
-        (failed if each.is_problem else warning)(_NAME, each.text, each.fix, each.fault)
-        for each in sorted(findings, key=lambda each: not each.is_problem)
-    ]
+    checks = []
+    for finding in sorted(findings, key=lambda finding: not finding.is_problem):
+        report = failed if finding.is_problem else warning
+        checks.append(report(_NAME, finding.text, finding.fix, finding.fault))
     return checks or [passed(_NAME, "no problems in labels and policy rules")]
 
 

@@ -27,7 +27,9 @@ MAX_DELAY: Final = 120 * SECOND
 
 def judge_services(facts: ClusterFacts) -> Iterator[Check]:
     """Report problems of services. They are never failures, because the cluster itself works."""
-    for service in sorted(facts.services.values(), key=lambda it: it.spec.annotations.name):
+    for service in sorted(
+        facts.services.values(), key=lambda service: service.spec.annotations.name
+    ):
         waiting = list(_judge_homes(facts, service))
         if service.job_status is None:
             progress = _judge_tasks(facts, service, explained=len(waiting))
@@ -40,13 +42,15 @@ def judge_services(facts: ClusterFacts) -> Iterator[Check]:
 
 def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> Iterator[Check]:
     """Report paused updates, and missing tasks beyond the number that is already ``explained``."""
-    name, update = service.spec.annotations.name, service.update_status
+    name = service.spec.annotations.name
+    update = service.update_status
     running, wanted = facts.count_tasks(service)
     if running + explained < wanted:
         errors = [task.status for task in facts.tasks_of(service) if task.status.err]
         text = f"{name} has {running} of {wanted} tasks running"
         if errors:
-            text += f": last error: {max(errors, key=lambda status: status.timestamp or 0).err}"
+            latest = max(errors, key=lambda status: status.timestamp or 0)
+            text += f": last error: {latest.err}"
         yield _see_tasks("services", text, name, "incomplete")
     if update and update.state is UpdateState.PAUSED and service.previous_spec:
         command = f"swarm service rollback {name}"
@@ -67,12 +71,15 @@ def _judge_clients(facts: ClusterFacts, service: Service) -> Iterator[Check]:
     Docker and earlier releases store an allowlist without checking that the nodes support it.
     """
     key = effective_key(service.spec)
-    unable = [
-        name
-        for name, node in (facts.nodes.items() if key else ())
-        if node.description and (engine := node.description.engine)
-        if Feature.CLIENT_LISTS not in engine.labels.get(FEATURES_LABEL, "").split(",")
-    ]
+    if not key:
+        return
+    unable = []
+    for name, node in facts.nodes.items():
+        if node.description is None or node.description.engine is None:
+            continue
+        features = node.description.engine.labels.get(FEATURES_LABEL, "").split(",")
+        if Feature.CLIENT_LISTS not in features:
+            unable.append(name)
     if unable:
         yield warning(
             "services",
@@ -89,7 +96,9 @@ def _see_tasks(check: str, text: str, name: str, fault: str) -> Check:
 def _judge_homes(facts: ClusterFacts, service: Service) -> Iterator[Check]:
     """Report sticky slots that cannot start because the node with their data is unavailable."""
     homes = [home for home in facts.homes_of(service) if facts.is_in_use(home)]
-    running = {task.slot for task in facts.tasks_of(service) if homes and facts.is_running(task)}
+    if not homes:
+        return
+    running = {task.slot for task in facts.tasks_of(service) if facts.is_running(task)}
     for home in homes:
         status = status_of(home, facts.nodes.values())
         if not status.problem or home.slot in running:
@@ -103,12 +112,13 @@ def _judge_homes(facts: ClusterFacts, service: Service) -> Iterator[Check]:
             command = f"swarm node update --availability active {home.node_id}"
             fix = f"when {status.hostname} may have tasks again, run '{command}'"
             yield replace(check, fix=fix).cured_by(command)
-        else:  # giving up the data is no cure
+        else:  # Offer no command, because releasing the slot abandons its data.
             yield replace(check, fix=f"bring {status.hostname} back. Otherwise, {status.advice}")
 
 
 def _judge_data(facts: ClusterFacts, service: Service) -> Iterator[Check]:
-    spec, name = service.spec, service.spec.annotations.name
+    spec = service.spec
+    name = service.spec.annotations.name
     if text := risk_of(spec, facts.nodes.values()):
         command = f"swarm service update --sticky {name}"
         fix = f"run '{command}', or use --sticky=false if it may move"
@@ -126,7 +136,8 @@ def _judge_data(facts: ClusterFacts, service: Service) -> Iterator[Check]:
         check = warning("data", text, fix, "unprotected-data").cured_by(command)
         yield replace(check, title=f"{name} can lose its data")
     for risk in two_writers(spec):
-        fix, command = risk.fix, quoted_command(risk.fix)
+        fix = risk.fix
+        command = quoted_command(risk.fix)
         nodes = [home.node_id for home in facts.homes_of(service) if facts.is_in_use(home)]
         if len(set(nodes)) < len(nodes):  # the limit alone would leave a slot waiting for ever
             fix += "; then move the slots that share a node with 'swarm service release'"
@@ -139,18 +150,19 @@ def _former_nodes(facts: ClusterFacts, service: Service) -> set[str]:
     """Return the names of the nodes that a service's slots have moved away from."""
     tasks = [task for task in facts.tasks_of(service) if task.node_id]
     current = {task.slot: task.node_id for task in tasks if task.desired_state < TaskState.SHUTDOWN}
-    former = {
-        task.node_id
-        for task in tasks
-        if task.status.state >= TaskState.RUNNING
-        and task.status.state is not TaskState.REJECTED
-        and current.get(task.slot, task.node_id) != task.node_id
-    }
+    former = set()
+    for task in tasks:
+        state = task.status.state
+        has_run = state >= TaskState.RUNNING and state is not TaskState.REJECTED
+        has_moved = task.slot in current and current[task.slot] != task.node_id
+        if has_run and has_moved:
+            former.add(task.node_id)
     return {name for name, node in facts.nodes.items() if node.id in former}
 
 
 def _judge_job(facts: ClusterFacts, job: Service, status: JobStatus) -> Iterator[Check]:
-    name, tasks = job.spec.annotations.name, facts.tasks_of(job)
+    name = job.spec.annotations.name
+    tasks = facts.tasks_of(job)
     if failure := failure_of(job, tasks):
         text = f"job {name} has failed: {failure}"
         if is_scheduled(status):

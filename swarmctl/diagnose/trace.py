@@ -13,7 +13,6 @@ from swarm.reports.facts import (
     ConnectionFacts,
     ConnectQuestion,
     EndpointFacts,
-    Facts,
     FindQuestion,
     PathFacts,
     PathQuestion,
@@ -80,9 +79,11 @@ def trace(
         names = replace(names, resolved=_resolve(nodes, names))
         if not names.targets and names.resolved and names.resolved.addresses:
             # The target may be another form of a container's name, such as NAME.NETWORK.
-            found = _find(client, nodes, source, names.resolved.addresses[0])
-            names = found if found.targets else names
-        if not names.targets and (routed := _follow_delivery(client, nodes, names, port)):
+            by_address = _find(client, nodes, source, names.resolved.addresses[0])
+            if by_address.targets:
+                names = by_address
+        routed = [] if names.targets else _follow_delivery(client, nodes, names, port)
+        if routed:
             hops += routed
         elif not names.targets and _is_outside(names):
             hops += _try_outside(nodes, names, port)
@@ -106,28 +107,33 @@ def trace(
 def _find(client: Client, nodes: Nodes, source: str, target: str) -> Names:
     question = Question(find=FindQuestion(references=(source, target)))
     answers = list(nodes.ask(question))
-    found = _locate(nodes, answers)
+    matches = _locate(nodes, answers)
     services: Iterable[str] = ()
     attachable = {}
     if not nodes.limit:
-        services = (each.spec.annotations.name for each in client.services())
-        attachable = {each.id: each.spec.attachable for each in client.networks()}
+        services = (service.spec.annotations.name for service in client.services())
+        attachable = {network.id: network.spec.attachable for network in client.networks()}
     return Names(
         source=source,
         target=target,
-        sources=[each for each in found if each.endpoint.reference == source],
-        targets=[each for each in found if each.endpoint.reference == target],
-        silent={each.node: each.error for each in answers if each.error and not each.unasked},
+        sources=[located for located in matches if located.endpoint.reference == source],
+        targets=[located for located in matches if located.endpoint.reference == target],
+        silent=_errors(answers),
         limit=nodes.limit,
         attachable=attachable,
         services=frozenset(services),
     )
 
 
+def _errors(answers: Iterable[Answer]) -> dict[str, str]:
+    """Return the errors of the nodes that were queried but failed to answer, by host name."""
+    return {answer.node: answer.error for answer in answers if answer.error and not answer.unasked}
+
+
 def _locate(nodes: Nodes, answers: Iterable[Answer]) -> list[Located]:
     """Return the reported endpoints. Gossip records count only for nodes that did not answer."""
     own: dict[tuple[str, str], Located] = {}
-    rumoured: dict[tuple[str, str], Located] = {}
+    gossiped: dict[tuple[str, str], Located] = {}
     hosts = {node.status.addr: node.id for node in nodes.all}
     for answer in answers:
         for endpoint in filter(_is_usable, answer.facts.endpoints):
@@ -135,35 +141,32 @@ def _locate(nodes: Nodes, answers: Iterable[Answer]) -> list[Located]:
             if endpoint.remote:
                 node_id = hosts.get(endpoint.vtep, "")
                 name = nodes.name(node_id) if node_id else endpoint.vtep
-                rumoured[key] = Located(node=name, node_id=node_id, endpoint=endpoint)
+                gossiped[key] = Located(node=name, node_id=node_id, endpoint=endpoint)
             else:
                 own[key] = Located(node=answer.node, node_id=answer.node_id, endpoint=endpoint)
     answered = {answer.node_id for answer in answers if not answer.error}
-    return [
-        *own.values(),
-        *(
-            each
-            for key, each in rumoured.items()
-            if key not in own and each.node_id not in answered
-        ),
-    ]
+    endpoints = list(own.values())
+    for key, located in gossiped.items():
+        if key not in own and located.node_id not in answered:
+            endpoints.append(located)
+    return endpoints
 
 
 def _is_usable(endpoint: EndpointFacts) -> bool:
     """Validate the addresses of an endpoint, because a node's answer is untrusted input."""
     addresses = [*endpoint.addresses, *endpoint.virtual_ips]
     if endpoint.endpoint_id:
+        if not endpoint.addresses:
+            return False
         addresses.append(endpoint.vtep)
-    return bool(endpoint.addresses or not endpoint.endpoint_id) and all(map(_is_address, addresses))
+    return all(map(_is_address, addresses))
 
 
 def _resolve(nodes: Nodes, names: Names) -> ConnectionFacts | None:
     """Resolve the target from the source container. Return None for an address or ID prefix."""
     target = names.target
-    if _is_address(target) or any(
-        len(target) != SHORT_ID and each.endpoint.container_id.startswith(target)
-        for each in names.targets
-    ):
+    is_id = any(located.endpoint.container_id.startswith(target) for located in names.targets)
+    if _is_address(target) or (is_id and len(target) != SHORT_ID):
         return None
     return _ask_source(nodes, names.sources[0], Target(protocol="dns", host=target))[0]
 
@@ -182,7 +185,9 @@ def _is_outside(names: Names) -> bool:
 
 def _try_outside(nodes: Nodes, names: Names, port: int) -> Iterator[Check]:
     source = names.sources[0]
-    address = next(iter(names.resolved.addresses if names.resolved else ()), names.target)
+    address = names.target
+    if names.resolved and names.resolved.addresses:
+        address = names.resolved.addresses[0]
     policy = _ask_policy(nodes, source, address, port)
     target = Target(protocol="tcp" if port else "icmp", host=names.target, port=port)
 
@@ -207,23 +212,31 @@ def _follow_delivery(client: Client, nodes: Nodes, names: Names, port: int) -> l
     address = next(iter(names.resolved.addresses), "") if names.resolved else names.target
     if not _is_address(address):
         return []
-    sources = (each for each in names.sources if each.endpoint.endpoint_id)
-    chosen = delivery.choose((each, _ask_path(nodes, each, address)) for each in sources)
-    if chosen is None or not (chosen[2].routed or chosen[2].scope):  # a gateway has its own way
+    sources = (source for source in names.sources if source.endpoint.endpoint_id)
+    chosen = delivery.choose((source, _ask_path(nodes, source, address)) for source in sources)
+    if chosen is None:
         return []
     source, facts, route = chosen
+    if not (route.routed or route.scope):  # A gateway container uses its own routes.
+        return []
     hops = list(delivery.judge_delivery(source, facts, route))
     if not _is_address(route.holder) or first_failure(hops):
         return hops
-    for _, holder in _find(client, nodes, names.source, route.holder).pairs[:1]:
+    pairs = _find(client, nodes, names.source, route.holder).pairs
+    if pairs:
+        _, holder = pairs[0]
         hops.append(passed("name", describe(holder)))
         path = _collect(nodes, source, holder, 0)
-        skipped = {"process"} if path.ping or not path.policy else {"process", "container"}
+        skipped = {"process"}
+        if path.policy and not path.ping:
+            skipped.add("container")
         hops += (hop for hop in judge_path(replace(path, policy=None)) if hop.name not in skipped)
         hops += delivery.judge_holder(holder, route, _ask_path(nodes, holder, address))
-    if (policy := _ask_policy(nodes, source, address, port)) is not None:
-        hops.append(judge_policy(policy, source.endpoint.network, port))
-        if first_failure(hops[-1:]) or not (port or policy.ping):
+    policy = _ask_policy(nodes, source, address, port)
+    if policy is not None:
+        verdict = judge_policy(policy, source.endpoint.network, port)
+        hops.append(verdict)
+        if first_failure([verdict]) or not (port or policy.ping):
             return hops
     target = Target(protocol="tcp" if port else "icmp", host=address, port=port)
     tried = _ask_source(nodes, source, target)[0] or ConnectionFacts(error="not tested")
@@ -243,12 +256,14 @@ def _follow(
     nodes: Nodes, names: Names, port: int, progress: Callable[[str], None]
 ) -> tuple[Check, ...]:
     """Return the hops to the first unreachable target, or else those to the first target."""
-    source = names.pairs[0][0]
+    source, _ = names.pairs[0]
+    targets = [target for start, target in names.pairs if start == source]
+    source = _with_version_first(source, names.target)
     first: tuple[Check, ...] = ()
-    for start, target in [pair for pair in names.pairs if pair[0] == source][:MAX_TASKS]:
-        progress(f"Testing the path from {start.node} to {target.node}")
-        one, other = (_with_version_first(each, names.target) for each in (start, target))
-        hops = tuple(judge_path(_collect(nodes, one, other, port)))
+    for target in targets[:MAX_TASKS]:
+        progress(f"Testing the path from {source.node} to {target.node}")
+        path = _collect(nodes, source, _with_version_first(target, names.target), port)
+        hops = tuple(judge_path(path))
         first = first or hops
         if first_failure(hops) is not None:
             return hops
@@ -264,7 +279,7 @@ def _with_version_first(located: Located, target: str) -> Located:
         return located
 
     def ordered(addresses: Iterable[str]) -> tuple[str, ...]:
-        return tuple(sorted(addresses, key=lambda each: ":" not in each))
+        return tuple(sorted(addresses, key=lambda address: ":" not in address))
 
     old = located.endpoint
     new = replace(old, addresses=ordered(old.addresses), virtual_ips=ordered(old.virtual_ips))
@@ -276,55 +291,64 @@ def _collect(nodes: Nodes, source: Located, target: Located, port: int) -> Path:
 
     Pings that the policy does not allow are skipped, because they would be recorded as flows.
     """
-    one, other = source.endpoint, target.endpoint
-    address = other.addresses[0]
+    sender = source.endpoint
+    receiver = target.endpoint
+    address = receiver.addresses[0]
     policy = _ask_policy(nodes, source, address, port)
-    pings = [
-        Target(protocol="icmp", host=address),
-        Target(protocol="icmp", host=address, full_size=True),
-        *(Target(protocol="icmp", host=vip) for vip in other.virtual_ips[:1]),
-    ]
-    if policy is not None and not policy.ping:
-        pings = []
-    targets = [*pings, *([Target(protocol="tcp", host=address, port=port)] if port else [])]
+    tests = {}
+    if policy is None or policy.ping:
+        tests["ping"] = Target(protocol="icmp", host=address)
+        tests["full_ping"] = Target(protocol="icmp", host=address, full_size=True)
+        if receiver.virtual_ips:
+            tests["virtual"] = Target(protocol="icmp", host=receiver.virtual_ips[0])
+    if port:
+        tests["connection"] = Target(protocol="tcp", host=address, port=port)
+    targets = tests.values()
     questions = [
-        (source, Question(path=PathQuestion(endpoint_id=one.endpoint_id, address=address))),
+        (source, Question(path=PathQuestion(endpoint_id=sender.endpoint_id, address=address))),
         (
             source,
-            Question(connect=ConnectQuestion(endpoint_id=one.endpoint_id, targets=tuple(targets))),
+            Question(
+                connect=ConnectQuestion(endpoint_id=sender.endpoint_id, targets=tuple(targets))
+            ),
         ),
         (
             target,
-            Question(path=PathQuestion(endpoint_id=other.endpoint_id, address=one.addresses[0])),
+            Question(
+                path=PathQuestion(endpoint_id=receiver.endpoint_id, address=sender.addresses[0])
+            ),
         ),
     ]
     if source.node != target.node:
         questions += [
-            (source, Question(probe=ProbeQuestion(vteps=(other.vtep,)))),
-            (target, Question(probe=ProbeQuestion(vteps=(one.vtep,)))),
+            (source, Question(probe=ProbeQuestion(vteps=(receiver.vtep,)))),
+            (target, Question(probe=ProbeQuestion(vteps=(sender.vtep,)))),
         ]
     calls = [_ask(nodes, located, question) for located, question in questions]
     answers = [answer for call in calls for answer in call]
-    there, _, back, *probes = [answer.facts for answer in answers]
-    results = answers[1].connections(len(targets))
+    there, connections, back, *probes = answers
+    results = dict(zip(tests, connections.connections(len(tests)), strict=True))
+    probe = probe_back = None
+    if probes:
+        probe, probe_back = map(_first_probe, probes)
     return Path(
         source=source,
         target=target,
         port=port,
-        errors={each.node: each.error for each in answers if each.error and not each.unasked},
-        unasked={each.node: each.error for each in answers if each.unasked},
+        errors=_errors(answers),
+        unasked={answer.node: answer.error for answer in answers if answer.unasked},
         engines=frozenset(
-            each.node for each in (source, target) if nodes.is_docker_engine(each.node_id)
+            end.node for end in (source, target) if nodes.is_docker_engine(end.node_id)
         ),
-        there=there.path,
-        back=back.path,
-        probe=_first_probe(probes[:1]),
-        probe_back=_first_probe(probes[1:]),
+        there=there.facts.path,
+        back=back.facts.path,
+        probe=probe,
+        probe_back=probe_back,
         policy=policy,
-        ping=results[0] if pings else None,
-        full_ping=results[1] if pings else None,
-        virtual=results[2] if pings and other.virtual_ips else None,
-        connection=results[-1] if port else None,
+        ping=results.get("ping"),
+        full_ping=results.get("full_ping"),
+        virtual=results.get("virtual"),
+        connection=results.get("connection"),
     )
 
 
@@ -350,5 +374,5 @@ def _ask_policy(nodes: Nodes, source: Located, address: str, port: int) -> Polic
     return answer.facts.policy
 
 
-def _first_probe(facts: list[Facts]) -> ProbeFacts | None:
-    return next((each.probes[0] for each in facts if each.probes), None)
+def _first_probe(answer: Answer) -> ProbeFacts | None:
+    return next(iter(answer.facts.probes), None)

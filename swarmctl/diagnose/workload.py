@@ -164,34 +164,30 @@ def _wait_until_running(client: Client, service: Service) -> dict[str, str]:
     deadline = time.monotonic() + START_TIMEOUT
     while True:
         tasks = client.tasks(service_ids=[service.id])
-        if all(each.status.state >= TaskState.RUNNING for each in tasks):
-            return {each.node_id: _error(each) for each in tasks if _error(each)}
-        if time.monotonic() > deadline:
-            return {
-                each.node_id: _error(each) or f"its container is {each.status.state.name.lower()}"
-                for each in tasks
-                if each.status.state is not TaskState.RUNNING
-            }
+        has_settled = all(task.status.state >= TaskState.RUNNING for task in tasks)
+        if has_settled or time.monotonic() > deadline:
+            broken = [task for task in tasks if task.status.state is not TaskState.RUNNING]
+            return {task.node_id: _why_not_running(task) for task in broken}
         time.sleep(POLL)
 
 
-def _error(task: Task) -> str:
-    if task.status.state is TaskState.RUNNING:
-        return ""
-    return task.status.err or (
-        "" if task.status.state < TaskState.RUNNING else "the container has exited"
-    )
+def _why_not_running(task: Task) -> str:
+    if task.status.err:
+        return task.status.err
+    if task.status.state < TaskState.RUNNING:
+        return f"its container is {task.status.state.name.lower()}"
+    return "the container has exited"
 
 
 def _find_endpoints(nodes: Nodes, name: str) -> dict[str, EndpointFacts]:
     """Return the endpoints on the test network, by node ID."""
     question = Question(find=FindQuestion(references=(name,)))
-    return {
-        answer.node_id: endpoint
-        for answer in nodes.ask(question)
-        for endpoint in answer.facts.endpoints
-        if endpoint.network == name and not endpoint.remote
-    }
+    endpoints = {}
+    for answer in nodes.ask(question):
+        for endpoint in answer.facts.endpoints:
+            if endpoint.network == name and not endpoint.remote:
+                endpoints[answer.node_id] = endpoint
+    return endpoints
 
 
 def _remove(client: Client, name: str) -> list[str]:
@@ -199,7 +195,7 @@ def _remove(client: Client, name: str) -> list[str]:
 
     Return the IDs of the nodes that have not confirmed the exit.
     """
-    services = [each for each in client.services() if each.spec.annotations.name == name]
+    services = [service for service in client.services() if service.spec.annotations.name == name]
     for service in services:
         with contextlib.suppress(NotFoundError):
             client.control.RemoveService(control_pb2.RemoveServiceRequest(service_id=service.id))
@@ -210,7 +206,10 @@ def _remove(client: Client, name: str) -> list[str]:
                     control_pb2.RemoveNetworkRequest(network_id=network.id)
                 )
     deadline = time.monotonic() + REMOVE_TIMEOUT
-    while services and (tasks := client.tasks(service_ids=[each.id for each in services])):
+    if not services:
+        return []
+    service_ids = [service.id for service in services]
+    while tasks := client.tasks(service_ids=service_ids):
         waiting = {task.node_id for task in tasks}
         down = {node.id for node in client.nodes() if node.status.state is NodeState.DOWN}
         if waiting <= down or time.monotonic() > deadline:

@@ -26,8 +26,16 @@ TABLE: Final = "inet overswarm-trace"
 _DELETE: Final = "\n".join(delete_commands(TABLE))
 _GROUP: Final = 9  # NFNLGRP_NFTRACE, linux/netfilter/nfnetlink.h
 _TRACE: Final = 10 << 8 | 17  # NFNL_SUBSYS_NFTABLES, NFT_MSG_TRACE
-_TABLE, _CHAIN, _HANDLE, _TYPE, _VERDICT, _ID, _HEADER = 1, 2, 3, 4, 5, 6, 8
+_TABLE = 1
+_CHAIN = 2
+_HANDLE = 3
+_TYPE = 4
+_VERDICT = 5
+_ID = 6
+_HEADER = 8
 _POLICY: Final = 16
+_FAMILY: Final = 0  # An unused attribute number, under which an event keeps its address family.
+_VERDICT_CODE: Final = 1  # NFTA_VERDICT_CODE
 _BY_POLICY: Final = 1  # NFT_TRACETYPE_POLICY
 _DROP: Final = 0
 _FAMILIES: Final = {1: "inet", 2: "ip", 5: "netdev", 7: "bridge", 10: "ip6"}
@@ -56,12 +64,11 @@ def start(nft: Nftables, port: int, peers: Collection[IPAddress]) -> None:
     lines = [_DELETE, f"add table {TABLE}"]
     for hook, end in (("prerouting", "saddr"), ("output", "daddr")):
         lines.append(f"add chain {TABLE} {hook} {{ type filter hook {hook} priority -400; }}")
-        lines += [
-            f"add rule {TABLE} {hook} {'ip' if peer.version == 4 else 'ip6'} {end} {peer} "
-            f"{match} meta nftrace set 1"
-            for peer in peers
-            for match in (f"udp dport {port}", "meta l4proto 50")
-        ]
+        for peer in peers:
+            family = "ip" if peer.version == 4 else "ip6"
+            rule = f"add rule {TABLE} {hook} {family} {end} {peer}"
+            lines.append(f"{rule} udp dport {port} meta nftrace set 1")
+            lines.append(f"{rule} meta l4proto 50 meta nftrace set 1")
     nft.run("\n".join(lines))
 
 
@@ -81,7 +88,7 @@ def _read(sock: socket.socket) -> Iterator[dict[int, bytes]]:
     for data, _ in subscription.receive(sock):
         for kind, _, _, body in split(data or b""):
             if kind == _TRACE:
-                yield {**attributes(body, 4), 0: body[:1]}
+                yield {**attributes(body, 4), _FAMILY: body[:1]}
 
 
 def _evaluate(
@@ -91,7 +98,8 @@ def _evaluate(
     packets: dict[bytes, IPAddress] = {}
     for event in events:
         packet = event.get(_ID, b"")
-        if (header := event.get(_HEADER)) is not None:
+        header = event.get(_HEADER)
+        if header is not None:
             source, destination = _addresses(header)
             if source in peers:
                 trace.seen.add(source)
@@ -105,22 +113,24 @@ def _evaluate(
 
 def _addresses(header: bytes) -> tuple[IPAddress, IPAddress]:
     """Return the source and destination addresses of an IP header."""
-    start, size = (12, 4) if header[0] >> 4 == 4 else (8, 16)
-    source, destination = header[start : start + size], header[start + size : start + 2 * size]
-    return ipaddress.ip_address(source), ipaddress.ip_address(destination)
+    version = header[0] >> 4
+    if version == 4:
+        return ipaddress.ip_address(header[12:16]), ipaddress.ip_address(header[16:20])
+    return ipaddress.ip_address(header[8:24]), ipaddress.ip_address(header[24:40])
 
 
 def _dropped(event: dict[int, bytes]) -> bool:
     if _POLICY in event:
         return int.from_bytes(event[_POLICY][:4], "big") == _DROP
     verdict = attributes(event.get(_VERDICT, b""))
-    return 1 in verdict and int.from_bytes(verdict[1][:4], "big") == _DROP
+    return _VERDICT_CODE in verdict and int.from_bytes(verdict[_VERDICT_CODE][:4], "big") == _DROP
 
 
 def _describe(nft: Nftables, event: dict[int, bytes]) -> str:
     """Describe the rule or chain policy that caused a trace event."""
-    family = _FAMILIES.get(event[0][0], "")
-    table, chain = to_text(event.get(_TABLE)), to_text(event.get(_CHAIN))
+    family = _FAMILIES.get(int.from_bytes(event[_FAMILY]), "")
+    table = to_text(event.get(_TABLE))
+    chain = to_text(event.get(_CHAIN))
     place = f"chain {chain} of table {family} {table}"
     if int.from_bytes(event.get(_TYPE, b"")[:4], "big") == _BY_POLICY:
         return f"the policy of {place}"

@@ -34,8 +34,8 @@ def is_used(nft: Nftables) -> bool:
 def observe(nft: Nftables) -> Iterator[TrustedInterface]:
     """Yield our interfaces that firewalld trusts."""
     trusted = set()
-    for rule in (item["rule"]["expr"] for item in _zone_chain(nft) if "rule" in item):
-        match rule:
+    for item in _zone_chain(nft):
+        match item.get("rule", {}).get("expr"):
             case [{"match": {"left": {"meta": {"key": "iifname"}}, "right": str(name)}}, verdict]:
                 if {"target": _TRUSTED} in verdict.values():
                     trusted.add(name)

@@ -14,7 +14,8 @@ class HostRoutes:
     """Tracks the host's routes, so that networks and outbound addresses do not overlap them."""
 
     def __init__(self, kernel: Kernel, outbound: OutboundAccess) -> None:
-        self._kernel, self._outbound = kernel, outbound
+        self._kernel = kernel
+        self._outbound = outbound
         self._known: set[IPNetwork] = set()
 
     def read(self) -> bool:
@@ -32,7 +33,8 @@ class HostRoutes:
             for cidr in (subnet.cidr for subnet in network.subnets):
                 if route.rules_out(cidr):
                     raise ConflictError(
-                        f"subnet {cidr} of network {network.name} overlaps {route.target}, which this "
-                        f"host reaches by {route.interface or 'another way'}: create the network with "
-                        "another --subnet, or the swarm with another --default-addr-pool"
+                        f"subnet {cidr} of network {network.name} overlaps {route.target}, which "
+                        f"this host reaches by {route.interface or 'another way'}: create the "
+                        "network with another --subnet, or the swarm with another "
+                        "--default-addr-pool"
                     )
