@@ -19,6 +19,7 @@ from agent.member.address import (
     HostAddress,
     host_addresses,
     interface_of,
+    likely_uplinks,
     local_address,
     preferred,
     resolve,
@@ -65,11 +66,12 @@ class HostView:
 
     def usable(self, version: int, interface: str = "") -> Sequence[HostAddress]:
         """Return the usable addresses on ``interface``, or on all external interfaces if empty."""
+        uplinks = likely_uplinks(self.addresses)
         entries = []
         for entry in self.addresses:
             if entry.ip.version != version or entry.ip.is_link_local or entry.ip.is_loopback:
                 continue
-            is_wanted = entry.interface == interface if interface else entry.reachable
+            is_wanted = entry.interface == interface if interface else entry in uplinks
             if is_wanted:
                 entries.append(entry)
         return preferred(entries)
