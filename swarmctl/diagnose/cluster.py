@@ -10,6 +10,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Final
 
+from swarm.contract import GOSSIP_PORT, MANAGER_PORT
 from swarm.model import NodeState
 from swarm.reports.facts import DiskFacts
 from swarm.reports.problems import Problem
@@ -69,7 +70,7 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
         (
             _judge_connections(facts),
             "ports",
-            "TCP 2377 is open on managers, and TCP 7946 on all nodes",
+            f"{_manager_ports(facts)} is open on managers, and TCP 7946 on all nodes",
         ),
         (_judge_tunnels(facts), "tunnels", f"full-size packets pass between {tested}"),
     ):
@@ -158,7 +159,8 @@ def _judge_certificates(facts: ClusterFacts) -> Iterator[Check]:
             yield judge(
                 "certificates",
                 f"the certificate of {name} {when}, and was not renewed",
-                f"check that {name} reaches a manager on TCP 2377; once it expires, the node must "
+                f"check that {name} reaches a manager on {_manager_ports(facts)}; "
+                "once it expires, the node must "
                 "join again",
             )
 
@@ -189,7 +191,7 @@ def _judge_exposure(facts: ClusterFacts) -> Iterator[Check]:
         yield note(
             "exposure",
             f"{', '.join(public)}: the swarm uses a public address",
-            "configure a firewall to accept TCP 2377, TCP and UDP 7946,"
+            f"configure a firewall to accept {_manager_ports(facts)}, TCP and UDP 7946,"
             f" and {_tunnel_port(facts)} from your nodes only",
         )
 
@@ -335,6 +337,11 @@ def _judge_warnings(facts: ClusterFacts) -> Iterator[Check]:
             hosts.setdefault(problem, []).append(name)
     for problem, names in hosts.items():
         yield note("host", f"{', '.join(names)}: {problem.text}", problem.remedy)
+
+
+def _manager_ports(facts: ClusterFacts) -> str:
+    ports = {attempt.port for attempt in facts.connections} - {GOSSIP_PORT}
+    return " or ".join(f"TCP {port}" for port in sorted(ports or {MANAGER_PORT}))
 
 
 def _tunnel_port(facts: ClusterFacts) -> str:

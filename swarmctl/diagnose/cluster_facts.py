@@ -50,6 +50,8 @@ class ClusterFacts:
         autolock: whether autolock is enabled, or None on a worker.
         has_etcd: whether the swarm's state is in etcd, so that one manager is enough.
         clients: the certificates of schedulers and other programs.
+        networks: all networks of the swarm.
+        encrypts_networks: whether new overlay networks are encrypted by default.
         services: all services, by ID.
         tasks: the tasks of all services and standalone containers.
         homes: the nodes to which sticky slots are bound.

@@ -11,7 +11,7 @@ from typing import Final
 from swarm.api import codec
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
-from swarm.contract import ENCRYPT_NETWORKS_LABEL, ENGINE_PROBLEM_PREFIX, GOSSIP_PORT, MANAGER_PORT
+from swarm.contract import ENCRYPT_NETWORKS_LABEL, ENGINE_PROBLEM_PREFIX, GOSSIP_PORT, VXLAN_PORT
 from swarm.errors import SwarmError
 from swarm.net.sockets import split_target
 from swarm.reports.facts import (
@@ -67,7 +67,7 @@ def examine(
         yield from check_host(state_dir, daemon_runs=False)
         yield failed("daemon", str(error), "systemctl start swarm")
         return
-    yield from check_host(state_dir, daemon_runs=True)
+    yield from check_host(state_dir, daemon_runs=True, vxlan_port=info.data_path_port or VXLAN_PORT)
     if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE and info.error:
         yield failed("daemon", info.error, "swarm migrate")
         return
@@ -157,7 +157,7 @@ def _test_paths(
 
     In a large cluster, only the tunnels between this node and the others are tested.
     """
-    managers = {split_target(peer.addr)[0] for peer in client.info().managers}
+    manager_ports = dict(split_target(peer.addr) for peer in client.info().managers)
     here = answers.get(nodes.local)
     others = {node_id: facts for node_id, facts in answers.items() if node_id != nodes.local}
     if nodes.limit:
@@ -170,8 +170,8 @@ def _test_paths(
         for node_id, facts in node_ids.items():
             gossip = Target(protocol="tcp", host=facts.advertise_addr, port=GOSSIP_PORT)
             ports.append((node_id, gossip))
-            if facts.advertise_addr in managers:
-                ports.append((node_id, replace(gossip, port=MANAGER_PORT)))
+            if facts.advertise_addr in manager_ports:
+                ports.append((node_id, replace(gossip, port=manager_ports[facts.advertise_addr])))
         return ports
 
     targets_by_source = {nodes.local: targets(others)}

@@ -41,7 +41,9 @@ _TIMEX: Final = 512
 """Size in bytes of a buffer that is large enough for ``struct timex``."""
 
 
-def check_host(state_dir: Path, *, daemon_runs: bool) -> Iterator[Check]:
+def check_host(
+    state_dir: Path, *, daemon_runs: bool, vxlan_port: int = VXLAN_PORT
+) -> Iterator[Check]:
     """Check this host's kernel, programs, clock, interfaces and firewall."""
     if os.geteuid() == 0:
         yield from _check_kernel()
@@ -49,7 +51,7 @@ def check_host(state_dir: Path, *, daemon_runs: bool) -> Iterator[Check]:
         yield unknown("kernel", "only root can test what the kernel supports")
     yield from check_programs(f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin")
     yield _check_clock()
-    yield from _check_interfaces()
+    yield from _check_interfaces(vxlan_port)
     if not daemon_runs:
         while not state_dir.exists():
             state_dir = state_dir.parent
@@ -116,13 +118,13 @@ def _check_clock() -> Check:
     )
 
 
-def _check_interfaces() -> Iterator[Check]:
+def _check_interfaces(vxlan_port: int) -> Iterator[Check]:
     try:
         links = netstate.dump("links")["links"]
     except HostError as error:
         yield unknown("vxlan", str(error))
         return
-    yield interfaces.judge_vxlan_devices(links)
+    yield interfaces.judge_vxlan_devices(links, vxlan_port)
     if Path("/run/firewalld").exists():
         yield from interfaces.judge_names_with_firewalld(links)
 

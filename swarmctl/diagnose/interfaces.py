@@ -17,7 +17,7 @@ _EXTENSIONS: Final = {"vxlan_collect_metadata": "external", "vxlan_gbp": "gbp", 
 _OUR_GROUP: Final = 0x6F76
 
 
-def judge_vxlan_devices(links: Links) -> Check:
+def judge_vxlan_devices(links: Links, vxlan_port: int = VXLAN_PORT) -> Check:
     """Check that other programs' VXLAN devices can share the data path port.
 
     The agent's own devices are in other network namespaces, so ``links`` does not include them.
@@ -25,9 +25,9 @@ def judge_vxlan_devices(links: Links) -> Check:
     devices = {}
     for link in links:
         info = link.get("linkinfo", {})
-        if info.get("info_kind") == "vxlan" and info["info_data"]["vxlan_port"] == VXLAN_PORT:
+        if info.get("info_kind") == "vxlan" and info["info_data"]["vxlan_port"] == vxlan_port:
             devices[link["ifname"]] = info["info_data"]
-    port = f"UDP port {VXLAN_PORT}"
+    port = f"UDP port {vxlan_port}"
     otherwise = "or create the swarm with --data-path-port"
     for name, device in devices.items():
         for key, option in _EXTENSIONS.items():

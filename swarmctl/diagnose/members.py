@@ -23,7 +23,10 @@ def judge_nodes(facts: ClusterFacts) -> Iterator[Check]:
 
 
 def judge_problem(check: str, node: str, problem: str) -> Check:
-    """Return the failure of a node that knows why it cannot work; the remedy comes last."""
+    """Report a node that cannot run tasks, given its status message.
+
+    Docker's node status has a single text field, so the message ends with the remedy.
+    """
     cause, separator, remedy = problem.rpartition(". " if ". " in problem else ": ")
     if not separator:
         cause = problem
@@ -52,7 +55,8 @@ def judge_managers(facts: ClusterFacts) -> Check:
         return report(
             "managers",
             f"only {reachable} of {total} managers can be reached: the swarm needs {needed}",
-            f"start the daemon on {listed(lost)}, and check that TCP 2377 is open there",
+            f"start the daemon on {listed(lost)}, and check that TCP 2377 is open there"
+            " (or the port of its --listen-addr)",
         )
     if total == 2 and not facts.has_etcd:
         return note(

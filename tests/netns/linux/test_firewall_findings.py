@@ -77,8 +77,10 @@ def test_the_names_are_the_agents():
         nft("").replace("mine {", "mine { flags dormant;"),
         iptables("DOCKER-USER -p tcp ! --syn -m state --state NEW -j DROP"),
         iptables("DOCKER-USER -m comment --comment 'x\n-A FORWARD -i eth0 -j DROP'"),
-        "nft add table netdev t;"
-        " nft 'chain netdev t c { type filter hook ingress device lo priority 0; policy drop; }'",
+        (
+            "nft add table netdev t;"
+            " nft 'chain netdev t c { type filter hook ingress device lo priority 0; policy drop; }'"
+        ),
     ],
     ids=lambda rules: str(len(rules)),
 )

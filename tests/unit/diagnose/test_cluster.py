@@ -250,6 +250,13 @@ def test_remedies_name_the_configured_data_path_port(drops):
     assert "UDP port 7789 " in check.fix
 
 
+def test_the_tested_manager_port_is_named():
+    connections = [Connection(source="w1", target="m1", port=3377, error="")]
+    checks = judge_cluster(replace(HEALTHY, connections=connections))
+    (check,) = (check for check in checks if check.name == "ports")
+    assert check.text.startswith("TCP 3377 is open")
+
+
 def test_a_node_whose_engine_is_down() -> None:
     engine = EngineDescription(labels={ENGINE_PROBLEM_LABEL: "it has not answered. Start it"})
     worker = replace(node(), description=NodeDescription(engine=engine))
