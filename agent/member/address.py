@@ -43,6 +43,11 @@ class HostAddress:
     """Whether this is a temporary (RFC 8981) or deprecated IPv6 address, which expires soon."""
 
     @property
+    def may_lead_to_guests(self) -> bool:
+        """Whether the interface's name suggests that it connects local containers or VMs."""
+        return self.interface.startswith(_GUEST_PREFIXES)
+
+    @property
     def reachable(self) -> bool:
         """Whether other hosts may be able to reach this address."""
         ip = self.ip
@@ -221,7 +226,7 @@ def local_address(
     for ip in likely:
         if ip is not None and interface_of(ip, candidates):
             return ip
-    candidates = likely_uplinks(candidates)
+    candidates = _likely_uplinks(candidates)
     if not candidates:
         raise InvalidArgumentError(
             f"{missing}, which has no IPv{public.version} address that NAT could translate it to"
@@ -254,7 +259,7 @@ def _find(text: str, what: str, host: Sequence[HostAddress]) -> tuple[IPAddress,
 
 def _only(host: Sequence[HostAddress]) -> IPAddress:
     """Return this host's only address that can be advertised."""
-    candidates = preferred(likely_uplinks(host))
+    candidates = preferred(_likely_uplinks(host))
     if not candidates:
         raise PreconditionError(
             "could not find the system's IP address - specify one with --advertise-addr"
@@ -275,13 +280,13 @@ def _only(host: Sequence[HostAddress]) -> IPAddress:
     )
 
 
-def likely_uplinks(host: Sequence[HostAddress]) -> list[HostAddress]:
+def _likely_uplinks(host: Sequence[HostAddress]) -> list[HostAddress]:
     """Return the addresses that may be advertised by default.
 
     An interface with an ambiguous name, such as ``br-lan``, counts only if there is no other.
     """
     reachable = [entry for entry in host if entry.reachable]
-    clear = [entry for entry in reachable if not entry.interface.startswith(_GUEST_PREFIXES)]
+    clear = [entry for entry in reachable if not entry.may_lead_to_guests]
     return clear or reachable
 
 

@@ -19,7 +19,6 @@ from agent.member.address import (
     HostAddress,
     host_addresses,
     interface_of,
-    likely_uplinks,
     local_address,
     preferred,
     resolve,
@@ -66,12 +65,11 @@ class HostView:
 
     def usable(self, version: int, interface: str = "") -> Sequence[HostAddress]:
         """Return the usable addresses on ``interface``, or on all external interfaces if empty."""
-        uplinks = likely_uplinks(self.addresses)
         entries = []
         for entry in self.addresses:
             if entry.ip.version != version or entry.ip.is_link_local or entry.ip.is_loopback:
                 continue
-            is_wanted = entry.interface == interface if interface else entry in uplinks
+            is_wanted = entry.interface == interface if interface else entry.reachable
             if is_wanted:
                 entries.append(entry)
         return preferred(entries)
@@ -158,9 +156,11 @@ def _elsewhere(address: str, host: HostView) -> str:
 
     A route to a manager is not enough: while a VPN is down, the default route seems to lead there.
     """
-    candidates = [entry.ip for entry in host.usable(ipaddress.ip_address(address).version)]
-    if host.alone:
-        return str(candidates[0]) if len(candidates) == 1 else address
+    usable = host.usable(ipaddress.ip_address(address).version)
+    if host.alone:  # No other manager can confirm that a bridge is an uplink.
+        uplinks = [entry.ip for entry in usable if not entry.may_lead_to_guests]
+        return str(uplinks[0]) if len(uplinks) == 1 else address
+    candidates = [entry.ip for entry in usable]
     source = host.reach_manager()
     return str(source) if source in candidates else address
 

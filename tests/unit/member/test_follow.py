@@ -152,3 +152,9 @@ def test_lost_address_is_not_taken_for_a_public_one():
     old = chosen(TWO, advertise="10.0.0.1", data_path="10.1.0.1")
     with pytest.raises(InvalidArgumentError, match="no longer has the data path address"):
         change(old, AddressOptions(advertise_addr="10.0.0.2"), host("eth0=10.0.0.2"))
+
+
+def test_detected_address_moves_to_an_ambiguous_bridge_only_if_a_manager_answers_there():
+    old = chosen(HOME)
+    assert follow(old, host("br-lan=10.2.0.1", alone=True)) == old
+    assert follow(old, host("br-lan=10.2.0.1", manager="10.2.0.1")).advertise == "10.2.0.1"
