@@ -1,13 +1,18 @@
-"""The gRPC API of the manager, on port 2377 and on a private socket for the agent of the same host.
+"""The manager's gRPC API, served on port 2377 and on a private socket for the local agent.
 
-- ``server`` passes every call through ``access`` (who may call what) and ``forwarding`` (to the leader,
-  which ``leader`` tracks) to its handler, and turns errors into gRPC statuses;
-- ``services`` lists all services. Their handlers are in ``attachments``, ``backups``, ``ca``, ``control``,
-  ``diagnostics``, ``dispatcher``, ``events``, ``exec``, ``health``, ``log_access``, ``logs``, ``membership``, ``networks``,
-  ``node_move``, ``policies``, ``reachability``, ``scheduler``, ``secrets``, ``service_names``, ``slots`` and ``watch``;
-- ``passwords`` hides registry passwords from schedulers, ``quota`` rate-limits workers, and ``audit`` logs changes;
+Start reading in ``server``.
+
+- ``server`` passes every call through ``access`` (who may call what) and ``forwarding`` (to the
+  leader, which ``leader`` tracks) to its handler, and turns errors into gRPC statuses;
+- ``services`` lists all services. Their handlers are in ``attachments``, ``backups``, ``ca``,
+  ``control``, ``diagnostics``, ``dispatcher``, ``events``, ``exec``, ``health``, ``log_access``,
+  ``logs`` (with ``log_position``), ``membership``, ``networks``, ``node_move``, ``policies``,
+  ``ports``, ``reachability``, ``scheduler``, ``secrets``, ``service_names``, ``slots`` and
+  ``watch``;
+- ``passwords`` hides registry passwords from schedulers, ``quota`` rate-limits workers, and
+  ``audit`` logs changes;
 - ``requests`` and ``filters`` are shared by the handlers.
 
-To add an RPC, declare it with its access rule in ``proto/`` and add a method with the same name to the
-handler of its service. The server does not start if a rule or a handler is missing.
+To add an RPC, declare it with its access rule in ``proto/`` and add a method with the same name to
+the handler of its service. The server does not start if a rule or a handler is missing.
 """

@@ -1,7 +1,7 @@
-"""Who may call which RPC.
+"""Authorizes RPCs by the role in the caller's certificate.
 
-Every RPC declares this in its contract (``proto/overswarm/v1/options.proto``). The server does not
-start if one of them does not.
+Every RPC declares an access rule in its definition (see ``proto/overswarm/v1/options.proto``). The
+server does not start if a rule is missing.
 
 Source: SwarmKit ``ca/auth.go``.
 """
@@ -43,7 +43,7 @@ MAX_FORWARDED_VALUE: Final = 256
 MAX_REQUEST_ID: Final = 64
 
 CLOCK_SKEW: Final = 60
-"""Seconds by which the clocks of managers may differ."""
+"""Tolerated difference between the managers' clocks, in seconds."""
 
 _ROLES: Final = frozenset(role.value for role in Role)
 
@@ -67,7 +67,7 @@ class Access:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Caller:
-    """The origin of a call.
+    """The identity and metadata of the client that made an RPC.
 
     Attributes:
         peer: address (``ip:port``), and verified identity if there is one.
@@ -89,7 +89,11 @@ class Caller:
     def of(
         cls, peer: PeerIdentity, metadata: Metadata, *, local: bool = False, forwarded: bool = False
     ) -> Caller:
-        """Return the caller of a call; only members may choose the request id."""
+        """Build a caller from a call's peer and metadata.
+
+        The request ID in the metadata is used only if the peer is authenticated or a manager
+        forwarded the call.
+        """
         caller = cls(peer=peer, local=local, forwarded=forwarded, metadata=dict(metadata))
         request_id = caller.metadata.get(REQUEST_ID_KEY)
         may_choose = peer.identity is not None or forwarded
@@ -99,7 +103,7 @@ class Caller:
 
     @property
     def node_id(self) -> str:
-        """The calling node."""
+        """The ID of the calling node."""
         if self.peer.identity is None:
             raise InvariantError("the caller of an open RPC has no node id")
         return self.peer.identity.node_id
@@ -111,31 +115,34 @@ class Caller:
 
     @property
     def request_key(self) -> str:
-        """The name under which the store remembers this request."""
+        """The idempotency key by which the store recognizes a retry of this request."""
         node_id = "" if self.peer.identity is None else self.peer.identity.node_id
         return f"{node_id}/{self.request_id}"
 
     def check_release(self) -> None:
-        """Raise PreconditionError if the caller runs a release of this project that does not work with this one."""
+        """Raise PreconditionError if the caller runs an incompatible release of Overswarm."""
         if (theirs := self.metadata.get(VERSION_KEY)) is not None:
             require_compatible("this node", str(theirs))
 
     def new_id(self) -> str:
-        """Return the id for an object that this request creates, the same in every attempt."""
+        """Return the ID for an object that this request creates. Retries get the same ID."""
         return derived_id(self.request_key)
 
 
 def derived_id(text: str) -> str:
-    """Return an object id that is determined by a text."""
+    """Derive an object ID from a hash of ``text``."""
     return hashlib.sha256(text.encode()).hexdigest()[:ID_LENGTH]
 
 
 Authorize: TypeAlias = Callable[[Access, str, Metadata], Caller]
-"""Checks a call and returns its caller. Arguments: access rule, ``context.peer()``, metadata."""
+"""A function that authorizes a call and returns its caller.
+
+The arguments are the access rule, ``context.peer()`` and the metadata.
+"""
 
 
 def access_of(method: MethodDescriptor) -> Access:
-    """Read the access rule from the contract of an RPC."""
+    """Read an RPC's access rule from its protobuf options."""
     options = method.GetOptions()
     if not options.HasExtension(options_pb2.access):
         raise InvariantError(f"{method.full_name} does not declare who may call it")
@@ -150,9 +157,9 @@ def access_of(method: MethodDescriptor) -> Access:
 
 
 def authorize_by_certificate(store: Store, cluster_id: str) -> Authorize:
-    """Return the check for calls through port 2377.
+    """Return the function that authorizes calls on port 2377.
 
-    The store of a manager that has just joined does not know the cluster id yet.
+    ``cluster_id`` is passed in because a newly joined manager's store does not contain it yet.
     """
 
     def authorize(access: Access, peer: str, metadata: Metadata) -> Caller:
@@ -175,7 +182,10 @@ def authorize_by_certificate(store: Store, cluster_id: str) -> Authorize:
 
 
 def authorize_locally(manager: PeerIdentity) -> Authorize:
-    """Return the check for the private socket: only root can open it, and acts as this manager."""
+    """Return the function that authorizes calls on the private socket.
+
+    Only root can open the socket, so every call is accepted with this manager's identity.
+    """
     return lambda _access, _peer, metadata: Caller.of(manager, metadata, local=True)
 
 
@@ -188,15 +198,15 @@ def check_access(
     removed: Container[str],
     demoted: Callable[[str, int | None], bool] = lambda *_: False,
 ) -> Caller:
-    """Decide whether a peer may make a call.
+    """Authorize a call and return its caller, or raise PermissionDeniedError.
 
-    ``removed`` contains the ids of removed nodes, whose certificates may still be valid. When a
-    follower forwards a call, its metadata names the original caller, whose rights count.
+    ``removed`` contains the IDs of removed nodes, whose certificates may still be valid. A
+    forwarded call is checked against the role of the original caller, whom the metadata names.
 
-    ``demoted`` tells whether a node is a worker now, although its certificate names it a manager. For
-    calls to the leader, the store decides. The store of another manager may lag behind, and must not
-    make it refuse the log of a new manager. There, ``demoted`` also gets the time when the certificate
-    was issued: the store counts if it has later changes.
+    ``demoted`` returns whether a node with a manager's certificate is now a worker. For calls to
+    the leader, the store is authoritative. A follower's store may lag behind, which must not make
+    it reject log entries from a newly promoted manager. For other calls, ``demoted`` therefore also
+    receives the certificate's issue time, and relies on the store only if it has later changes.
     """
 
     def member_of(identity: Identity | None) -> Identity | None:
@@ -241,7 +251,7 @@ def forwarding_metadata(caller: Caller) -> tuple[tuple[str, str], ...]:
 
 
 def _member(identity: Identity | None, cluster_id: str, removed: Container[str]) -> Identity | None:
-    """Return an identity if it belongs to a current member of this cluster."""
+    """Return ``identity`` if it belongs to a current member of this cluster, otherwise None."""
     if identity is None or identity.cluster_id != cluster_id or identity.node_id in removed:
         return None
     return identity
@@ -258,7 +268,7 @@ def _why_not_member(identity: Identity | None, cluster_id: str) -> str:
 
 
 def _original_caller(metadata: Metadata) -> PeerIdentity | None:
-    """Return the caller that a forwarding manager names; None if the call was not forwarded.
+    """Return the original caller of a forwarded call, or None if it was not forwarded.
 
     Empty values mean that the caller had no certificate.
     """

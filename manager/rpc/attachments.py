@@ -1,4 +1,4 @@
-"""The ResourceAllocator API: attach containers that an engine runs itself.
+"""The ResourceAllocator API, which attaches an engine's standalone containers to networks.
 
 One transaction creates the attachment with its addresses, so errors are returned at once.
 

@@ -1,6 +1,7 @@
-"""The audit log: one line for each request that changes the cluster or runs a command in a task, with who sent it and from where.
+"""The audit log of requests that change the cluster or run a command in a task.
 
-It has names and ids, never the content of an object, which may be secret.
+Each line records who sent a request and from where. It contains names and IDs but never an object's
+content, which may be secret.
 """
 
 from __future__ import annotations
@@ -14,13 +15,16 @@ from manager.rpc.access import Caller
 from manager.store import Transaction, View
 
 MAX_CHANGES: Final = 10
-"""Objects named in a line. A scheduler may create a thousand tasks at once."""
+"""Maximum number of objects listed in one audit line.
+
+A scheduler may create a thousand tasks at once.
+"""
 
 log = structlog.get_logger("manager.audit")
 
 
 def describe(tx: Transaction) -> list[str]:
-    """Return the changes of a transaction as texts, such as ``update service web``."""
+    """Describe each change in a transaction with a string such as ``update service web``."""
     texts = tx.describe(MAX_CHANGES)
     if tx.size > MAX_CHANGES:
         texts.append(f"and {tx.size - MAX_CHANGES} more")
@@ -28,7 +32,7 @@ def describe(tx: Transaction) -> list[str]:
 
 
 def record(caller: Caller, changes: Sequence[str], view: View) -> None:
-    """Log what a call has changed."""
+    """Write an audit line with the caller and the changes that it made."""
     identity = caller.peer.identity
     log.info(
         "audit",

@@ -48,7 +48,10 @@ from swarm.model import (
 _SECOND: Final = 1_000_000_000
 
 MIN_ROTATION_INTERVAL: Final = GENERATION_PAUSE.seconds * _SECOND
-"""Time between two requested key rotations; nodes must learn each generation of keys."""
+"""Minimum time between requested key rotations, in nanoseconds.
+
+Nodes must receive every generation of keys.
+"""
 
 _COMPLETED: Final = frozenset({IssuanceState.ISSUED, IssuanceState.FAILED, IssuanceState.ROTATE})
 
@@ -56,7 +59,10 @@ log = structlog.get_logger(__name__)
 
 
 class CA:
-    """Handler of ``docker.swarmkit.v1.CA``; ``root`` is returned while the store is empty."""
+    """Handler of ``docker.swarmkit.v1.CA``.
+
+    ``root`` is the root certificate to serve while the store is still empty.
+    """
 
     def __init__(self, client: StoreClient, root: bytes) -> None:
         self._client = client
@@ -65,7 +71,7 @@ class CA:
     async def GetRootCACertificate(
         self, request: pb.GetRootCACertificateRequest, caller: Caller
     ) -> pb.GetRootCACertificateResponse:
-        """Return the root CA, byte for byte as in the digest of join tokens."""
+        """Return the root certificate as the exact bytes whose digest is in the join tokens."""
         clusters = self._client.store.view.clusters.all()
         root = clusters[0].root_ca.ca_cert if clusters else self._root
         return pb.GetRootCACertificateResponse(certificate=root)
@@ -102,7 +108,7 @@ class NodeCA:
     async def IssueNodeCertificate(
         self, request: pb.IssueNodeCertificateRequest, caller: Caller
     ) -> pb.IssueNodeCertificateResponse:
-        """Issue the first certificate for a join token, or a new one for a member."""
+        """Issue a certificate to a node with a join token, or renew a member's certificate."""
         if request.token:
             caller.check_release()
         if not request.csr:

@@ -63,7 +63,7 @@ from swarm.model import (
 )
 
 DEMOTION_SECONDS: Final = 10
-"""How long the removal of a node waits for its demotion."""
+"""Maximum time that removing a node waits for its pending demotion, in seconds."""
 
 _PREVIOUS: Final = pb.UpdateServiceRequest.PREVIOUS
 _SPECS: Final[Mapping[str, type[ServiceSpec | NetworkSpec]]] = {
@@ -210,12 +210,15 @@ class Control(FileCalls):
         service_id = required(request.service_id, "service ID")
         try:
             await self._client.write(caller, lambda tx: remove_service(tx, service_id))
-        except TooLargeError:  # its tasks have large specs
+        except TooLargeError:  # The service's tasks do not fit in one transaction.
             await self._client.write(caller, lambda tx: remove_service(tx, service_id, at_once=0))
         return pb.RemoveServiceResponse()
 
     def before_forwarding(self, method: str, parse: Callable[[], Any]) -> None:
-        """Refuse a setting that some manager lacks: as the leader, it would store and then ignore it."""
+        """Reject a spec that uses a feature which not all managers support.
+
+        If such a manager were the leader, it would store the setting and then ignore it.
+        """
         if method in _SPECS:
             view = self._client.store.view
             if any(
@@ -304,7 +307,7 @@ class Control(FileCalls):
         return pb.RemoveNodeResponse()
 
     async def _await_demotion(self, node_id: str) -> None:
-        """Let a demotion take effect, so that ``node demote && node rm`` works."""
+        """Wait for a pending demotion to take effect, so that ``node demote && node rm`` works."""
         for _ in range(DEMOTION_SECONDS * 10):
             node = self._client.store.view.nodes.get(node_id)
             is_demoted = node is not None and node.spec.desired_role is NodeRole.WORKER
@@ -378,13 +381,16 @@ def _service_spec_untrusted(
 
 
 def _services_on(view: View, network_ids: Iterable[str]) -> set[str]:
-    """Return the ids of the services on some networks."""
+    """Return the IDs of the services attached to any of the given networks."""
     networks = filter(None, map(view.networks.get, bounded(network_ids)))
     return {service.id for network in networks for service in view.services.by_network(network)}
 
 
 def _indexed_tasks(view: View, filters: pb.ListTasksRequest.Filters) -> list[Task] | None:
-    """Return the tasks of the services or nodes in a filter, by id; None if it names neither."""
+    """Return the tasks of the services or nodes that ``filters`` names, sorted by ID.
+
+    Return None if it names neither services nor nodes.
+    """
     find = view.tasks.by_service if filters.service_ids else view.tasks.by_node
     ids = set(bounded(filters.service_ids or filters.node_ids))
     return (

@@ -1,4 +1,4 @@
-"""Passes questions about the network to the agents of other nodes, and their answers back."""
+"""Relays network diagnostic queries to the nodes' agents and returns their answers."""
 
 from __future__ import annotations
 
@@ -18,34 +18,34 @@ from swarm.model import NodeState
 
 MAX_TIMEOUT: Final = 60.0
 CONNECT_TIMEOUT: Final = 3.0
-"""Seconds an agent has to listen again, for example after a change of leader."""
+"""Seconds to wait for an agent to reconnect, for example after a leader change."""
 
 MAX_UNREAD: Final = 64
-"""Questions that wait for an agent to read them."""
+"""Maximum number of diagnostic queries queued for one agent."""
 
 MAX_QUESTION: Final = 64 * 1024
-"""Bytes."""
+"""Maximum size of a diagnostic query, in bytes."""
 
 MAX_ERROR: Final = 1000
-"""Characters of an agent's error."""
+"""Maximum length of an agent's error message, in characters."""
 
 SILENT: Final = "its agent does not answer"
 
 
 class _Waiting(NamedTuple):
-    """A question that is not answered yet."""
+    """A diagnostic query that an agent has not answered yet."""
 
     message: pb.ListenResponse
     answer: asyncio.Future[pb.AskResponse]
 
 
 class Diagnostics:
-    """Handler of ``overswarm.v1.Diagnostics``; only that of the leader is used."""
+    """Handler of ``overswarm.v1.Diagnostics``. Only the leader's instance is used."""
 
     def __init__(self, client: StoreClient) -> None:
         self._client = client
         self._agents: dict[str, asyncio.Queue[pb.ListenResponse]] = {}  # by node
-        self._waiting: dict[tuple[str, str], _Waiting] = {}  # by node and id of the question
+        self._waiting: dict[tuple[str, str], _Waiting] = {}  # by node ID and query ID
 
     async def Listen(
         self, request: pb.ListenRequest, caller: Caller
@@ -64,7 +64,7 @@ class Diagnostics:
                 del self._agents[node_id]
 
     async def Answer(self, request: pb.AnswerRequest, caller: Caller) -> pb.AnswerResponse:
-        """Accept the answer of a node; one that comes too late is ignored."""
+        """Accept a node's answer to a diagnostic query. Late answers are ignored."""
         waiting = self._waiting.get((caller.node_id, request.id))
         if waiting is not None and not waiting.answer.done():
             answer = pb.AskResponse(node_id=caller.node_id, error=request.error[:MAX_ERROR])
@@ -98,7 +98,10 @@ class Diagnostics:
                 self._waiting.pop((node_id, message.id), None)
 
     def _send(self, node_id: str, message: pb.ListenResponse) -> asyncio.Future[pb.AskResponse]:
-        """Send a question, now or when the agent listens."""
+        """Queue a query for a node's agent and return a future for the answer.
+
+        A disconnected agent receives the query when it reconnects.
+        """
         answer = asyncio.get_running_loop().create_future()
         self._waiting[node_id, message.id] = _Waiting(message, answer)
         if node_id in self._agents:
@@ -111,7 +114,7 @@ class Diagnostics:
     async def _receive(
         self, pending: dict[asyncio.Future[pb.AskResponse], str], seconds: float
     ) -> AsyncGenerator[pb.AskResponse]:
-        """Yield answers as they arrive; agents that do not even listen get less time."""
+        """Yield the agents' answers as they arrive. Disconnected agents get a shorter timeout."""
         now = asyncio.get_running_loop().time
         start = now()
         while pending:
@@ -137,7 +140,7 @@ class Diagnostics:
 
 
 def _not_answering(view: View, node_ids: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """Yield the nodes that need not be asked, with the reason."""
+    """Yield the ID of each node that cannot be queried, with the reason."""
     for node_id in sorted(node_ids):
         node = view.nodes.get(node_id)
         if node is None:

@@ -20,22 +20,25 @@ from swarm.errors import InvalidArgumentError, UnimplementedError
 from swarm.model import NodeDescription, Secret, TaskStatus
 
 MAX_DESCRIPTION: Final = 256 * 1024
-"""Largest node description in bytes; an engine's has about 3 KiB."""
+"""Maximum size of a node description, in bytes. A Docker engine sends about 3 KiB."""
 
 MAX_NAME: Final = 255
-"""Longest host name and engine version, which widen every row of a table; the rest is cut off."""
+"""Length at which host names and engine versions are truncated.
+
+A long value would widen every row of a table.
+"""
 
 MAX_PROBLEM: Final = 1024
-"""Longest text with which a node says why it cannot run tasks; the rest is cut off."""
+"""Length at which a node's explanation of why it cannot run tasks is truncated."""
 
 MAX_STATUSES: Final = 4096
-"""Task statuses per call; engines send one."""
+"""Maximum number of task statuses per call. Docker engines send one at a time."""
 
 MAX_STATUS_TEXT: Final = 4096
-"""Longest message and error of a task status; the rest is cut off."""
+"""Length at which the message and the error of a task status are truncated."""
 
 MAX_STATUS: Final = 64 * 1024
-"""Largest task status in bytes; one with a thousand published ports fits."""
+"""Maximum size of a task status, in bytes. This is enough for a thousand published ports."""
 
 
 class DispatcherService:
@@ -100,7 +103,7 @@ class DispatcherService:
 
 
 def _printable(problem: str) -> str:
-    """Return a node's problem as one line for the terminals of users."""
+    """Sanitize a node's problem report so that it prints as one line in a terminal."""
     return "".join(each if each.isprintable() else " " for each in problem[:MAX_PROBLEM])
 
 
@@ -114,7 +117,10 @@ def _description_untrusted(message: types_pb2.NodeDescription) -> NodeDescriptio
 
 
 def _status_untrusted(message: types_pb2.TaskStatus) -> TaskStatus:
-    """Return a task's status as it is stored: all managers keep it, and every client reads it."""
+    """Decode a task status from a node and enforce its size limits.
+
+    The size matters because all managers store the status and every client reads it.
+    """
     message.message, message.err = message.message[:MAX_STATUS_TEXT], message.err[:MAX_STATUS_TEXT]
     if message.ByteSize() > MAX_STATUS:
         raise InvalidArgumentError(f"a task status is larger than {MAX_STATUS} bytes")

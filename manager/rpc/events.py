@@ -1,4 +1,4 @@
-"""Changes of nodes, services, networks, secrets and configs, as ``docker events`` reports them.
+"""Streams changes to nodes, services, networks, secrets and configs for ``docker events``.
 
 Source: moby ``daemon/events.go``.
 """
@@ -18,7 +18,10 @@ from swarm.model import Config, Network, Node, Secret, Service
 from swarm.specs import container_of
 
 MAX_PAST: Final = 1000
-"""Past events in one response. They come from the store's history of commits, which has limits of its own."""
+"""Maximum number of past events in one response.
+
+They come from the store's commit history, which has its own limits.
+"""
 
 
 class Events:
@@ -74,7 +77,10 @@ def _changes(old: dict[str, str], new: dict[str, str]) -> dict[str, str]:
 
 
 def _visible(item: StoreObject | None) -> StoreObject | None:
-    """Return an object unless clients do not see it: a network that only waits for its tasks to end, or a predefined one."""
+    """Return ``item``, or None if it is a network that is hidden from clients.
+
+    Hidden networks are those that are predefined or pending deletion.
+    """
     if isinstance(item, Network) and (
         item.pending_delete or PREDEFINED_LABEL in item.spec.annotations.labels
     ):
@@ -83,7 +89,7 @@ def _visible(item: StoreObject | None) -> StoreObject | None:
 
 
 def _watched(item: StoreObject) -> dict[str, str]:
-    """Return the values whose changes an event reports."""
+    """Return the attributes of an object whose changes are reported in update events."""
     values = {}
     if isinstance(item, Node):
         values["availability"] = item.spec.availability.name.lower()

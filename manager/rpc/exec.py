@@ -29,22 +29,31 @@ from swarm.features import Feature
 from swarm.model import NodeState, Task
 
 MAX_COMMANDS: Final = 32
-"""At the same time on one node. Each takes one of its :data:`manager.rpc.quota.STREAMS`."""
+"""Maximum number of concurrent exec commands on one node.
+
+Each uses one of the node's :data:`manager.rpc.quota.STREAMS`.
+"""
 
 MAX_OPEN: Final = 256 * 1024
-"""Bytes of a command with its arguments and environment."""
+"""Maximum size of a command with its arguments and environment, in bytes."""
 
 MAX_TEXT: Final = 1000
-"""Characters of a program's name, a user or an agent's error."""
+"""Length at which program names, user names and agents' errors are truncated in messages."""
 
 BUFFERED: Final = 4
-"""Messages that wait here in each direction; then their sender waits."""
+"""Number of messages buffered in each direction before the sender blocks."""
 
 CONNECT_TIMEOUT: Final = 20.0
-"""Seconds an agent has to accept a command. After a change of leader, it must first open a new session."""
+"""Seconds to wait for an agent to accept a command.
+
+After a leader change, the agent must first open a new session.
+"""
 
 CLOSE_TIMEOUT: Final = 5.0
-"""Seconds a client has to end the call. If the server ends it, gRPC fails a client that is still writing."""
+"""Seconds to wait for the client to close an exec call.
+
+If the server closes it first, a client that is still writing gets a gRPC error.
+"""
 
 CHECK_INTERVAL: Final = 1.0
 
@@ -52,7 +61,7 @@ T = TypeVar("T")
 
 
 class _Pipe(Generic[T]):
-    """A bounded queue with an end."""
+    """A bounded queue that can be closed."""
 
     def __init__(self) -> None:
         self._messages: asyncio.Queue[T | None] = asyncio.Queue()
@@ -70,14 +79,14 @@ class _Pipe(Generic[T]):
         self._room.release()
 
     async def get(self) -> T | None:
-        """Return the next message, or None at the end."""
+        """Return the next message, or None once the pipe is closed and empty."""
         message = await self._messages.get()
         self._room.release()
         return message
 
 
 class _Command:
-    """A command that a client waits for; ``result`` is the last message for the client."""
+    """The state of one exec command. ``result`` is the final message sent to the client."""
 
     def __init__(self, opened: StreamOpen, hostname: str) -> None:
         self.id = secrets.token_hex(16)
@@ -89,7 +98,7 @@ class _Command:
         self.result = StreamResponse()
 
     def end(self, result: StreamResponse) -> None:
-        """End both streams; the first result counts."""
+        """Record the command's result and close its input and output. Later calls are ignored."""
         if not self.result.WhichOneof("kind"):
             self.result = result
             self.input.close()
@@ -100,7 +109,7 @@ class _Command:
 
 
 class Exec:
-    """Handler of ``overswarm.v1.Exec``; only that of the leader is used."""
+    """Handler of ``overswarm.v1.Exec``. Only the leader's instance is used."""
 
     def __init__(self, client: StoreClient) -> None:
         self._client = client
@@ -149,7 +158,10 @@ class Exec:
     async def Serve(
         self, requests: AsyncIterator[pb.ServeExecRequest], caller: Caller
     ) -> AsyncGenerator[StreamRequest]:
-        """The agent starts the command only after the first message, so it runs at most once."""
+        """Relay a command's input and output for the agent that runs it.
+
+        The agent starts the command only after the first response, so it runs at most once.
+        """
         first = await anext(requests, pb.ServeExecRequest())
         command = self._commands.get(caller.node_id, {}).get(first.id)
         if command is None or command.is_accepted or command.result.WhichOneof("kind"):
@@ -165,6 +177,7 @@ class Exec:
 
     @contextlib.contextmanager
     def _offered(self, node_id: str, command: _Command) -> Iterator[None]:
+        """Offer a command to a node's agent for the duration of the context."""
         commands = self._commands.setdefault(node_id, {})
         if len(commands) >= MAX_COMMANDS:
             raise ExhaustedError(
@@ -182,7 +195,10 @@ class Exec:
 
     @contextlib.contextmanager
     def _audited(self, task: Task, command: _Command, caller: Caller) -> Iterator[None]:
-        """Log the start and the end. Arguments and variables are left out, because they may be secret."""
+        """Record a command's start and end in the audit log.
+
+        Arguments and environment variables are omitted because they may be secret.
+        """
         opened, store = command.opened, self._client.store
         where = f"in task {task_name(task)} on {command.hostname}"
         program, user = opened.argv[0][:MAX_TEXT], opened.user[:MAX_TEXT]
@@ -196,7 +212,7 @@ class Exec:
             audit.record(caller, [f"end of {what}: {result}"], store.view)
 
     async def _watch(self, node_id: str, command: _Command, caller: Caller) -> None:
-        """End a command whose node is silent, or whose client has lost its rights."""
+        """Fail a command if its node stops responding or its client's certificate is revoked."""
         now = asyncio.get_running_loop().time
         deadline = now() + CONNECT_TIMEOUT
         while True:
@@ -227,7 +243,7 @@ def _checked(opened: StreamOpen) -> StreamOpen:
 
 
 def _hostname_if_able(view: View, task: Task) -> str:
-    """Return the name of a task's node, or raise why it cannot run commands."""
+    """Return the host name of a task's node, or raise if the node cannot run exec commands."""
     node = view.nodes.require(task.node_id)
     hostname = (node.description and node.description.hostname) or node.id
     where = f"task {task_name(task)} is on node {hostname}"

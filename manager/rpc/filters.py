@@ -1,4 +1,4 @@
-"""Filters of list requests: an object must match every filter, by any of its values.
+"""Filters for list requests. An object must match at least one value of every filter.
 
 Source: SwarmKit ``manager/controlapi``.
 """
@@ -14,17 +14,17 @@ from swarm.model import Cluster, Config, Network, Node, Secret, Service, Task
 from swarm.settings.policy import STACK_LABEL
 
 MAX_VALUES: Final = 1024
-"""Values per filter."""
+"""Maximum number of values in one filter."""
 
 T = TypeVar("T", Cluster, Node, Network, Service, Task, Secret, Config)
 V = TypeVar("V")
 
 
 def select(table: ObjectTable[T], filters: Any, among: Iterable[T] | None = None) -> list[T]:
-    """Return the objects that match the filters for names and ids, which all lists have.
+    """Return the objects that match the name and ID filters common to all list requests.
 
-    ``among`` are the only objects of the table that other filters leave. The caller must still apply those filters, and
-    the one for labels.
+    ``among`` optionally gives candidates that were preselected by other filters. The caller must
+    still apply those filters and the label filter.
     """
     names, prefixes = frozenset(bounded(filters.names)), bounded(filters.name_prefixes)
     id_prefixes = bounded(filters.id_prefixes)
@@ -50,18 +50,18 @@ def select(table: ObjectTable[T], filters: Any, among: Iterable[T] | None = None
 
 
 def has_labels(labels: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
-    """Return whether all labels are present; an empty value matches any value."""
+    """Return whether ``labels`` includes all of ``wanted``. An empty value matches any value."""
     return all(key in labels and value in {"", labels[key]} for key, value in wanted.items())
 
 
 def one_of(value: V, wanted: Iterable[V]) -> bool:
-    """Return whether a value is one of those in a filter; an empty filter matches everything."""
+    """Return whether ``value`` is in the filter ``wanted``. An empty filter matches everything."""
     choices = bounded(wanted)
     return not choices or value in choices
 
 
 def bounded(values: Iterable[V]) -> tuple[V, ...]:
-    """Return the values of a filter."""
+    """Return a filter's values as a tuple, or raise if there are more than ``MAX_VALUES``."""
     found = tuple(values)
     if len(found) > MAX_VALUES:
         raise InvalidArgumentError(f"a filter has more than {MAX_VALUES} values")

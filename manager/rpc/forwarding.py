@@ -1,4 +1,4 @@
-"""Forwards calls that only the leader answers, byte for byte and on the caller's behalf.
+"""Forwards leader-only calls to the leader, unchanged and on the caller's behalf.
 
 A unary call that fails because the leader changes is retried under its request id, here or at the
 new leader. The store carries out each request once. Streams end with the leader's term and clients
@@ -29,19 +29,22 @@ from swarm.net.dialer import TlsDialer
 from swarm.net.grpc_errors import explain
 
 MAX_WAIT: Final = 8.0
-"""Longest time a call waits for a leader, in seconds."""
+"""Maximum time that a unary call waits for a leader, in seconds."""
 
 MAX_STREAM_WAIT: Final = 3.0
-"""The same for a stream; its client can try another manager."""
+"""Maximum time that a streaming call waits for a leader, in seconds.
+
+Its client can then try another manager.
+"""
 
 RETRY_SECONDS: Final = 0.1
-"""Pause before a call is repeated while the leader seems unchanged."""
+"""Delay before a failed call is retried if the leader has not changed, in seconds."""
 
 LEADER_CHANGED: Final = (NotLeaderError, QuorumLostError, DroppedError)
-"""Errors of writes that were interrupted by a change of leader."""
+"""The errors raised when a leader change interrupts a write."""
 
 OWN_METADATA: Final = "overswarm-"
-"""Metadata with this prefix is forwarded."""
+"""Prefix of the gRPC metadata keys that are forwarded to the leader."""
 
 MAX_MESSAGE: Final = grpc_options.UNLIMITED
 
@@ -53,7 +56,7 @@ log = structlog.get_logger(__name__)
 class LeaderLostError(TermEndedError):
     """The leader to which a call was forwarded is unreachable or has stepped down.
 
-    ``started``: it had already sent the first message of a stream.
+    ``started`` is true if the leader had already sent the first message of a stream.
     """
 
     def __init__(self, text: str, *, started: bool = False) -> None:
@@ -62,9 +65,10 @@ class LeaderLostError(TermEndedError):
 
 
 class Forwarder:
-    """Calls the leader. :meth:`run` must run beside the server.
+    """Forwards calls to the leader. :meth:`run` must be running while the server is.
 
-    ``return_pause`` returns when a client should open a stream again that has ended with the leader; None if at once.
+    ``return_pause`` returns how long a client should wait before it reopens a stream that a leader
+    change has ended, or None for no delay.
     """
 
     def __init__(
@@ -79,7 +83,7 @@ class Forwarder:
         leader.on_change(self._leader_changed)
 
     async def run(self) -> None:
-        """Close connections to former leaders until cancelled, then all connections."""
+        """Close connections to former leaders. On cancellation, close all connections."""
         try:
             while True:
                 await (await self._unused.get()).close()
@@ -96,9 +100,10 @@ class Forwarder:
         context: Context,
         answer: Callable[[], Awaitable[Any]],
     ) -> Any:
-        """Have a call answered by the leader, or with ``answer`` if this manager leads.
+        """Forward a call to the leader, or call ``answer`` if this manager is the leader.
 
-        Requests are serialized. A stream is written to ``context``, and None is returned.
+        ``request`` is in serialized form. A streamed response is written to ``context``, and None
+        is returned.
         """
         now = asyncio.get_running_loop().time
         is_stream = method.client_streaming or method.server_streaming
@@ -164,7 +169,7 @@ class Forwarder:
                 raise LeaderLostError(
                     f"the leader at {leader.addr} is not responding: {reason}", started=copy.started
                 ) from error
-            # End the call as the leader did.
+            # Pass the leader's status on to the caller.
             trailing = tuple(error.trailing_metadata() or ())
             await context.abort(
                 error.code(), explain(error, f"the leader at {leader.addr}"), trailing
@@ -225,7 +230,7 @@ def _is_leader_change(error: grpc.aio.AioRpcError) -> bool:
 
 
 def _can_repeat(method: MethodDescriptor, error: SwarmError) -> bool:
-    """Return whether nothing of a call has been consumed or sent yet."""
+    """Return whether a failed call can be retried, which requires that nothing was streamed."""
     if method.client_streaming:
         return False
     if isinstance(error, LeaderLostError):

@@ -1,4 +1,4 @@
-"""Health checks and reflection: Docker's Health service, and gRPC's own for probes and grpcurl."""
+"""Docker's Health service, and gRPC's standard health and reflection services."""
 
 from __future__ import annotations
 
@@ -19,10 +19,13 @@ RAFT: Final = "Raft"
 CONTROL: Final = "ControlAPI"
 
 ALL_MEMBERS: Final = Access(roles=frozenset(Role), open=False, leader=False)
-"""gRPC's contracts declare no access rule; everyone with a certificate of the cluster may call them."""
+"""Access rule for gRPC's standard services, which declare none.
+
+Any client with a certificate of the cluster may call them.
+"""
 
 WATCH_SECONDS: Final = 1.0
-"""Interval at which a watch checks for changes."""
+"""Polling interval of a health watch, in seconds."""
 
 Status: Final = health_pb2.HealthCheckResponse
 
@@ -36,7 +39,10 @@ class DockerHealth:
     async def Check(
         self, request: docker_pb2.HealthCheckRequest, caller: Caller
     ) -> docker_pb2.HealthCheckResponse:
-        """Return whether a part of this manager is ready; the empty name stands for the process."""
+        """Report whether a component of this manager is ready.
+
+        An empty name means the process as a whole.
+        """
         if request.service not in {"", RAFT, CONTROL}:
             raise NotFoundError(f"unknown service {request.service[:64]!r}")
         ready = not request.service or self._has_leader()
@@ -45,7 +51,7 @@ class DockerHealth:
 
 
 class GrpcHealth:
-    """Handler of ``grpc.health.v1.Health``; the services are ready while a manager leads."""
+    """Handler of ``grpc.health.v1.Health``. Services are ready while the cluster has a leader."""
 
     def __init__(self, services: Iterable[str], has_leader: Callable[[], bool]) -> None:
         self._services = frozenset(services)
@@ -93,7 +99,7 @@ class Reflection:
 def with_standard_services(
     services: Iterable[RpcService], has_leader: Callable[[], bool]
 ) -> tuple[RpcService, ...]:
-    """Add gRPC's health and reflection services for these services."""
+    """Return ``services`` plus gRPC's standard health and reflection services."""
     services = tuple(services)
     health: Any = health_pb2.DESCRIPTOR.services_by_name["Health"]
     info: Any = reflection_pb2.DESCRIPTOR.services_by_name["ServerReflection"]

@@ -1,4 +1,4 @@
-"""Tracks the current leader, as far as this manager knows."""
+"""Tracks this manager's view of which manager is the leader."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ class Leader:
 
 
 class LeaderTracker:
-    """Follows the leader in the status of the log."""
+    """Tracks the current leader from status updates of the replicated log."""
 
     def __init__(self) -> None:
         self.current: Leader | None = None
-        """The leader now; None if there is none."""
+        """The current leader, or None if there is none."""
         self.outage = "The swarm does not have a leader: this manager is starting."
-        """What users are told while there is no leader."""
+        """The error message that users get while there is no leader."""
         self._changed = asyncio.Event()
         self._listeners: list[Callable[[Leader | None], None]] = []
 
     def update(self, status: LogStatus) -> None:
-        """Take over a new status."""
+        """Update the leader from the log's status, and notify the listeners if it changed."""
         self.outage = status.outage
         member = None if status.leader_id is None else status.members.get(status.leader_id)
         is_self = status.leader_id == status.id
@@ -55,7 +55,7 @@ class LeaderTracker:
         self._listeners.append(listener)
 
     async def wait_for_leader(self, max_wait: float) -> Leader:
-        """Return the leader; wait for one at most ``max_wait`` seconds."""
+        """Return the leader, waiting up to ``max_wait`` seconds for one to be elected."""
         try:
             async with asyncio.timeout(max(max_wait, 0)):
                 while self.current is None:
