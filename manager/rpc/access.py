@@ -121,8 +121,9 @@ class Caller:
 
     def check_release(self) -> None:
         """Raise PreconditionError if the caller runs an incompatible release of Overswarm."""
-        if (theirs := self.metadata.get(VERSION_KEY)) is not None:
-            require_compatible("this node", str(theirs))
+        release = self.metadata.get(VERSION_KEY)
+        if release is not None:
+            require_compatible("this node", str(release))
 
     def new_id(self) -> str:
         """Return the ID for an object that this request creates. Retries get the same ID."""
@@ -147,7 +148,9 @@ def access_of(method: MethodDescriptor) -> Access:
     if not options.HasExtension(options_pb2.access):
         raise InvariantError(f"{method.full_name} does not declare who may call it")
     declared = options.Extensions[options_pb2.access]
-    if set(declared.roles) - _ROLES or bool(declared.roles) == declared.open:
+    unknown_roles = set(declared.roles) - _ROLES
+    has_exactly_one_rule = bool(declared.roles) != declared.open
+    if unknown_roles or not has_exactly_one_rule:
         raise InvariantError(
             f"{method.full_name} must either list roles or be open: {sorted(declared.roles)}"
         )
@@ -175,8 +178,8 @@ def authorize_by_certificate(store: Store, cluster_id: str) -> Authorize:
             return False
         if issued is None:
             return True
-        known = max(each.meta.updated_at or 0 for each in store.view.nodes.all())
-        return known > (issued + CLOCK_SKEW) * 1_000_000_000
+        latest_change = max(member.meta.updated_at or 0 for member in store.view.nodes.all())
+        return latest_change > (issued + CLOCK_SKEW) * 1_000_000_000
 
     return authorize
 
@@ -210,12 +213,12 @@ def check_access(
     """
 
     def member_of(identity: Identity | None) -> Identity | None:
-        found = _member(identity, cluster_id, removed)
-        if found and found.role is Role.MANAGER:
+        verified = _member(identity, cluster_id, removed)
+        if verified and verified.role is Role.MANAGER:
             issued = None if access.leader else peer.issued
-            if demoted(found.node_id, issued):
-                return replace(found, role=Role.WORKER)
-        return found
+            if demoted(verified.node_id, issued):
+                return replace(verified, role=Role.WORKER)
+        return verified
 
     member = member_of(peer.identity)
     original = _original_caller(metadata)
@@ -284,9 +287,9 @@ def _original_caller(metadata: Metadata) -> PeerIdentity | None:
     if FORWARDED not in values:
         return None
     address = values.get(FORWARDED_ADDRESS, "")
-    node, cluster, role = (
-        values.get(key, "") for key in (FORWARDED_NODE, FORWARDED_CLUSTER, FORWARDED_ROLE)
-    )
+    node = values.get(FORWARDED_NODE, "")
+    cluster = values.get(FORWARDED_CLUSTER, "")
+    role = values.get(FORWARDED_ROLE, "")
     if not node or not cluster or role not in _ROLES:
         return PeerIdentity(address=address)
     return PeerIdentity(

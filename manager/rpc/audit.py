@@ -25,10 +25,10 @@ log = structlog.get_logger("manager.audit")
 
 def describe(tx: Transaction) -> list[str]:
     """Describe each change in a transaction with a string such as ``update service web``."""
-    texts = tx.describe(MAX_CHANGES)
+    descriptions = tx.describe(MAX_CHANGES)
     if tx.size > MAX_CHANGES:
-        texts.append(f"and {tx.size - MAX_CHANGES} more")
-    return texts
+        descriptions.append(f"and {tx.size - MAX_CHANGES} more")
+    return descriptions
 
 
 def record(caller: Caller, changes: Sequence[str], view: View) -> None:
@@ -53,5 +53,8 @@ def _name(caller: Caller, view: View) -> str:
     node = view.nodes.get(identity.node_id)
     if node is not None and node.description is not None:
         return node.description.hostname
-    clients = (each for cluster in view.clusters.all() for each in cluster.client_certificates)
-    return next((each.name for each in clients if each.cn == identity.node_id), "")
+    for cluster in view.clusters.all():
+        for certificate in cluster.client_certificates:
+            if certificate.cn == identity.node_id:
+                return certificate.name
+    return ""

@@ -23,5 +23,6 @@ class Backups:
         await self._client.read_barrier()
         store = self._client.store
         audit.record(caller, ["export all keys and the state"], store.view)
-        index, encode = store.index, store.capture()
+        index = store.index
+        encode = store.capture()
         return pb.ClusterState(index=index, snapshot=await asyncio.to_thread(encode))

@@ -83,9 +83,8 @@ class CA:
         try:
             await self._client.read()
         except (UnavailableError, StaleError):
-            if (
-                not caller.local
-            ):  # the agent of this host needs it even without a quorum, for its own certificate
+            # The local agent needs the key for its own certificate, even without a quorum.
+            if not caller.local:
                 raise
         view = self._client.store.view
         clusters = view.clusters.all()
@@ -170,7 +169,8 @@ class ClientCertificates:
     async def CreateClientCertificate(
         self, request: scheduler_pb2.CreateClientCertificateRequest, caller: Caller
     ) -> scheduler_pb2.CreateClientCertificateResponse:
-        name, cn = required(request.name, "name"), caller.new_id()
+        name = required(request.name, "name")
+        cn = caller.new_id()
         seconds = min(max(request.validity_ns // _SECOND, 0), 1 << 40)
         validity = timedelta(seconds=seconds) if request.validity_ns else DEFAULT_VALIDITY
 
@@ -189,8 +189,8 @@ class ClientCertificates:
             certificate, chain = await self._client.transact(caller, build)
         except RepeatedError as error:
             raise ConflictError(
-                f"client certificate {name} was issued, but the response was lost; revoke it and create"
-                " another one"
+                f"client certificate {name} was issued, but the response was lost; "
+                "revoke it and create another one"
             ) from error
         log.info("client_certificate.issued", name=name, cn=cn)
         return scheduler_pb2.CreateClientCertificateResponse(
@@ -239,11 +239,12 @@ class Keys:
         self, request: keys_pb2.RotateKeysRequest, caller: Caller
     ) -> keys_pb2.RotateKeysResponse:
         """Replace the oldest generation of network keys now."""
-        now, previous = self._clock.monotonic(), self._last_rotation
+        now = self._clock.monotonic()
+        previous = self._last_rotation
         if previous is not None and now - previous < MIN_ROTATION_INTERVAL:
             raise PreconditionError(
-                "the keys were rotated a moment ago, and nodes learn one generation at a time; try again in"
-                f" {MIN_ROTATION_INTERVAL // _SECOND} seconds"
+                "the keys were rotated a moment ago, and nodes learn one generation at a time; "
+                f"try again in {MIN_ROTATION_INTERVAL // _SECOND} seconds"
             )
         self._last_rotation = now
         try:

@@ -166,7 +166,7 @@ class Control(FileCalls):
     ) -> pb.ListServiceStatusesResponse:
         view = await self._client.read()
         return pb.ListServiceStatusesResponse(
-            statuses=[_service_status(view, each) for each in bounded(request.services)]
+            statuses=[_service_status(view, service_id) for service_id in bounded(request.services)]
         )
 
     async def CreateService(
@@ -219,14 +219,15 @@ class Control(FileCalls):
 
         If such a manager were the leader, it would store the setting and then ignore it.
         """
-        if method in _SPECS:
-            view = self._client.store.view
-            if any(
-                lacks(node.description, each) for node in view.nodes.managers() for each in Feature
-            ):
+        if method not in _SPECS:
+            return
+        view = self._client.store.view
+        for node in view.nodes.managers():
+            if any(lacks(node.description, feature) for feature in Feature):
                 spec = codec.decode(_SPECS[method], parse().spec)
                 if not needs_nothing_new(view, spec):
                     require_features(view.nodes.managers(), spec)
+                return
 
     # Tasks
 
@@ -382,8 +383,12 @@ def _service_spec_untrusted(
 
 def _services_on(view: View, network_ids: Iterable[str]) -> set[str]:
     """Return the IDs of the services attached to any of the given networks."""
-    networks = filter(None, map(view.networks.get, bounded(network_ids)))
-    return {service.id for network in networks for service in view.services.by_network(network)}
+    service_ids: set[str] = set()
+    for network_id in bounded(network_ids):
+        network = view.networks.get(network_id)
+        if network is not None:
+            service_ids.update(service.id for service in view.services.by_network(network))
+    return service_ids
 
 
 def _indexed_tasks(view: View, filters: pb.ListTasksRequest.Filters) -> list[Task] | None:
@@ -393,9 +398,12 @@ def _indexed_tasks(view: View, filters: pb.ListTasksRequest.Filters) -> list[Tas
     """
     find = view.tasks.by_service if filters.service_ids else view.tasks.by_node
     ids = set(bounded(filters.service_ids or filters.node_ids))
-    return (
-        sorted((task for each in ids for task in find(each)), key=lambda it: it.id) if ids else None
-    )
+    if not ids:
+        return None
+    tasks: list[Task] = []
+    for owner_id in ids:
+        tasks.extend(find(owner_id))
+    return sorted(tasks, key=lambda task: task.id)
 
 
 def _service_status(view: View, service_id: str) -> pb.ListServiceStatusesResponse.ServiceStatus:

@@ -32,7 +32,7 @@ MAX_ERROR: Final = 1000
 SILENT: Final = "its agent does not answer"
 
 
-class _Waiting(NamedTuple):
+class _PendingQuery(NamedTuple):
     """A diagnostic query that an agent has not answered yet."""
 
     message: pb.ListenResponse
@@ -45,13 +45,13 @@ class Diagnostics:
     def __init__(self, client: StoreClient) -> None:
         self._client = client
         self._agents: dict[str, asyncio.Queue[pb.ListenResponse]] = {}  # by node
-        self._waiting: dict[tuple[str, str], _Waiting] = {}  # by node ID and query ID
+        self._waiting: dict[tuple[str, str], _PendingQuery] = {}  # by node ID and query ID
 
     async def Listen(
         self, request: pb.ListenRequest, caller: Caller
     ) -> AsyncGenerator[pb.ListenResponse]:
         node_id = caller.node_id
-        unread = [each.message for (node, _), each in self._waiting.items() if node == node_id]
+        unread = [query.message for (node, _), query in self._waiting.items() if node == node_id]
         # An agent that connects again replaces its old stream, which may be dead.
         queue = self._agents[node_id] = asyncio.Queue(MAX_UNREAD)
         try:
@@ -103,7 +103,7 @@ class Diagnostics:
         A disconnected agent receives the query when it reconnects.
         """
         answer = asyncio.get_running_loop().create_future()
-        self._waiting[node_id, message.id] = _Waiting(message, answer)
+        self._waiting[node_id, message.id] = _PendingQuery(message, answer)
         if node_id in self._agents:
             try:
                 self._agents[node_id].put_nowait(message)
@@ -118,8 +118,8 @@ class Diagnostics:
         now = asyncio.get_running_loop().time
         start = now()
         while pending:
-            absent = {each: node for each, node in pending.items() if node not in self._agents}
-            limit = min(CONNECT_TIMEOUT, seconds) if absent else seconds
+            has_absent_agent = any(node not in self._agents for node in pending.values())
+            limit = min(CONNECT_TIMEOUT, seconds) if has_absent_agent else seconds
             done, _ = await asyncio.wait(
                 pending,
                 timeout=max(start + limit - now(), 0),
@@ -129,11 +129,10 @@ class Diagnostics:
                 del pending[answer]
                 yield answer.result()
             if not done:
-                silent = {
-                    each: node
-                    for each, node in pending.items()
-                    if not absent or node not in self._agents
-                }
+                silent = {}
+                for answer, node_id in pending.items():
+                    if not has_absent_agent or node_id not in self._agents:
+                        silent[answer] = node_id
                 for answer, node_id in silent.items():
                     del pending[answer]
                     yield pb.AskResponse(node_id=node_id, error=SILENT)

@@ -104,7 +104,7 @@ class DispatcherService:
 
 def _printable(problem: str) -> str:
     """Sanitize a node's problem report so that it prints as one line in a terminal."""
-    return "".join(each if each.isprintable() else " " for each in problem[:MAX_PROBLEM])
+    return "".join(char if char.isprintable() else " " for char in problem[:MAX_PROBLEM])
 
 
 def _description_untrusted(message: types_pb2.NodeDescription) -> NodeDescription:
@@ -121,7 +121,8 @@ def _status_untrusted(message: types_pb2.TaskStatus) -> TaskStatus:
 
     The size matters because all managers store the status and every client reads it.
     """
-    message.message, message.err = message.message[:MAX_STATUS_TEXT], message.err[:MAX_STATUS_TEXT]
+    message.message = message.message[:MAX_STATUS_TEXT]
+    message.err = message.err[:MAX_STATUS_TEXT]
     if message.ByteSize() > MAX_STATUS:
         raise InvalidArgumentError(f"a task status is larger than {MAX_STATUS} bytes")
     return codec.decode(TaskStatus, message)

@@ -50,19 +50,31 @@ def events_of(commit: Commit) -> Iterator[pb.ObjectEvent]:
         item = change.item
         if not isinstance(item, Node | Service | Network | Secret | Config):
             continue
-        old, new = _visible(change.old), _visible(change.new)
+        old = _visible(change.old)
+        new = _visible(change.new)
         if old is None and new is None:
             continue
         name = item.spec.annotations.name
         if isinstance(item, Node) and item.description and not name:
             name = item.description.hostname
-        changes = {} if old is None or new is None else _changes(_watched(old), _watched(new))
+        changes: dict[str, str] = {}
+        if old is None:
+            action = "create"
+        elif new is None:
+            action = "remove"
+        else:
+            action = "update"
+            changes = _changes(_watched(old), _watched(new))
         # Docker's managers change a service's spec first, and the state of its update afterwards.
-        state = {key: changes.pop(key) for key in list(changes) if key.startswith("updatestate")}
-        for attributes in [part for part in (changes, state) if part] or [{}]:
+        state = {}
+        for key in list(changes):
+            if key.startswith("updatestate"):
+                state[key] = changes.pop(key)
+        attribute_sets = [part for part in (changes, state) if part]
+        for attributes in attribute_sets or [{}]:
             yield pb.ObjectEvent(
                 type=type(item).__name__.lower(),
-                action="create" if old is None else "remove" if new is None else "update",
+                action=action,
                 id=item.id,
                 attributes={"name": name, **attributes},
                 time_ns=commit.time,
@@ -71,9 +83,9 @@ def events_of(commit: Commit) -> Iterator[pb.ObjectEvent]:
 
 def _changes(old: dict[str, str], new: dict[str, str]) -> dict[str, str]:
     changed = [key for key, value in new.items() if old.get(key) != value]
-    return {f"{key}.new": new[key] for key in changed} | {
-        f"{key}.old": old[key] for key in changed if key in old
-    }
+    new_values = {f"{key}.new": new[key] for key in changed}
+    old_values = {f"{key}.old": old[key] for key in changed if key in old}
+    return new_values | old_values
 
 
 def _visible(item: StoreObject | None) -> StoreObject | None:

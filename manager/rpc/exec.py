@@ -119,11 +119,12 @@ class Exec:
     async def Run(
         self, requests: AsyncIterator[StreamRequest], caller: Caller
     ) -> AsyncGenerator[StreamResponse]:
-        opened = _checked((await anext(requests, StreamRequest())).open)
+        first = await anext(requests, StreamRequest())
+        opened = _checked(first.open)
         view = await self._client.read()
         task = running_task(view, opened.container)
         opened.container = task.id
-        command = _Command(opened, _hostname_if_able(view, task))
+        command = _Command(opened, _require_exec_host(view, task))
         with (
             self._offered(task.node_id, command),
             self._audited(task, command, caller),
@@ -181,7 +182,8 @@ class Exec:
         commands = self._commands.setdefault(node_id, {})
         if len(commands) >= MAX_COMMANDS:
             raise ExhaustedError(
-                f"node {command.hostname} already runs {MAX_COMMANDS} commands: wait until one has ended"
+                f"node {command.hostname} already runs {MAX_COMMANDS} commands: "
+                "wait until one has ended"
             )
         commands[command.id] = command
         if node_id in self._agents:
@@ -199,10 +201,13 @@ class Exec:
 
         Arguments and environment variables are omitted because they may be secret.
         """
-        opened, store = command.opened, self._client.store
+        opened = command.opened
+        store = self._client.store
         where = f"in task {task_name(task)} on {command.hostname}"
-        program, user = opened.argv[0][:MAX_TEXT], opened.user[:MAX_TEXT]
-        what = f"exec {program}{f' as {user}' if user else ''} {where}"
+        invocation = opened.argv[0][:MAX_TEXT]
+        if opened.user:
+            invocation += f" as {opened.user[:MAX_TEXT]}"
+        what = f"exec {invocation} {where}"
         audit.record(caller, [what], store.view)
         try:
             yield
@@ -219,7 +224,7 @@ class Exec:
             await asyncio.sleep(CHECK_INTERVAL)
             view = self._client.store.view
             node = view.nodes.get(node_id)
-            if any(caller.node_id in each.blacklisted_certificates for each in view.clusters):
+            if any(caller.node_id in cluster.blacklisted_certificates for cluster in view.clusters):
                 command.fail("your certificate was revoked")
             elif node is None or node.status.state is NodeState.DOWN:
                 command.fail(_lost(command))
@@ -237,12 +242,13 @@ def _checked(opened: StreamOpen) -> StreamOpen:
         raise InvalidArgumentError("no command given")
     if opened.ByteSize() > MAX_OPEN:
         raise InvalidArgumentError(
-            f"the command and its environment are larger than {MAX_OPEN >> 10} KiB: pass the data as input"
+            f"the command and its environment are larger than {MAX_OPEN >> 10} KiB: "
+            "pass the data as input"
         )
     return opened
 
 
-def _hostname_if_able(view: View, task: Task) -> str:
+def _require_exec_host(view: View, task: Task) -> str:
     """Return the host name of a task's node, or raise if the node cannot run exec commands."""
     node = view.nodes.require(task.node_id)
     hostname = (node.description and node.description.hostname) or node.id
@@ -257,7 +263,10 @@ def _hostname_if_able(view: View, task: Task) -> str:
 
 
 def _lost(command: _Command) -> str:
-    return f"the connection to node {command.hostname} was lost, so the result of the command is unknown"
+    return (
+        f"the connection to node {command.hostname} was lost, "
+        "so the result of the command is unknown"
+    )
 
 
 @contextlib.contextmanager

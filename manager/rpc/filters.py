@@ -26,20 +26,21 @@ def select(table: ObjectTable[T], filters: Any, among: Iterable[T] | None = None
     ``among`` optionally gives candidates that were preselected by other filters. The caller must
     still apply those filters and the label filter.
     """
-    names, prefixes = frozenset(bounded(filters.names)), bounded(filters.name_prefixes)
+    names = frozenset(bounded(filters.names))
+    prefixes = bounded(filters.name_prefixes)
     id_prefixes = bounded(filters.id_prefixes)
     if id_prefixes:
         among = table.with_id_prefix(id_prefixes)
     elif names:
         among = table.named(names)
-    elif (
-        among is None
-        and table.id is not TableId.NODE
-        and (stack := filters.labels.get(STACK_LABEL))
-    ):
-        among = table.in_stack(stack)
     elif among is None:
-        among = table.with_name_prefix(prefixes) if prefixes else table.all()
+        stack = filters.labels.get(STACK_LABEL)
+        if stack and table.id is not TableId.NODE:
+            among = table.in_stack(stack)
+        elif prefixes:
+            among = table.with_name_prefix(prefixes)
+        else:
+            among = table.all()
     return [
         item
         for item in among
@@ -62,7 +63,7 @@ def one_of(value: V, wanted: Iterable[V]) -> bool:
 
 def bounded(values: Iterable[V]) -> tuple[V, ...]:
     """Return a filter's values as a tuple, or raise if there are more than ``MAX_VALUES``."""
-    found = tuple(values)
-    if len(found) > MAX_VALUES:
+    choices = tuple(values)
+    if len(choices) > MAX_VALUES:
         raise InvalidArgumentError(f"a filter has more than {MAX_VALUES} values")
-    return found
+    return choices

@@ -86,7 +86,8 @@ class Forwarder:
         """Close connections to former leaders. On cancellation, close all connections."""
         try:
             while True:
-                await (await self._unused.get()).close()
+                channel = await self._unused.get()
+                await channel.close()
         finally:
             for channel in self._channels.values():
                 await channel.close()
@@ -109,15 +110,16 @@ class Forwarder:
         is_stream = method.client_streaming or method.server_streaming
         max_wait = MAX_STREAM_WAIT if is_stream else MAX_WAIT
         remaining: float | None = context.time_remaining()
-        deadline = now() + (max_wait if remaining is None else min(remaining, max_wait))
+        if remaining is not None:
+            max_wait = min(remaining, max_wait)
+        deadline = now() + max_wait
         while True:
             leader = await self._leader.wait_for_leader(deadline - now())
             try:
                 if leader.is_self:
                     return await answer()
-                if (
-                    caller.forwarded
-                ):  # the manager that forwarded the call finds the new leader itself
+                if caller.forwarded:
+                    # The manager that forwarded the call finds the new leader itself.
                     raise NotLeaderError(None, leader.addr)
                 return await self._forward(leader, method, request, caller, context)
             except (*LEADER_CHANGED, LeaderLostError) as error:
@@ -144,17 +146,13 @@ class Forwarder:
             (True, False): channel.stream_unary,
             (True, True): channel.stream_stream,
         }[method.client_streaming, method.server_streaming]
-        metadata = (
-            *forwarding_metadata(caller),
-            (REQUEST_ID_KEY, caller.request_id),
-            *(
-                (key, value)
-                for key, value in caller.metadata.items()
-                if key.startswith(OWN_METADATA)
-            ),
-        )
+        metadata: list[tuple[str, str | bytes]] = list(forwarding_metadata(caller))
+        metadata.append((REQUEST_ID_KEY, caller.request_id))
+        for key, value in caller.metadata.items():
+            if key.startswith(OWN_METADATA):
+                metadata.append((key, value))
         path = f"/{method.containing_service.full_name}/{method.name}"
-        call = make(path)(request, metadata=metadata, timeout=context.time_remaining())
+        call = make(path)(request, metadata=tuple(metadata), timeout=context.time_remaining())
         copy = _StreamCopy()
         try:
             work = copy.run(call, context) if method.server_streaming else call
@@ -164,8 +162,8 @@ class Forwarder:
             raise
         except grpc.aio.AioRpcError as error:
             if _is_leader_change(error):
-                dialed = self._dialer.last_error(leader.addr)
-                reason = str(dialed) if dialed else explain(error, "it")
+                dial_error = self._dialer.last_error(leader.addr)
+                reason = str(dial_error) if dial_error else explain(error, "it")
                 raise LeaderLostError(
                     f"the leader at {leader.addr} is not responding: {reason}", started=copy.started
                 ) from error
@@ -198,8 +196,9 @@ class Forwarder:
         for call, called_addr in tuple(self._calls.items()):
             if called_addr != addr:
                 call.cancel()
-        for unused in [each for each in self._channels if each != addr]:
-            self._unused.put_nowait(self._channels.pop(unused))
+        for channel_addr in list(self._channels):
+            if channel_addr != addr:
+                self._unused.put_nowait(self._channels.pop(channel_addr))
 
     def _channel(self, addr: str) -> grpc.aio.Channel:
         if addr not in self._channels:

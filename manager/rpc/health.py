@@ -67,7 +67,8 @@ class GrpcHealth:
 
     async def List(self, request: Any, caller: Caller) -> Any:
         statuses = {name: Status(status=self._status(name)) for name in ("", *self._services)}
-        return health_pb2.HealthListResponse(statuses=statuses)  # type: ignore[attr-defined]  # missing in its stubs
+        # HealthListResponse is missing from the type stubs.
+        return health_pb2.HealthListResponse(statuses=statuses)  # type: ignore[attr-defined]
 
     async def Watch(
         self, request: health_pb2.HealthCheckRequest, caller: Caller
@@ -103,7 +104,8 @@ def with_standard_services(
     services = tuple(services)
     health: Any = health_pb2.DESCRIPTOR.services_by_name["Health"]
     info: Any = reflection_pb2.DESCRIPTOR.services_by_name["ServerReflection"]
-    names = [each.full_name for each in (*(each.descriptor for each in services), health, info)]
+    names = [service.descriptor.full_name for service in services]
+    names += [health.full_name, info.full_name]
     return (
         *services,
         RpcService(descriptor=health, handler=GrpcHealth(names, has_leader), access=ALL_MEMBERS),
