@@ -1,4 +1,4 @@
-"""Access to the managers' log for new managers, and moves to another log."""
+"""RPCs that give new managers access to the replicated log, and move it between Raft and etcd."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from swarm.errors import PreconditionError, UnavailableError
 from swarm.model import LogManager, LogMove
 
 PrepareLog: TypeAlias = Callable[[str, Sequence[str], bytes], Awaitable[bytes | None]]
-"""See :func:`manager.process.log_migration.prepare_log`."""
+"""The signature of :func:`manager.process.log_migration.prepare_log`."""
 
 log = structlog.get_logger(__name__)
 
@@ -42,8 +42,11 @@ class LogService:
         return pb.GetAccessResponse(access=self._replication.access)
 
     async def Move(self, request: pb.MoveLogRequest, caller: Caller) -> pb.MoveLogResponse:
-        """Close this log. All managers then open the next one (``manager.process.log_migration``)."""
-        async with self._log_changes:  # nobody joins meanwhile
+        """Close the current replicated log, so that all managers switch to the requested one.
+
+        See :mod:`manager.process.log_migration`.
+        """
+        async with self._log_changes:  # Keep managers from joining during the move.
             return await self._move(request, caller)
 
     async def _move(self, request: pb.MoveLogRequest, caller: Caller) -> pb.MoveLogResponse:
@@ -77,6 +80,6 @@ class LogService:
 
 
 def check_not_moving(view: View) -> None:
-    """Check that the managers are not moving to another log."""
+    """Raise UnavailableError if the managers are moving to another replicated log."""
     if any(cluster.log_move is not None for cluster in view.clusters.all()):
         raise UnavailableError("the managers are moving to another log; try again")

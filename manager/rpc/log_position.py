@@ -1,7 +1,7 @@
-"""How far a client has followed the logs of one node, so that they continue after an outage.
+"""Tracks a client's position in a node's task logs, so that streaming resumes after an outage.
 
-The protocol has no cursor. A node is asked again from an earlier time, and what the client already
-has is skipped. This works with every release and with Docker engines.
+The protocol has no cursor. Instead, the logs are requested again from an earlier time, and messages
+that the client already has are skipped. This works with every release and with Docker engines.
 """
 
 from __future__ import annotations
@@ -12,26 +12,34 @@ from typing import Final, TypeAlias
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
 
 MAX_STREAMS: Final = 4096
-"""Streams of a node's tasks whose position is kept; the one silent the longest is forgotten."""
+"""Maximum number of log streams tracked per node.
+
+Beyond that, the stream that has been idle the longest is dropped.
+"""
 
 MAX_TASK_ID: Final = 64
 
 _Positions: TypeAlias = dict[tuple[str, int], tuple[int, int]]
-"""By task and stream: the time of the last message, and how many had that time. The parts of a
-long line share one."""
+"""Maps (task ID, stream) to the latest timestamp and the number of messages that had it.
+
+The parts of a long line share one timestamp.
+"""
 
 
 class LogPosition:
-    """The position in each stream of a node's tasks; ``now`` is in nanoseconds since the epoch."""
+    """A client's position in each log stream of one node's tasks.
+
+    ``now`` is the start of the subscription, in nanoseconds since the epoch.
+    """
 
     def __init__(self, options: pb.LogSubscriptionOptions, now: int) -> None:
         self._options = options
         self._began_at = now
         self._delivered: _Positions = {}
-        self._repeated: _Positions = {}  # what the node is going to send again
+        self._repeated: _Positions = {}  # positions up to which the node will resend messages
 
     def rewind(self) -> pb.LogSubscriptionOptions:
-        """Return the options with which to ask the node again."""
+        """Return subscription options that make the node resend any logs the client missed."""
         self._repeated = dict(self._delivered)
         since = self._options.since.seconds * 10**9 + self._options.since.nanos
         if self._options.tail:

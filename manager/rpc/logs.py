@@ -1,6 +1,6 @@
-"""Service logs: passes a client's subscription to the nodes that run the tasks, and their messages back.
+"""Relays service logs from the nodes that run the tasks to subscribed clients.
 
-Nothing is stored here. Only the leader's handler is used, and everything ends with its term.
+No logs are stored here. Only the leader's handler is used, and all subscriptions end with its term.
 
 Source: SwarmKit ``manager/logbroker``, also for the messages.
 """
@@ -32,34 +32,37 @@ from swarm.model import NodeState, TaskState
 
 MAX_SUBSCRIPTIONS: Final = 256
 MAX_UNREAD: Final = 16
-"""Batches of lines that wait for a client; then the nodes wait, too."""
+"""Number of log batches buffered for a client before the publishing nodes block."""
 
 MATCH_SECONDS: Final = 1.0
-"""How often to look for nodes that are down, and for new tasks while a client follows a service."""
+"""Seconds between a log subscription's checks for failed nodes and new tasks."""
 
 LISTEN_SECONDS: Final = 3.0
-"""How long to wait for a node that is not down but does not listen, as for a moment after a new session."""
+"""Seconds to wait for a live node to start listening for log subscriptions.
+
+There is a short gap after a node opens a new session.
+"""
 
 
 class IncompleteLogsError(SwarmError):
-    """The client has received what was available."""
+    """Some logs could not be retrieved. The client has received all the others."""
 
     status: ClassVar[str] = "UNKNOWN"
 
 
 @dataclass(slots=True, eq=False)
 class _Subscription:
-    """A client's subscription.
+    """A client's subscription to service logs.
 
     Attributes:
-        message: what nodes are sent.
-        nodes: that were asked and have not finished.
-        asked: the id under which each node was last asked.
-        lost: nodes of a followed log that are asked again as soon as they listen.
-        positions: how far a followed log has come, by node.
-        problems: why something is missing.
-        unread: messages for the client; None if a node has finished.
-        space: for further messages.
+        message: the subscription as it is sent to nodes.
+        nodes: the nodes that received the subscription and have not finished.
+        asked: the subscription ID last sent to each node.
+        lost: in follow mode, disconnected nodes to resubscribe to when they reconnect.
+        positions: in follow mode, the client's position in each node's logs.
+        problems: the reasons why some logs are missing.
+        unread: messages for the client. A None entry signals that a node has finished.
+        space: limits the number of batches in ``unread``.
     """
 
     message: pb.SubscriptionMessage
@@ -72,7 +75,7 @@ class _Subscription:
     space: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_UNREAD))
 
     def request_for(self, node_id: str) -> pb.SubscriptionMessage:
-        """Note that a node is asked, and return the message for it."""
+        """Return the subscription message for a node, and record that it was sent."""
         message = self.message
         if node_id in self.positions:
             # A new id, because the node may still be answering the old one on a dead connection.
@@ -89,10 +92,11 @@ class _Subscription:
         return message
 
     async def deliver(self, batch: pb.PublishLogsMessage, node_id: str) -> None:
-        """Queue what is new in a node's batch, as soon as there is space."""
+        """Queue the new messages in a node's batch for the client, waiting for buffer space."""
         await self.space.acquire()
         messages: Sequence[pb.LogMessage] = ()
-        if self.asked[node_id] == batch.subscription_id:  # else it was asked again meanwhile
+        # Ignore batches for a subscription ID that has since been replaced.
+        if self.asked[node_id] == batch.subscription_id:
             position = self.positions.get(node_id)
             messages = batch.messages if position is None else position.advance(batch.messages)
         if messages:
@@ -101,7 +105,7 @@ class _Subscription:
             self.space.release()
 
     def interrupt(self, node_id: str, problem: str = "") -> None:
-        """Note that the connection to a node has broken."""
+        """Record that the connection to a node was lost."""
         if node_id in self.positions:
             self.lost.add(node_id)
         elif node_id in self.nodes:
@@ -109,7 +113,7 @@ class _Subscription:
         self.finish(node_id)
 
     def finish(self, node_id: str) -> None:
-        """Note that a node sends nothing more."""
+        """Record that a node will send no more log messages."""
         if node_id in self.nodes:
             self.nodes.discard(node_id)
             self.unread.put_nowait(None)
@@ -145,7 +149,7 @@ class LogBroker:
             self._ask_nodes(subscription, view)
             next_match = loop.time() + MATCH_SECONDS
             while follow or subscription.nodes or not subscription.unread.empty():
-                if loop.time() >= next_match:  # also while others write all the time
+                if loop.time() >= next_match:  # Check even if messages arrive continuously.
                     view = self._client.store.view
                     if follow:
                         self._ask_nodes(subscription, view)
@@ -177,7 +181,7 @@ class LogBroker:
                 await self._listening.wait_for(lambda: ready <= self._listeners.keys())
 
     def _ask_nodes(self, subscription: _Subscription, view: View) -> None:
-        """Send a subscription to the nodes of its tasks that do not have it, or have lost it."""
+        """Send a subscription to every node that has a selected task but not the subscription."""
         served = subscription.asked.keys() - subscription.lost
         for node_id in sorted(_nodes(subscription.message.selector, view) - served):
             # The stream of a node that is cut off stays open for a minute.
@@ -186,7 +190,8 @@ class LogBroker:
                 self._tell(node_id, subscription.request_for(node_id))
                 if earlier:
                     self._tell(node_id, pb.SubscriptionMessage(id=earlier, close=True))
-            elif not subscription.message.options.follow:  # else it may listen soon
+            # In follow mode, the node is retried later.
+            elif not subscription.message.options.follow:
                 subscription.problems.append(_unavailable(view, node_id))
 
     def _listens(self, node_id: str) -> bool:
@@ -215,7 +220,7 @@ class LogBroker:
                 self._disconnect(node_id)
 
     def _disconnect(self, node_id: str) -> None:
-        """Stop waiting for what a node was asked on its stream."""
+        """Drop a node's subscription stream and abandon its pending log requests."""
         self._listeners.pop(node_id, None)
         for subscription in self._subscriptions.values():
             subscription.interrupt(node_id)
@@ -235,7 +240,7 @@ class LogBroker:
                 contexts = (message.context for message in request.messages)
                 sources = {(context.node_id, context.task_id) for context in contexts}
                 if any(self._is_forged(*source, node_id) for source in sources):
-                    is_broken = False  # asking again would not help
+                    is_broken = False  # Resubscribing would not help.
                     raise PermissionDeniedError("a log message names another node, or its task")
                 await subscription.deliver(request, node_id)
         finally:
@@ -244,14 +249,17 @@ class LogBroker:
         return pb.PublishLogsResponse()
 
     def _find(self, request_id: str, node_id: str) -> _Subscription | None:
-        """Return the subscription for which a node was last asked under this id."""
+        """Return the subscription for ``request_id`` if that is the ID last sent to the node."""
         subscription = self._subscriptions.get(request_id.partition(".")[0])
         if subscription is None or subscription.asked.get(node_id) != request_id:
             return None
         return subscription
 
     def _is_forged(self, claimed_node: str, task_id: str, node_id: str) -> bool:
-        """Return whether a message claims to come from elsewhere. Tasks that were removed may still have logs."""
+        """Return whether a log message from ``node_id`` names another node or that node's task.
+
+        Unknown tasks are accepted, because removed tasks may still have logs.
+        """
         task = self._client.store.view.tasks.get(task_id)
         return claimed_node != node_id or (task is not None and task.node_id != node_id)
 
@@ -270,7 +278,7 @@ def _unavailable(view: View, node_id: str) -> str:
 
 
 def _nodes(selector: pb.LogSelector, view: View) -> set[str]:
-    """Return the nodes on which the selected tasks have started, unless they were removed."""
+    """Return the IDs of the existing nodes on which the selected tasks have started."""
     tasks = [task for each in selector.service_ids for task in view.tasks.by_service(each)]
     tasks += filter(None, map(view.tasks.get, selector.task_ids))
     return {

@@ -1,4 +1,4 @@
-"""Managers join and leave the group of managers.
+"""The RaftMembership API, through which managers join and leave the manager group.
 
 Docker's managers are rejected, because they use another replication protocol.
 
@@ -42,12 +42,15 @@ from swarm.model import ManagerStatus, NodeRole
 from swarm.net.sockets import join_address, split_target
 
 RAFT_ID_KEY: Final = "overswarm-raft"
-"""Metadata of a Join call: :data:`NEW_MEMBER`, or the raft id (hex) of a member with a new address."""
+"""Metadata key that identifies the member in a Join call.
+
+The value is :data:`NEW_MEMBER`, or the hexadecimal Raft ID of a member whose address changed.
+"""
 
 NEW_MEMBER: Final = "new"
 
 CHANGE_SECONDS: Final = 5.0
-"""How long a membership change waits for the previous one."""
+"""Maximum time that a membership change waits for the previous one, in seconds."""
 
 LAST_MANAGER_LEAVES: Final = (
     "You are attempting to leave the swarm on a node that is participating as a manager. "
@@ -104,7 +107,10 @@ class RaftMembership:
             return await self._add(node_id, addr, caller.address)
 
     async def _add(self, node_id: str, addr: str, source: str) -> pb.JoinResponse:
-        """Add a new manager, unless all are moving to another log, to which it would not follow."""
+        """Add a new manager to the group.
+
+        This fails while the managers move to another log, because the new one would be left behind.
+        """
         check_not_moving(await self._client.read())
         members = self._replication.status.members.values()
         former = [member for member in members if member.node_id == node_id]
@@ -112,7 +118,8 @@ class RaftMembership:
             raise PreconditionError(TOO_MANY_MANAGERS)
         await self._check_reachable(addr, RAFT, source)
         for member in former:
-            # It lost its state, and with it everything that this member had acknowledged.
+            # The node has lost its state, including the entries that it acknowledged as this
+            # member.
             await self._change_members(partial(self._replication.remove, member.raft_id))
         raft_id = secrets.randbelow(2**63 - 1) + 1
         await self._change_members(
@@ -141,7 +148,7 @@ class RaftMembership:
         return pb.LeaveResponse()
 
     def _leaving_member(self, raft_id: int, node_id: str) -> LogMember | None:
-        """Return the caller's membership; None if it has left already."""
+        """Return the caller's member record, or None if it has already left the group."""
         members = self._replication.status.members
         for member in members.values():
             if member.node_id == node_id and raft_id in {0, member.raft_id}:
@@ -155,7 +162,8 @@ class RaftMembership:
         if member is None or member.node_id != node_id:
             raise NotFoundError(f"node {node_id} is not manager {raft_id:x} of this swarm")
         if member.addr != addr:
-            # Its Raft service is not ready: it hears no leader until the leader knows its address.
+            # Check only the process. Its Raft service is not ready until the leader has the new
+            # address.
             await self._check_reachable(addr, "", source)
             await self._change_members(
                 lambda: self._replication.update_member(raft_id=raft_id, addr=addr)
@@ -203,7 +211,10 @@ class RaftMembership:
 
 
 def _address_untrusted(addr: str, caller_address: str) -> str:
-    """Return the address of a manager; an unspecified host means the one it called from."""
+    """Validate and return a joining manager's address.
+
+    An unspecified host, such as 0.0.0.0, is replaced by the address that the call came from.
+    """
     if len(addr) > MAX_TEXT_BYTES // 4:
         raise InvalidArgumentError("the manager's address is too long")
     host, port = split_target(addr)
@@ -215,7 +226,7 @@ def _address_untrusted(addr: str, caller_address: str) -> str:
 
 
 def _raft_id_untrusted(metadata: Mapping[str, str | bytes]) -> int | None:
-    """Return the raft id of a member whose address has changed; None for a new member."""
+    """Return the Raft ID in a Join call's metadata, or None for a new member."""
     value = metadata.get(RAFT_ID_KEY)
     if value is None:
         raise PreconditionError(

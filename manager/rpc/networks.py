@@ -1,4 +1,4 @@
-"""Changes the subnets and policies of networks, and tells nodes which networks their container engines can use."""
+"""RPCs that change networks' subnets and policies, and stream attachable networks to nodes."""
 
 from __future__ import annotations
 
@@ -67,12 +67,12 @@ class AttachableNetworks:
                     if _changes_attachable(commit):
                         break
             except StaleError:
-                pass  # many changes at once: the comparison above finds out
+                pass  # The watch fell behind. The comparison above detects any change.
             view = self._client.store.view
 
 
 def attachable(view: View) -> list[Network]:
-    """Return the networks that containers may be attached to, in the order of their ids."""
+    """Return the networks that standalone containers may attach to, sorted by ID."""
     return [each for each in view.networks.attachable() if each.ipam is not None]
 
 

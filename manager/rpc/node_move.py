@@ -1,4 +1,4 @@
-"""The calls of ``swarm migrate``."""
+"""RPCs that ``swarm migrate`` uses to move a node between Docker and Overswarm."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hides the passwords of image registries from schedulers, which see services and tasks but never start them."""
+"""Hides registry passwords from schedulers, which read services and tasks but pull no images."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from swarm.identity.certs import Role
 
 
 def hide_passwords(objects: Iterable[Any], caller: Caller) -> list[Any]:
-    """Return encoded services and tasks as a caller may see them."""
+    """Clear the registry credentials in service and task messages if the caller is a scheduler.
+
+    The messages are modified in place and returned.
+    """
     found = list(objects)
     if caller.peer.identity is not None and caller.peer.identity.role is Role.SCHEDULER:
         for container in (container for each in found for container in _containers(each)):

@@ -1,4 +1,4 @@
-"""Tells nodes the policies of their networks, with the identities and rules of the services on them."""
+"""Streams network policies, including service identities and rules, to the nodes."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Policies:
 
 
 def _changes(commit: Commit, node_id: str) -> tuple[set[str], bool]:
-    """Return the ids of the changed services, and whether anything has changed that a node may need."""
+    """Return the IDs of the services that a commit changed, and whether it may affect the node."""
     services, concerned = set(), False
     for change in commit.changes:
         item = change.item
@@ -68,7 +68,10 @@ def _changes(commit: Commit, node_id: str) -> tuple[set[str], bool]:
 
 
 class PolicyFeed:
-    """What one node has been sent. It learns only about the networks on which it has an address."""
+    """Builds incremental policy updates for one node.
+
+    A node receives only the policies of networks on which it has an address.
+    """
 
     def __init__(self, node_id: str) -> None:
         self._node_id = node_id
@@ -76,7 +79,10 @@ class PolicyFeed:
         self._services: dict[str, dict[str, pb.ServicePolicy]] = {}
 
     def update(self, view: View, changed: Iterable[str] = ()) -> pb.WatchPoliciesResponse | None:
-        """Return the next message, given the ids of services that have changed; None if there is nothing new."""
+        """Return the node's next policy update, or None if nothing has changed for it.
+
+        ``changed`` contains the IDs of the services that changed since the last call.
+        """
         node = view.nodes.get(self._node_id)
         used = (view.networks.get(each.network.id) for each in (node.attachments if node else ()))
         networks = {network.id: network for network in used if network is not None}
@@ -119,7 +125,7 @@ class PolicyFeed:
 
 
 def describe(network: Network, annotations: Annotations, task: TaskSpec) -> pb.ServicePolicy:
-    """Return what the nodes of a network need to know about a service."""
+    """Build the message with a service's policy identity and rules on one network."""
     labels = annotations.labels
     message = pb.ServicePolicy(name=annotations.name)
     if policy.OUTBOUND in labels:
@@ -140,7 +146,10 @@ def _uses(service: Service, network: Network) -> bool:
 
 
 def _services_on(view: View, network: Network) -> Iterator[tuple[str, Annotations, TaskSpec]]:
-    """Yield the services of a network, also those that have left it but still have tasks on it."""
+    """Yield the ID, annotations and task spec of each service on a network.
+
+    Unless the network is open, this includes services that have left it but still have tasks on it.
+    """
     services = {service.id: service for service in view.services.by_network(network)}
     if policy.mode_of(network.spec.annotations.labels) is not policy.Mode.OPEN:
         for task in view.tasks.by_network(network.id):

@@ -1,4 +1,4 @@
-"""Describes the published ports of services to the nodes, which hold them and filter clients."""
+"""Describes services' published ports to the nodes, which reserve them and apply allowlists."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from swarm.settings import allowlists
 
 
 class PortFeeds:
-    """Builds the messages of all nodes, describing each version of a service only once."""
+    """Builds published-port updates for all nodes, caching the description of each service."""
 
     def __init__(self) -> None:
         self._described: dict[str, tuple[Service, pb.ServicePorts]] = {}
@@ -21,7 +21,7 @@ class PortFeeds:
     def changes(
         self, view: View, service_ids: Iterable[str], sent: dict[str, pb.ServicePorts]
     ) -> dict[str, pb.ServicePorts]:
-        """Return the services that differ from what a node was ``sent``, and record them there."""
+        """Return the port descriptions that differ from those in ``sent``, and update ``sent``."""
         changed, nothing = {}, pb.ServicePorts()
         for service_id in service_ids:
             current = self._current(view, service_id)
@@ -42,7 +42,7 @@ class PortFeeds:
 
 
 def describe(service: Service, tasks: Iterable[Task]) -> pb.ServicePorts:
-    """Return the ports of a service, and those that only its outdated tasks still have."""
+    """Describe a service's published ports, including those that only outdated tasks still use."""
     spec, labels = service.spec, service.spec.annotations.labels
     ports: dict[tuple[str, int], pb.PortPolicy] = {}
     lists: dict[str, int] = {}

@@ -1,6 +1,7 @@
 """Rate limits for workers, so that one of them cannot slow down the others.
 
-A worker that exceeds its limit has to wait. It can have only so many calls open, so its work does not pile up here.
+Calls over the limit are delayed. They cannot pile up, because the number of open calls per worker
+is also limited.
 """
 
 from __future__ import annotations
@@ -13,27 +14,42 @@ from typing import Final
 from swarm.errors import ExhaustedError
 
 CALLS: Final = 100.0
-"""Calls per second. A worker with a thousand containers that all start and end once an hour makes two."""
+"""Rate limit of one worker, in calls per second.
+
+A worker whose thousand containers each start and exit once an hour makes about two.
+"""
 
 BYTES: Final = 1 << 20
-"""Bytes of requests per second. Most of them are written to the log of all managers."""
+"""Rate limit of one worker, in request bytes per second.
+
+Most of this data is written to every manager's log.
+"""
 
 BURST: Final = 30.0
-"""How many seconds' worth a worker may ask for at once, for example after its start."""
+"""Burst allowance of a worker, in seconds' worth of its rate limit.
+
+A worker needs it after a restart, for example.
+"""
 
 
 STREAMS: Final = 64
-"""Open streams of responses. An agent needs eight, twice as many while it connects again, and one for each command."""
+"""Maximum number of open response streams per worker.
+
+An agent needs eight, twice as many while it reconnects, and one per exec command.
+"""
 
 UPLOADS: Final = 192
-"""Open streams of requests. An agent has up to 64 for logs and 32 for commands."""
+"""Maximum number of open request streams per worker.
+
+An agent uses up to 64 for logs and 32 for exec commands.
+"""
 
 UPLOAD_FACTOR: Final = 32
-"""How much higher their rates are: this output is passed on to a client, and is not stored."""
+"""Multiplier of the rate limits for request streams, whose data is relayed rather than stored."""
 
 
 class Quota:
-    """Counts the calls of each worker. ``factor`` multiplies the rates. Times are in seconds."""
+    """Per-worker rate and stream limits. ``factor`` multiplies the rates. Times are in seconds."""
 
     def __init__(self, *, streams: int = STREAMS, factor: int = 1) -> None:
         self._max_streams = streams
@@ -43,10 +59,10 @@ class Quota:
 
     @contextmanager
     def stream(self, node_id: str) -> Iterator[None]:
-        """Count a stream while the block runs.
+        """Count one open stream against a worker's limit for the duration of the context.
 
         Raises:
-            ExhaustedError: the worker has too many.
+            ExhaustedError: the worker has too many open streams.
         """
         if self._streams[node_id] >= self._max_streams:
             raise ExhaustedError(f"node {node_id} already has {self._max_streams} open streams")
@@ -59,9 +75,9 @@ class Quota:
                 del self._streams[node_id]
 
     def count(self, node_id: str, size: int, now: float) -> float:
-        """Count a call with a request of ``size`` bytes; return how long it has to wait."""
+        """Charge a worker for a request of ``size`` bytes, and return its delay in seconds."""
         if node_id not in self._paid_until:
-            # Who has asked for little lately needs no entry.
+            # Drop the entries of workers whose allowance is full again.
             self._paid_until = {key: end for key, end in self._paid_until.items() if end > now}
         cost = (1 / CALLS + size / BYTES) / self._factor
         end = max(self._paid_until.get(node_id, now), now) + cost

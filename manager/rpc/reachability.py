@@ -1,4 +1,4 @@
-"""Connects back to a node, so that it learns whether NAT keeps other nodes from reaching it."""
+"""Connects back to a node to detect whether NAT makes it unreachable for other nodes."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ from swarm.contract import GOSSIP_PORT
 from swarm.errors import InvalidArgumentError
 
 CONNECT_SECONDS: Final = 3.5
-"""Long enough for TCP to send its first packet three times."""
+"""Timeout of a reachability probe, in seconds. It lets TCP send its SYN three times."""
 
 
 class Reachability:
-    """Handler of ``overswarm.v1.Reachability``. It only opens a connection to the gossip port, and sends nothing."""
+    """Handler of ``overswarm.v1.Reachability``.
+
+    It only opens a connection to the gossip port, and sends nothing.
+    """
 
     async def Probe(self, request: pb.ProbeRequest, caller: Caller) -> pb.ProbeResponse:
         response = pb.ProbeResponse(source=caller.address)
@@ -34,7 +37,7 @@ class Reachability:
 
 
 def node_address_untrusted(text: str) -> str:
-    """Return an IP address that another host can have; raise InvalidArgumentError for anything else."""
+    """Normalize an IP address, or raise InvalidArgumentError if no other node could have it."""
     try:
         ip = ipaddress.ip_address(text)
     except ValueError:

@@ -1,4 +1,4 @@
-"""What the handlers share: access to the store, and checks of required fields."""
+"""Helpers for RPC handlers: store access, request validation, encoding and retries."""
 
 from __future__ import annotations
 
@@ -20,39 +20,46 @@ from swarm.api import codec
 from swarm.errors import InvalidArgumentError, StaleError, SwarmError
 
 MAX_ID: Final = 128
-"""Longest id or name in a request. Our ids have 25 characters, container ids 64."""
+"""Maximum length of an ID or name in a request.
+
+Object IDs have 25 characters, and container IDs have 64.
+"""
 
 ENCODED_AT_ONCE: Final = 100
-"""Objects converted in one step, which takes about 10 ms."""
+"""Number of objects encoded before yielding to the event loop. This takes about 10 ms."""
 
 REMEMBERED: Final = 8192
-"""Messages that :class:`Encoder` keeps, of about 1 KB each."""
+"""Maximum number of messages that :class:`Encoder` caches. Each is about 1 KB."""
 
 QUORUM_CHECK_SECONDS: Final = 1.5
-"""A new leader has heard from every reachable manager after this time."""
+"""Seconds within which a new leader hears from every reachable manager."""
 
 REMOVAL_SECONDS: Final = 20.0
-"""How long a new network waits for the subnet of a removed one. Tasks have 10 s to stop by default, and clients wait 30."""
+"""Maximum time that a new network waits for a removed network's subnet, in seconds.
+
+By default tasks have 10 seconds to stop, and clients time out after 30.
+"""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreClient:
-    """Reads and writes of the store on behalf of a caller."""
+    """Reads and writes the store on behalf of RPC callers."""
 
     store: Store
     read_barrier: Callable[[], Awaitable[object]]
 
     async def read(self) -> View:
-        """Return the current state; this is a linearizable read."""
+        """Return the current cluster state with a linearizable read."""
         await self.read_barrier()
         return self.store.view
 
     async def write(self, caller: Caller, build: Callable[[Transaction], object]) -> View:
-        """Commit a transaction, unless an earlier attempt of the request did; return the new state.
+        """Commit a transaction at most once per request, and return the resulting state.
 
-        Another client may already have removed what the transaction created. The request has still succeeded.
+        Another client may already have removed what the transaction created. The request has still
+        succeeded.
         """
         with contextlib.suppress(RepeatedError):
             await self.transact(caller, build)
@@ -61,7 +68,9 @@ class StoreClient:
     async def transact(
         self, caller: Caller, build: Callable[[Transaction], T], *, request_key: str = ""
     ) -> T:
-        """Commit a transaction and return the result of ``build``; all client changes pass here.
+        """Commit and audit a transaction, and return the result of ``build``.
+
+        All changes that clients request go through this method.
 
         Raises RepeatedError if an earlier attempt of the request was committed.
         """
@@ -81,7 +90,7 @@ class StoreClient:
 
 
 def required(value: str, what: str) -> str:
-    """Return a text that must not be empty."""
+    """Return an ID or name from a request, or raise if it is empty or too long."""
     if not value:
         raise InvalidArgumentError(f"{what} must be provided")
     if len(value) > MAX_ID:
@@ -90,16 +99,16 @@ def required(value: str, what: str) -> str:
 
 
 def required_field(request: Message, field: str) -> Any:
-    """Return a message field that must be set."""
+    """Return a field of a request, or raise InvalidArgumentError if it is not set."""
     if not request.HasField(field):
         raise InvalidArgumentError(f"{field.replace('_', ' ')} must be provided")
     return getattr(request, field)
 
 
 class Encoder:
-    """Converts objects to messages and caches them, because clients request the same lists repeatedly.
+    """Encodes store objects as protobuf messages, with a cache for repeated list requests.
 
-    With a ``store``, it forgets the objects that are changed or deleted there.
+    If ``store`` is given, objects that are changed or deleted there are evicted from the cache.
     """
 
     def __init__(self, store: Store | None = None) -> None:
@@ -108,9 +117,9 @@ class Encoder:
         self._commits = store.watch() if store else None
 
     async def encode(self, items: Iterable[StoreObject]) -> list[Any]:
-        """Return messages, which the caller must not change.
+        """Encode objects as protobuf messages, which the caller must not modify.
 
-        Raft and other calls continue meanwhile, because there may be thousands.
+        There may be thousands of objects, so this regularly yields to the event loop.
         """
         self._forget_changed()
         messages, converted = [], 0
@@ -145,12 +154,12 @@ def check_version(item: StoreObject, index: int) -> None:
 
 
 async def retry_quorum_check(attempt: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a request that fails only because a new leader has not heard from all managers."""
+    """Call ``attempt``, retrying quorum errors while a new leader contacts the other managers."""
     return await _retry(attempt, QUORUM_CHECK_SECONDS, lambda error: isinstance(error, QuorumError))
 
 
 async def retry_during_removal(attempt: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a request that fails only because the tasks of a removed network are still stopping."""
+    """Call ``attempt``, retrying while the tasks of a removed network are still stopping."""
     return await _retry(
         attempt,
         REMOVAL_SECONDS,

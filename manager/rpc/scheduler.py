@@ -1,6 +1,6 @@
-"""The Scheduler API: create tasks in batches, end and release them, and watch the cluster.
+"""The Scheduler API, through which external schedulers manage tasks and watch the cluster.
 
-The ids of tasks are derived from the request id, so a repeated request finds the tasks of the first one.
+Task IDs are derived from the request ID, so a retry finds the tasks of the first attempt.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from swarm.scheduler.codec import encode_result, encode_update
 from swarm.scheduler.model import PlacedTask, PlacementResult, Refusal, RefusalReason, TaskPlacement
 
 MAX_PLACEMENTS: Final = 1000
-"""Placements per request."""
+"""Maximum number of task placements per request."""
 
 MAX_TASKS: Final = 2000
-"""Tasks whose state one request changes."""
+"""Maximum number of tasks whose state one request may change."""
 
 _DESIRED_STATES: Final[frozenset[int]] = frozenset(
     {TaskState.READY, TaskState.RUNNING, TaskState.SHUTDOWN, TaskState.REMOVE}
@@ -44,7 +44,7 @@ log = structlog.get_logger(__name__)
 
 
 class _RollbackError(Exception):
-    """Rolls a transaction back and returns its results."""
+    """Raised to roll back a transaction while keeping its placement results."""
 
     def __init__(self, results: tuple[PlacementResult, ...]) -> None:
         super().__init__()
@@ -85,7 +85,7 @@ class Scheduler:
         *,
         atomic: bool,
     ) -> Sequence[PlacementResult]:
-        """Create tasks in one transaction, and note in ``response`` what has become of it."""
+        """Create tasks in one transaction, and record in ``response`` whether it was committed."""
         contested: list[str] = []
 
         def build(tx: Transaction) -> tuple[PlacementResult, ...]:
@@ -153,7 +153,7 @@ class Scheduler:
         )
 
     async def Release(self, request: pb.ReleaseRequest, caller: Caller) -> pb.ReleaseResponse:
-        """End tasks and delete them once they have ended, or at once with ``force``."""
+        """Stop tasks and delete them once they have exited, or immediately with ``force``."""
         task_ids = _task_ids_untrusted(request.task_ids)
         key = _request_key(caller, "Release", request.request_id)
         for part_key, part in _parts(key, len(task_ids)):
@@ -186,7 +186,7 @@ class Scheduler:
                 yield message
 
     def _repeated_result(self, placement: TaskPlacement, task_id: str) -> PlacementResult:
-        """Return the result of a placement in a request that was carried out before."""
+        """Reconstruct a placement's result for a retry of a request that was already committed."""
         task = self._store.view.tasks.get(task_id)
         if task is not None:
             return placed(task)
@@ -208,7 +208,10 @@ class Scheduler:
 
 
 def _claim_services(tx: Transaction, results: Sequence[PlacementResult]) -> Iterator[str]:
-    """Take the services of new tasks away from the built-in scheduler, and yield their names."""
+    """Mark the services of newly placed tasks as externally scheduled.
+
+    Yield the name of each service that the built-in scheduler managed until now.
+    """
     tasks = (tx.tasks.require(task.task_id) for task in results if isinstance(task, PlacedTask))
     for service_id in sorted({task.service_id for task in tasks}):
         service = tx.services.get(service_id)
@@ -249,14 +252,17 @@ def _task_ids_untrusted(task_ids: Sequence[str]) -> list[str]:
 
 
 def _parts(key: str, count: int, *, atomic: bool = False) -> Iterator[tuple[str, slice]]:
-    """Yield the transactions of a request for ``count`` tasks: the key of each, and which tasks it concerns."""
+    """Split a request for ``count`` tasks into transactions.
+
+    Yield the idempotency key of each transaction and its slice of the tasks.
+    """
     size = count if atomic else BATCH_SIZE
     for start in range(0, count, size):
         yield f"{key}/{start}" if start else key, slice(start, start + size)
 
 
 def _request_key(caller: Caller, method: str, request_id: str) -> str:
-    """Return the name under which the store remembers a request."""
+    """Return the idempotency key by which the store recognizes a retry of a request."""
     if not request_id:
         return caller.request_key
     if len(request_id) > MAX_ID:

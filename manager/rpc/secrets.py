@@ -1,4 +1,4 @@
-"""The calls of the Control API for secrets and configs, which differ only in names."""
+"""The Control API's RPCs for secrets and configs, which share one implementation."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from swarm.model import Config, ConfigSpec, Secret, SecretSpec
 
 
 class Files:
-    """Handles the calls for one of the two kinds.
+    """Implements the RPCs for either secrets or configs.
 
     Args:
         client: access to the store.
@@ -87,7 +87,7 @@ class Files:
         return required(getattr(request, f"{self._name}_id"), f"{self._name} ID")
 
     def _encode(self, item: Secret | Config) -> Any:
-        """Return a message, without the data of a secret."""
+        """Encode a secret or config as a message. A secret's data is omitted."""
         if isinstance(item, Secret):
             return codec.encode(replace(item, spec=replace(item.spec, data=b"")))
         return codec.encode(item)
@@ -98,7 +98,7 @@ class Files:
 
 
 class FileCalls:
-    """The part of the handler of ``docker.swarmkit.v1.Control`` for secrets and configs."""
+    """Base class with the secret and config RPCs of ``docker.swarmkit.v1.Control``."""
 
     def __init__(self, client: StoreClient) -> None:
         self._secrets = Files(client, Secret, SecretSpec)

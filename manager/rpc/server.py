@@ -1,11 +1,11 @@
-"""The gRPC server: access checks, forwarding to the leader, handlers, and errors as statuses.
+"""The manager's gRPC server, which authorizes, forwards and dispatches calls.
 
 A handler has one method per RPC, with the same name. Streams are generators::
 
     async def GetNetwork(self, request: GetNetworkRequest, caller: Caller) -> GetNetworkResponse: ...
     async def Watch(self, request: WatchRequest, caller: Caller) -> AsyncGenerator[WatchResponse]: ...
 
-It raises :class:`swarm.errors.SwarmError`, which becomes a gRPC status here.
+Handlers raise :class:`swarm.errors.SwarmError`, which the server converts to a gRPC status.
 """
 
 from __future__ import annotations
@@ -41,16 +41,19 @@ from swarm.net import grpc_options
 from swarm.net.pacer import Pacer
 
 MAX_REQUEST_BYTES: Final = 4 * 1024 * 1024
-"""Largest request, as in SwarmKit."""
+"""Maximum size of a request, in bytes. SwarmKit has the same limit."""
 
 STOP_SECONDS: Final = 0.5
-"""How long running calls may continue when the server stops."""
+"""Grace period for running calls when the server stops, in seconds."""
 
 HEARTBEAT: Final = "Heartbeat"
 
 MAX_METADATA: Final = 16 * 1024
 MAX_ERROR: Final = 7000
-"""Bytes of an error on the wire. From 8 KiB on, clients get a transport error in its place."""
+"""Maximum size of an encoded error message, in bytes.
+
+At 8 KiB or more, clients would get a transport error instead.
+"""
 OPTIONS: Final = grpc_options.ACCEPT_PINGS
 
 log = structlog.get_logger(__name__)
@@ -58,33 +61,36 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallLimits:
-    """Limits of one server.
+    """Per-connection limits of one gRPC server.
 
-    There is no limit for all connections together, which one client could use up. Their number is limited
-    where they are accepted (:class:`swarm.net.listener.ListenerLimits`).
+    There is no shared limit, because one client could exhaust it. The listener limits the number of
+    connections (:class:`swarm.net.listener.ListenerLimits`).
     """
 
     calls: int
-    """Concurrent calls on one connection; a client waits before it makes more."""
+    """Maximum number of concurrent calls per connection. Further calls wait in the client."""
     request_bytes: int = MAX_REQUEST_BYTES
 
 
 PUBLIC: Final = CallLimits(calls=4, request_bytes=16 * 1024)
-"""For strangers, who can only join. A certificate request has less than 2 KiB."""
+"""Limits for unauthenticated clients, which can only join.
+
+A certificate request is smaller than 2 KiB.
+"""
 
 MEMBERS: Final = CallLimits(calls=256, request_bytes=1024 * 1024)
-"""For a node or a scheduler. The largest requests are those of managers, who store configs."""
+"""Limits for workers and schedulers. Only managers need larger requests, to store configs."""
 
 MANAGERS: Final = CallLimits(calls=16_384)
-"""A follower forwards the calls of all its nodes on one connection."""
+"""Limits for managers. A follower forwards the calls of all its nodes on one connection."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RpcService:
-    """A service and its handler; without a handler it is unsupported.
+    """A gRPC service and its handler. A service without a handler is reported as unsupported.
 
-    ``access`` is the rule of a third-party contract, which cannot declare one. A handler's method ``before_forwarding``
-    may refuse a call on the manager that receives it, before the leader does.
+    ``access`` is the rule for a third-party service, whose definition does not declare one. A
+    handler may define ``before_forwarding`` to reject a call before it is forwarded to the leader.
     """
 
     descriptor: ServiceDescriptor
@@ -94,7 +100,7 @@ class RpcService:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RpcServer:
-    """Builds the RPCs of one server; without a forwarder, all calls are answered here."""
+    """Builds a gRPC server from handlers. Without a forwarder, all calls are answered locally."""
 
     authorize: Authorize
     on_fatal: Callable[[InvariantError], None]
@@ -102,8 +108,11 @@ class RpcServer:
     quota: Quota = field(default_factory=Quota)
     uploads: Quota = field(default_factory=lambda: Quota(streams=UPLOADS, factor=UPLOAD_FACTOR))
     pacer: Pacer = field(default_factory=Pacer)
-    """Calls of workers and strangers begin one by one, because thousands can arrive at once. Heartbeats do not wait:
-    they take little time, and a node that gets no answer gives up its session."""
+    """Starts the calls of workers and unauthenticated clients one at a time.
+
+    Thousands can arrive at once. Heartbeats are exempt, because they are cheap and a node that gets
+    no response abandons its session.
+    """
 
     def build(
         self, services: Iterable[RpcService], limits: CallLimits = MANAGERS
@@ -175,7 +184,10 @@ class RpcServer:
     async def _within_quota(
         self, caller: Caller, method: MethodDescriptor, request: Any
     ) -> AsyncGenerator[Any]:
-        """Throttle a worker and limit its streams. Yield the request, or the stream of them."""
+        """Apply a worker's rate and stream limits to a call.
+
+        Yield the request, or a throttled stream of requests.
+        """
         identity = caller.peer.identity
         worker = identity is not None and identity.role is Role.WORKER
         if identity is None or (worker and caller.call != HEARTBEAT):
@@ -183,7 +195,7 @@ class RpcServer:
         if identity is None or not worker:
             yield request
             return
-        # A worker that has much to report is not down.
+        # Heartbeats have a separate quota, so that a throttled worker is not marked as down.
         key = f"{identity.node_id}/{caller.call == HEARTBEAT}"
         size = 0 if method.client_streaming else len(request)
         delay = self.quota.count(key, size, asyncio.get_running_loop().time())
@@ -208,7 +220,7 @@ class RpcServer:
             yield request
 
     async def _fail(self, method: MethodDescriptor, error: Exception, context: Context) -> None:
-        """End a call with the status of an error."""
+        """Abort a call with the gRPC status that corresponds to ``error``."""
         if isinstance(error, grpc.aio.AbortError):  # the call has already ended
             raise error
         if isinstance(error, SwarmError) and not isinstance(error, InvariantError):
@@ -237,7 +249,7 @@ async def serve(server: grpc.aio.Server, started: asyncio.Event) -> None:
 
 
 def _shortened(text: str) -> str:
-    """Cut out the middle of an error that quotes a long value."""
+    """Shorten an oversized error message by removing its middle."""
     text = text.encode(errors="replace").decode()
     if len(text) <= MAX_ERROR and len(quote(text, safe=" ,:")) <= MAX_ERROR:
         return text

@@ -1,4 +1,7 @@
-"""Tells nodes the names and virtual addresses of services, so that a name resolves while its service has no task."""
+"""Streams service names and virtual addresses to nodes.
+
+This lets a name resolve even while its service has no tasks.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,10 @@ class ServiceNames:
 
 
 def service_name(service: Service, network: Network) -> pb.ServiceName:
-    """Return what a service is called on a network; nothing if it is not on it."""
+    """Return a service's name, aliases and virtual addresses on a network.
+
+    The message is empty if the service is not on that network.
+    """
     targets = {network.id, network.spec.annotations.name}
     configs = service.spec.task.networks or service.spec.networks
     virtual_ips = () if service.endpoint is None else service.endpoint.virtual_ips
