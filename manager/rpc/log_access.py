@@ -55,19 +55,18 @@ class LogService:
         if access is None:
             return pb.MoveLogResponse(done=True)
         status = self._replication.status
-        missing = [
-            member.addr
-            for raft_id, member in status.members.items()
-            if member.learner or raft_id not in status.active
-        ]
+        missing = []
+        for raft_id, member in status.members.items():
+            if member.learner or raft_id not in status.active:
+                missing.append(member.addr)
         if missing:
             raise PreconditionError(
                 f"all managers must take part, but these are not responding: {', '.join(missing)}."
                 " Start them, or demote them first"
             )
         managers = tuple(
-            LogManager(raft_id=each.raft_id, node_id=each.node_id, addr=each.addr)
-            for each in status.members.values()
+            LogManager(raft_id=member.raft_id, node_id=member.node_id, addr=member.addr)
+            for member in status.members.values()
         )
 
         def build(tx: Transaction) -> None:

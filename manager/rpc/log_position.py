@@ -54,18 +54,20 @@ class LogPosition:
         """Return the messages that the client does not have yet, and move past them."""
         unseen = []
         for message in messages:
-            key, timestamp = (
-                (message.context.task_id[:MAX_TASK_ID], message.stream),
-                message.timestamp,
-            )
+            key = (message.context.task_id[:MAX_TASK_ID], message.stream)
+            timestamp = message.timestamp
             time = timestamp.seconds * 10**9 + timestamp.nanos
             if key in self._repeated:
                 last, count = self._repeated.pop(key)
                 if time < last or (time == last and count):
-                    self._repeated[key] = last, count - (time == last)
+                    if time == last:
+                        count -= 1
+                    self._repeated[key] = (last, count)
                     continue
             last, count = self._delivered.pop(key, (time, 0))
-            self._delivered[key] = time, count + 1 if time == last else 1
+            if time != last:
+                count = 0
+            self._delivered[key] = (time, count + 1)
             if len(self._delivered) > MAX_STREAMS:
                 del self._delivered[next(iter(self._delivered))]
             unseen.append(message)

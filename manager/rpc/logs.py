@@ -146,15 +146,16 @@ class LogBroker:
             view = await self._client.read()
             if not follow:
                 await self._await_listeners(_nodes(selector, view), view)
-            self._ask_nodes(subscription, view)
+            self._subscribe_nodes(subscription, view)
             next_match = loop.time() + MATCH_SECONDS
             while follow or subscription.nodes or not subscription.unread.empty():
                 if loop.time() >= next_match:  # Check even if messages arrive continuously.
                     view = self._client.store.view
                     if follow:
-                        self._ask_nodes(subscription, view)
-                    for node_id in [each for each in subscription.nodes if _is_down(view, each)]:
-                        subscription.interrupt(node_id, _unavailable(view, node_id))
+                        self._subscribe_nodes(subscription, view)
+                    for node_id in list(subscription.nodes):
+                        if _is_down(view, node_id):
+                            subscription.interrupt(node_id, _unavailable(view, node_id))
                     next_match = loop.time() + MATCH_SECONDS
                 try:
                     async with asyncio.timeout_at(next_match):
@@ -167,7 +168,7 @@ class LogBroker:
         finally:
             del self._subscriptions[message.id]
             for node_id, request_id in subscription.asked.items():
-                self._tell(node_id, pb.SubscriptionMessage(id=request_id, close=True))
+                self._send(node_id, pb.SubscriptionMessage(id=request_id, close=True))
         if subscription.problems:
             raise IncompleteLogsError(
                 "warning: incomplete log stream. some logs could not be retrieved for the following"
@@ -180,16 +181,16 @@ class LogBroker:
             async with asyncio.timeout(LISTEN_SECONDS), self._listening:
                 await self._listening.wait_for(lambda: ready <= self._listeners.keys())
 
-    def _ask_nodes(self, subscription: _Subscription, view: View) -> None:
+    def _subscribe_nodes(self, subscription: _Subscription, view: View) -> None:
         """Send a subscription to every node that has a selected task but not the subscription."""
         served = subscription.asked.keys() - subscription.lost
         for node_id in sorted(_nodes(subscription.message.selector, view) - served):
             # The stream of a node that is cut off stays open for a minute.
             if not _is_down(view, node_id) and self._listens(node_id):
                 earlier = subscription.asked.get(node_id)
-                self._tell(node_id, subscription.request_for(node_id))
+                self._send(node_id, subscription.request_for(node_id))
                 if earlier:
-                    self._tell(node_id, pb.SubscriptionMessage(id=earlier, close=True))
+                    self._send(node_id, pb.SubscriptionMessage(id=earlier, close=True))
             # In follow mode, the node is retried later.
             elif not subscription.message.options.follow:
                 subscription.problems.append(_unavailable(view, node_id))
@@ -197,7 +198,7 @@ class LogBroker:
     def _listens(self, node_id: str) -> bool:
         return node_id in self._listeners and not self._listeners[node_id].full()
 
-    def _tell(self, node_id: str, message: pb.SubscriptionMessage) -> None:
+    def _send(self, node_id: str, message: pb.SubscriptionMessage) -> None:
         if self._listens(node_id):
             self._listeners[node_id].put_nowait(message)
 
@@ -228,11 +229,14 @@ class LogBroker:
     async def PublishLogs(
         self, requests: AsyncIterator[pb.PublishLogsMessage], caller: Caller
     ) -> pb.PublishLogsResponse:
-        node_id, request_id, is_broken = caller.node_id, "", True
+        node_id = caller.node_id
+        request_id = ""
+        is_broken = True
         try:
             async for request in requests:
                 request_id = request.subscription_id
-                if (subscription := self._find(request_id, node_id)) is None:
+                subscription = self._find(request_id, node_id)
+                if subscription is None:
                     raise NotFoundError("unknown subscription ID")
                 if request.close:
                     is_broken = False
@@ -244,8 +248,12 @@ class LogBroker:
                     raise PermissionDeniedError("a log message names another node, or its task")
                 await subscription.deliver(request, node_id)
         finally:
-            if (subscription := self._find(request_id, node_id)) is not None:
-                (subscription.interrupt if is_broken else subscription.finish)(node_id)
+            subscription = self._find(request_id, node_id)
+            if subscription is not None:
+                if is_broken:
+                    subscription.interrupt(node_id)
+                else:
+                    subscription.finish(node_id)
         return pb.PublishLogsResponse()
 
     def _find(self, request_id: str, node_id: str) -> _Subscription | None:
@@ -279,7 +287,9 @@ def _unavailable(view: View, node_id: str) -> str:
 
 def _nodes(selector: pb.LogSelector, view: View) -> set[str]:
     """Return the IDs of the existing nodes on which the selected tasks have started."""
-    tasks = [task for each in selector.service_ids for task in view.tasks.by_service(each)]
+    tasks = []
+    for service_id in selector.service_ids:
+        tasks += list(view.tasks.by_service(service_id))
     tasks += filter(None, map(view.tasks.get, selector.task_ids))
     return {
         task.node_id

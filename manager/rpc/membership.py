@@ -93,6 +93,7 @@ class RaftMembership:
         if raft_id is not None:
             await self._update_address(raft_id, node_id, addr, caller.address)
             return self._join_response(raft_id)
+        # Compatibility with 0.3 and earlier: their managers would ignore newer settings.
         for release, is_too_old in (
             ("0.1", view.has_used_features),
             ("0.2", view.has_used_scheduling),
@@ -100,8 +101,8 @@ class RaftMembership:
         ):
             if is_too_old and str(caller.metadata.get(VERSION_KEY)).startswith(f"{release}."):
                 raise PreconditionError(
-                    f"this swarm has used settings that Overswarm {release} does not support, so its"
-                    " managers need the current release"
+                    f"this swarm has used settings that Overswarm {release} does not support, "
+                    "so its managers need the current release"
                 )
         async with self._log_changes:
             return await self._add(node_id, addr, caller.address)
@@ -175,9 +176,11 @@ class RaftMembership:
             await self._check_health(addr, service)
         except SwarmError as error:
             text = f"the leader of the swarm cannot reach the new manager at {addr}: {error}"
-            if source != split_target(addr)[0]:
+            host, _ = split_target(addr)
+            if source != host:
                 text += (
-                    f". Its connections come from {source}: if that is 1:1 NAT, use --advertise-addr {source}; "
+                    f". Its connections come from {source}: if that is 1:1 NAT, "
+                    f"use --advertise-addr {source}; "
                     "behind other NAT, connect the nodes through a VPN"
                 )
             raise PreconditionError(text) from error
@@ -230,8 +233,8 @@ def _raft_id_untrusted(metadata: Mapping[str, str | bytes]) -> int | None:
     value = metadata.get(RAFT_ID_KEY)
     if value is None:
         raise PreconditionError(
-            "Docker engines do not support the replication protocol of this swarm's managers: join with the"
-            " worker token"
+            "Docker engines do not support the replication protocol of this swarm's managers: "
+            "join with the worker token"
         )
     if value == NEW_MEMBER:
         return None

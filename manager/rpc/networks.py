@@ -28,7 +28,7 @@ class Networks:
     ) -> pb.AddSubnetsResponse:
         network_id = required(request.network_id, "network ID")
         subnets = tuple(
-            canonical_subnet(codec.decode(IPAMConfig, each)) for each in request.subnets
+            canonical_subnet(codec.decode(IPAMConfig, subnet)) for subnet in request.subnets
         )
         view = await self._client.write(
             caller, lambda tx: add_subnets(tx, tx.networks.require(network_id), subnets)
@@ -39,7 +39,8 @@ class Networks:
         network_id = required(request.network_id, "network ID")
 
         def change(tx: Transaction) -> None:
-            use_features(tx, set_policy(tx, network_id, request.mode, dict(request.targets)).spec)
+            network = set_policy(tx, network_id, request.mode, dict(request.targets))
+            use_features(tx, network.spec)
 
         view = await self._client.write(caller, change)
         return pb.SetPolicyResponse(network=codec.encode(view.networks.require(network_id)))
@@ -73,9 +74,12 @@ class AttachableNetworks:
 
 def attachable(view: View) -> list[Network]:
     """Return the networks that standalone containers may attach to, sorted by ID."""
-    return [each for each in view.networks.attachable() if each.ipam is not None]
+    return [network for network in view.networks.attachable() if network.ipam is not None]
 
 
 def _changes_attachable(commit: Commit) -> bool:
-    items = (item for change in commit.changes for item in (change.old, change.new))
-    return any(isinstance(item, Network) and item.spec.attachable for item in items)
+    for change in commit.changes:
+        for item in (change.old, change.new):
+            if isinstance(item, Network) and item.spec.attachable:
+                return True
+    return False

@@ -30,7 +30,8 @@ class NodeMove:
     async def InspectSelf(
         self, request: pb.InspectSelfRequest, caller: Caller
     ) -> pb.InspectSelfResponse:
-        view, node_id = await self._client.read(), caller.node_id
+        view = await self._client.read()
+        node_id = caller.node_id
         spec = view.nodes.require(node_id).spec
         is_promoted = spec.desired_role is NodeRole.MANAGER
         return pb.InspectSelfResponse(

@@ -15,12 +15,14 @@ def hide_passwords(objects: Iterable[Any], caller: Caller) -> list[Any]:
 
     The messages are modified in place and returned.
     """
-    found = list(objects)
-    if caller.peer.identity is not None and caller.peer.identity.role is Role.SCHEDULER:
-        for container in (container for each in found for container in _containers(each)):
-            if container.pull_options.registry_auth:
-                container.pull_options.ClearField("registry_auth")
-    return found
+    messages = list(objects)
+    identity = caller.peer.identity
+    if identity is not None and identity.role is Role.SCHEDULER:
+        for message in messages:
+            for container in _containers(message):
+                if container.pull_options.registry_auth:
+                    container.pull_options.ClearField("registry_auth")
+    return messages
 
 
 def _containers(item: Any) -> Iterator[Any]:

@@ -27,13 +27,17 @@ class Policies:
         self, request: pb.WatchPoliciesRequest, caller: Caller
     ) -> AsyncGenerator[pb.WatchPoliciesResponse]:
         await self._client.read()
-        store, feed = self._client.store, PolicyFeed(caller.node_id)
+        store = self._client.store
+        feed = PolicyFeed(caller.node_id)
         watch = store.watch()
         yield feed.update(store.view) or pb.WatchPoliciesResponse()
         try:
             async for commit in watch:
                 services, concerned = _changes(commit, caller.node_id)
-                if concerned and (message := feed.update(store.view, services)):
+                if not concerned:
+                    continue
+                message = feed.update(store.view, services)
+                if message:
                     yield message
         except StaleError as error:
             raise UnavailableError("too many changes at once: watch again") from error
@@ -42,14 +46,18 @@ class Policies:
         self, request: pb.WatchPortsRequest, caller: Caller
     ) -> AsyncGenerator[pb.WatchPortsResponse]:
         await self._client.read()
-        store, sent = self._client.store, dict[str, pb.ServicePorts]()
+        store = self._client.store
+        sent: dict[str, pb.ServicePorts] = {}
         watch = store.watch()
         self._ports.changes(store.view, (service.id for service in store.view.services), sent)
         yield pb.WatchPortsResponse(complete=True, services=sent)
         try:
             async for commit in watch:
                 services, _ = _changes(commit, caller.node_id)
-                if services and (changed := self._ports.changes(store.view, services, sent)):
+                if not services:
+                    continue
+                changed = self._ports.changes(store.view, services, sent)
+                if changed:
                     yield pb.WatchPortsResponse(services=changed)
         except StaleError as error:
             raise UnavailableError("too many changes at once: watch again") from error
@@ -57,7 +65,8 @@ class Policies:
 
 def _changes(commit: Commit, node_id: str) -> tuple[set[str], bool]:
     """Return the IDs of the services that a commit changed, and whether it may affect the node."""
-    services, concerned = set(), False
+    services = set()
+    concerned = False
     for change in commit.changes:
         item = change.item
         if isinstance(item, Service):
@@ -84,8 +93,12 @@ class PolicyFeed:
         ``changed`` contains the IDs of the services that changed since the last call.
         """
         node = view.nodes.get(self._node_id)
-        used = (view.networks.get(each.network.id) for each in (node.attachments if node else ()))
-        networks = {network.id: network for network in used if network is not None}
+        networks = {}
+        if node is not None:
+            for attachment in node.attachments:
+                network = view.networks.get(attachment.network.id)
+                if network is not None:
+                    networks[network.id] = network
         left = self._versions.keys() - networks.keys()
         for network_id in left:
             del self._versions[network_id], self._services[network_id]
@@ -111,7 +124,9 @@ class PolicyFeed:
     def _incremental(
         self, view: View, network: Network, changed: Iterable[str]
     ) -> pb.NetworkPolicy | None:
-        sent, updates, removed = self._services[network.id], {}, []
+        sent = self._services[network.id]
+        updates = {}
+        removed = []
         for service_id in changed:
             service = view.services.get(service_id)
             if service is None:
@@ -121,7 +136,9 @@ class PolicyFeed:
                 current = describe(network, service.spec.annotations, service.spec.task)
                 if sent.get(service_id) != current:
                     sent[service_id] = updates[service_id] = current
-        return _message(network, updates, removed=removed) if updates or removed else None
+        if not updates and not removed:
+            return None
+        return _message(network, updates, removed=removed)
 
 
 def describe(network: Network, annotations: Annotations, task: TaskSpec) -> pb.ServicePolicy:
@@ -132,7 +149,8 @@ def describe(network: Network, annotations: Annotations, task: TaskSpec) -> pb.S
         message.outbound = labels[policy.OUTBOUND] or "none"
     if policy.mode_of(network.spec.annotations.labels) is not policy.Mode.OPEN:
         identity = policy.service_identity(annotations.name, labels, container_of(task).labels)
-        message.stack, message.allow = identity.stack, labels.get(policy.ALLOW, "")
+        message.stack = identity.stack
+        message.allow = labels.get(policy.ALLOW, "")
         message.label_digests.extend(sorted(identity.labels))
     return message
 
@@ -140,9 +158,9 @@ def describe(network: Network, annotations: Annotations, task: TaskSpec) -> pb.S
 def _uses(service: Service, network: Network) -> bool:
     names = {network.id, network.spec.annotations.name}
     virtual_ips = () if service.endpoint is None else service.endpoint.virtual_ips
-    return any(config.target in names for config in service_networks(service.spec)) or any(
-        vip.network_id == network.id for vip in virtual_ips
-    )
+    if any(config.target in names for config in service_networks(service.spec)):
+        return True
+    return any(vip.network_id == network.id for vip in virtual_ips)
 
 
 def _services_on(view: View, network: Network) -> Iterator[tuple[str, Annotations, TaskSpec]]:
@@ -154,11 +172,13 @@ def _services_on(view: View, network: Network) -> Iterator[tuple[str, Annotation
     if policy.mode_of(network.spec.annotations.labels) is not policy.Mode.OPEN:
         for task in view.tasks.by_network(network.id):
             if task.service_id and task.service_id not in services and holds_addresses(task):
-                if (service := view.services.get(task.service_id)) is None:
+                service = view.services.get(task.service_id)
+                if service is None:
                     yield task.service_id, task.service_annotations, task.spec
                 else:
                     services[service.id] = service
-    yield from ((key, each.spec.annotations, each.spec.task) for key, each in services.items())
+    for service in services.values():
+        yield service.id, service.spec.annotations, service.spec.task
 
 
 def _message(

@@ -22,7 +22,8 @@ class PortFeeds:
         self, view: View, service_ids: Iterable[str], sent: dict[str, pb.ServicePorts]
     ) -> dict[str, pb.ServicePorts]:
         """Return the port descriptions that differ from those in ``sent``, and update ``sent``."""
-        changed, nothing = {}, pb.ServicePorts()
+        changed = {}
+        nothing = pb.ServicePorts()
         for service_id in service_ids:
             current = self._current(view, service_id)
             if current != sent.pop(service_id, nothing):
@@ -32,26 +33,35 @@ class PortFeeds:
         return changed
 
     def _current(self, view: View, service_id: str) -> pb.ServicePorts:
-        service, known = view.services.get(service_id), self._described.pop(service_id, None)
+        service = view.services.get(service_id)
+        cached_service, ports = self._described.pop(service_id, (None, None))
         if service is None:
             return pb.ServicePorts()
-        if known is None or known[0] is not service:
-            known = service, describe(service, view.tasks.by_service(service_id))
-        self._described[service_id] = known
-        return known[1]
+        if ports is None or cached_service is not service:
+            ports = describe(service, view.tasks.by_service(service_id))
+        self._described[service_id] = (service, ports)
+        return ports
 
 
 def describe(service: Service, tasks: Iterable[Task]) -> pb.ServicePorts:
     """Describe a service's published ports, including those that only outdated tasks still use."""
-    spec, labels = service.spec, service.spec.annotations.labels
+    spec = service.spec
+    labels = spec.annotations.labels
     ports: dict[tuple[str, int], pb.PortPolicy] = {}
     lists: dict[str, int] = {}
 
     def add(port: PortConfig, name: tuple[int, str], *sources: Mapping[str, str]) -> pb.PortPolicy:
-        texts = (source[key] for source in sources if (key := allowlists.key_of(source, *name)))
-        position = lists.setdefault(next(texts, allowlists.ANY), len(lists))
-        message = pb.PortPolicy(protocol=name[1], number=port.published_port, client_list=position)
-        return ports.setdefault((name[1], port.published_port), message)
+        """Add a port with the first allowlist that the label sets in ``sources`` have for it."""
+        number, protocol = name
+        allowlist = allowlists.ANY
+        for source in sources:
+            key = allowlists.key_of(source, number, protocol)
+            if key:
+                allowlist = source[key]
+                break
+        position = lists.setdefault(allowlist, len(lists))
+        message = pb.PortPolicy(protocol=protocol, number=port.published_port, client_list=position)
+        return ports.setdefault((protocol, port.published_port), message)
 
     is_idle = is_job(spec) or (spec.replicated is not None and not spec.replicated.replicas)
     settings = addressing_of(spec)
@@ -63,7 +73,8 @@ def describe(service: Service, tasks: Iterable[Task]) -> pb.ServicePorts:
     for task in tasks:
         if holds_addresses(task) and task.endpoint != service.endpoint:
             for port, name in allowlists.named_ports(task.endpoint):
-                if (name[1], port.published_port) not in ports:
-                    own = task.service_annotations.labels
-                    add(port, name, labels, previous, own).retired = True
+                _, protocol = name
+                if (protocol, port.published_port) not in ports:
+                    message = add(port, name, labels, previous, task.service_annotations.labels)
+                    message.retired = True
     return pb.ServicePorts(ports=ports.values(), client_lists=lists, idle=is_idle and bool(ports))

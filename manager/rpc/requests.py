@@ -122,17 +122,19 @@ class Encoder:
         There may be thousands of objects, so this regularly yields to the event loop.
         """
         self._forget_changed()
-        messages, converted = [], 0
+        messages = []
+        converted = 0
         for item in items:
-            known = self._known.get(item.id)
-            if known is None or known[0] is not item:  # a change replaces the object
+            cached_item, message = self._known.get(item.id, (None, None))
+            if cached_item is not item:  # Every change replaces the object.
                 if len(self._known) >= REMEMBERED:
                     self._known.clear()
-                known = self._known[item.id] = item, codec.encode(item)
+                message = codec.encode(item)
+                self._known[item.id] = (item, message)
                 converted += 1
                 if converted % ENCODED_AT_ONCE == 0:
                     await asyncio.sleep(0)
-            messages.append(known[1])
+            messages.append(message)
         return messages
 
     def _forget_changed(self) -> None:
@@ -160,11 +162,11 @@ async def retry_quorum_check(attempt: Callable[[], Awaitable[T]]) -> T:
 
 async def retry_during_removal(attempt: Callable[[], Awaitable[T]]) -> T:
     """Call ``attempt``, retrying while the tasks of a removed network are still stopping."""
-    return await _retry(
-        attempt,
-        REMOVAL_SECONDS,
-        lambda error: isinstance(error, RemovalPendingError) and error.ends_by_itself,
-    )
+
+    def is_temporary(error: SwarmError) -> bool:
+        return isinstance(error, RemovalPendingError) and error.ends_by_itself
+
+    return await _retry(attempt, REMOVAL_SECONDS, is_temporary)
 
 
 async def _retry(

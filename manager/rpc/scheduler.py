@@ -90,8 +90,10 @@ class Scheduler:
 
         def build(tx: Transaction) -> tuple[PlacementResult, ...]:
             results = place_tasks(tx, placements, task_ids)
-            refused = any(isinstance(each, Refusal) for each in results)
-            if refused and (atomic or not any(isinstance(each, PlacedTask) for each in results)):
+            refused = any(isinstance(result, Refusal) for result in results)
+            if refused and (
+                atomic or not any(isinstance(result, PlacedTask) for result in results)
+            ):
                 raise _RollbackError(results)
             contested[:] = _claim_services(tx, results)
             return results
@@ -104,23 +106,28 @@ class Scheduler:
                 log.warning(
                     "scheduler.external_detected",
                     service=name,
-                    detail=f"an external scheduler places the tasks of {name}, so the built-in one no longer"
-                    f" does; to undo this: service update --label-rm {SCHEDULER_LABEL} {name}",
+                    detail=f"an external scheduler places the tasks of {name}, so the built-in "
+                    "one no longer does; to undo this: "
+                    f"service update --label-rm {SCHEDULER_LABEL} {name}",
                 )
         except RepeatedError:
             response.committed = response.repeated = True
-            return [*map(self._repeated_result, placements, task_ids)]
+            return list(map(self._repeated_result, placements, task_ids))
         except _RollbackError as rollback:
-            results = [each if isinstance(each, Refusal) else None for each in rollback.results]
-        for each in results:
-            if isinstance(each, Refusal):
-                self._watches.refusals.add(each)
+            results = [
+                result if isinstance(result, Refusal) else None for result in rollback.results
+            ]
+        for result in results:
+            if isinstance(result, Refusal):
+                self._watches.refusals.add(result)
         return results
 
     async def Explain(self, request: pb.ExplainRequest, caller: Caller) -> pb.ExplainResponse:
         """Return what CreateTasks would answer, without creating anything."""
         placements = _placements_untrusted(request.placements)
-        task_ids = [derived_id(f"{caller.request_key}/{each}") for each in range(len(placements))]
+        task_ids = [
+            derived_id(f"{caller.request_key}/{number}") for number in range(len(placements))
+        ]
 
         def build(tx: Transaction) -> None:
             raise _RollbackError(place_tasks(tx, placements, task_ids))
@@ -144,7 +151,7 @@ class Scheduler:
 
             def build(tx: Transaction, part: slice = part) -> list[Refusal]:
                 results = [set_desired_state(tx, task_id, state) for task_id in task_ids[part]]
-                return [each for each in results if each is not None]
+                return [refusal for refusal in results if refusal is not None]
 
             with suppress(RepeatedError):
                 refused += await self._client.transact(caller, build, request_key=part_key)
@@ -179,10 +186,10 @@ class Scheduler:
         async with aclosing(updates):
             async for update in updates:
                 message = encode_update(update)
-                hide_passwords(
-                    (getattr(each, str(each.WhichOneof("object"))) for each in message.changes),
-                    caller,
-                )
+                objects = [
+                    getattr(change, str(change.WhichOneof("object"))) for change in message.changes
+                ]
+                hide_passwords(objects, caller)
                 yield message
 
     def _repeated_result(self, placement: TaskPlacement, task_id: str) -> PlacementResult:
@@ -192,7 +199,8 @@ class Scheduler:
             return placed(task)
         return Refusal(
             reason=RefusalReason.REPEATED,
-            message="an earlier call with this request id refused the placement, or its task was released",
+            message="an earlier call with this request id refused the placement, "
+            "or its task was released",
             help="send it again with another request id",
             node_id=placement.node_id,
             service_id=placement.service_id,
@@ -202,8 +210,12 @@ class Scheduler:
     def _version_of(self, results: Sequence[PlacementResult]) -> int:
         """Return the version at which watchers see the new tasks."""
         tasks = self._store.view.tasks
-        created = (tasks.get(each.task_id) for each in results if isinstance(each, PlacedTask))
-        versions = (task.meta.version.index for task in created if task is not None)
+        versions = []
+        for result in results:
+            if isinstance(result, PlacedTask):
+                task = tasks.get(result.task_id)
+                if task is not None:
+                    versions.append(task.meta.version.index)
         return max(versions, default=self._store.index)
 
 
@@ -225,7 +237,7 @@ def _placements_untrusted(messages: Sequence[pb.TaskPlacement]) -> list[TaskPlac
         raise InvalidArgumentError("the request must contain at least one placement")
     if len(messages) > MAX_PLACEMENTS:
         raise InvalidArgumentError(f"a request may have at most {MAX_PLACEMENTS} placements")
-    return [_placement_untrusted(*each) for each in enumerate(messages)]
+    return [_placement_untrusted(number, message) for number, message in enumerate(messages)]
 
 
 def _placement_untrusted(number: int, message: pb.TaskPlacement) -> TaskPlacement:
@@ -246,7 +258,7 @@ def _task_ids_untrusted(task_ids: Sequence[str]) -> list[str]:
         raise InvalidArgumentError("the request must contain at least one task id")
     if len(task_ids) > MAX_TASKS:
         raise InvalidArgumentError(f"a request may name at most {MAX_TASKS} tasks")
-    if not all(0 < len(each) <= MAX_ID for each in task_ids):
+    if not all(0 < len(task_id) <= MAX_ID for task_id in task_ids):
         raise InvalidArgumentError(f"a task id must have 1 to {MAX_ID} characters")
     return list(dict.fromkeys(task_ids))
 
@@ -258,7 +270,8 @@ def _parts(key: str, count: int, *, atomic: bool = False) -> Iterator[tuple[str,
     """
     size = count if atomic else BATCH_SIZE
     for start in range(0, count, size):
-        yield f"{key}/{start}" if start else key, slice(start, start + size)
+        part_key = f"{key}/{start}" if start else key
+        yield part_key, slice(start, start + size)
 
 
 def _request_key(caller: Caller, method: str, request_id: str) -> str:

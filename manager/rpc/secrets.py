@@ -37,13 +37,13 @@ class Files:
 
     async def list(self, request: Any) -> Any:
         filters = request.filters
-        found = select(self._table(await self._client.read()), filters)
-        shown = [
-            self._encode(each)
-            for each in found
-            if has_labels(each.spec.annotations.labels, filters.labels)
-            and (not each.retired or each.id in filters.id_prefixes)
-        ]
+        table = self._table(await self._client.read())
+        shown = []
+        for item in select(table, filters):
+            if item.retired and item.id not in filters.id_prefixes:
+                continue
+            if has_labels(item.spec.annotations.labels, filters.labels):
+                shown.append(self._encode(item))
         answer: Any = getattr(pb, f"List{self._kind.__name__}sResponse")
         return answer(**{f"{self._name}s": shown})
 
@@ -68,8 +68,8 @@ class Files:
             table = self._table(await self._client.write(caller, build))
         except TooLargeError as error:
             raise TooLargeError(
-                f"the old and the new content of {spec.annotations.name} and the services that use it"
-                f" exceed 1 MiB together: give the new {self._name} another name"
+                f"the old and the new content of {spec.annotations.name} and the services that "
+                f"use it exceed 1 MiB together: give the new {self._name} another name"
             ) from error
         return self._answer("Update", table.find(spec.annotations.name) or table.require(item_id))
 

@@ -2,8 +2,8 @@
 
 A handler has one method per RPC, with the same name. Streams are generators::
 
-    async def GetNetwork(self, request: GetNetworkRequest, caller: Caller) -> GetNetworkResponse: ...
-    async def Watch(self, request: WatchRequest, caller: Caller) -> AsyncGenerator[WatchResponse]: ...
+    async def GetNetwork(self, request, caller) -> GetNetworkResponse: ...
+    async def Watch(self, request, caller) -> AsyncGenerator[WatchResponse]: ...
 
 Handlers raise :class:`swarm.errors.SwarmError`, which the server converts to a gRPC status.
 """
@@ -126,7 +126,7 @@ class RpcServer:
         server = grpc.aio.server(options=options)
         for service in services:
             methods = {
-                each.name: self._method(service, each) for each in service.descriptor.methods
+                method.name: self._method(service, method) for method in service.descriptor.methods
             }
             name = service.descriptor.full_name
             server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(name, methods),))
@@ -177,8 +177,8 @@ class RpcServer:
             (True, True): grpc.stream_stream_rpc_method_handler,
         }[method.client_streaming, method.server_streaming]
         # Requests are parsed only where they are answered, so that they can be forwarded unchanged.
-        made: grpc.RpcMethodHandler[Any, Any] = make(call, response_serializer=_serialize)
-        return made
+        method_handler: grpc.RpcMethodHandler[Any, Any] = make(call, response_serializer=_serialize)
+        return method_handler
 
     @asynccontextmanager
     async def _within_quota(

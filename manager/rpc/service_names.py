@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, Iterable, Mapping
 from manager.rpc.access import Caller
 from manager.rpc.requests import StoreClient
 from swarm.api.overswarm.v1 import networks_pb2 as pb
+from manager.store import View
 from swarm.errors import StaleError, UnavailableError
 from swarm.model import Network, Service
 
@@ -24,30 +25,21 @@ class ServiceNames:
         self, request: pb.WatchServiceNamesRequest, caller: Caller
     ) -> AsyncGenerator[pb.WatchServiceNamesResponse]:
         await self._client.read()
-        watch, view = self._client.store.watch(), self._client.store.view
+        watch = self._client.store.watch()
+        view = self._client.store.view
         wanted = set(request.network_ids)
-        networks = {
-            assigned.network.id: assigned.network
-            for task in view.tasks.by_node(caller.node_id)
-            for assigned in task.networks
-            if assigned.network.id in wanted
-        }
-        yield pb.WatchServiceNamesResponse(
-            services=[
-                name
-                for network in networks.values()
-                for service in view.services.by_network(network)
-                if (name := service_name(service, network)).service_id
-            ]
-        )
+        networks = {}
+        for task in view.tasks.by_node(caller.node_id):
+            for assigned in task.networks:
+                if assigned.network.id in wanted:
+                    networks[assigned.network.id] = assigned.network
+        yield pb.WatchServiceNamesResponse(services=_current_names(view, networks))
         try:
             async for commit in watch:
-                changed = [
-                    name
-                    for change in commit.changes
-                    if isinstance(change.item, Service)
-                    for name in _changed_names(change.old, change.new, networks)
-                ]
+                changed: list[pb.ServiceName] = []
+                for change in commit.changes:
+                    if isinstance(change.item, Service):
+                        changed.extend(_changed_names(change.old, change.new, networks))
                 if changed:
                     yield pb.WatchServiceNamesResponse(services=changed)
         except StaleError as error:
@@ -65,29 +57,33 @@ def service_name(service: Service, network: Network) -> pb.ServiceName:
     attached = any(config.target in targets for config in configs)
     if not attached and all(vip.network_id != network.id for vip in virtual_ips):
         return pb.ServiceName()
-    return pb.ServiceName(
-        network_id=network.id,
-        service_id=service.id,
-        name=service.spec.annotations.name,
-        aliases=[
-            alias for config in configs if config.target in targets for alias in config.aliases
-        ],
-        virtual_ips=[
-            vip.addr.partition("/")[0]
-            for vip in virtual_ips
-            if vip.network_id == network.id and vip.addr
-        ],
+    message = pb.ServiceName(
+        network_id=network.id, service_id=service.id, name=service.spec.annotations.name
     )
+    for config in configs:
+        if config.target in targets:
+            message.aliases.extend(config.aliases)
+    for vip in virtual_ips:
+        if vip.network_id == network.id and vip.addr:
+            address, _, _ = vip.addr.partition("/")
+            message.virtual_ips.append(address)
+    return message
+
+
+def _current_names(view: View, networks: Mapping[str, Network]) -> Iterable[pb.ServiceName]:
+    for network in networks.values():
+        for service in view.services.by_network(network):
+            name = service_name(service, network)
+            if name.service_id:
+                yield name
 
 
 def _changed_names(
     old: object, new: object, networks: Mapping[str, Network]
 ) -> Iterable[pb.ServiceName]:
     for network in networks.values():
-        before, after = (
-            service_name(service, network) if isinstance(service, Service) else pb.ServiceName()
-            for service in (old, new)
-        )
+        before = service_name(old, network) if isinstance(old, Service) else pb.ServiceName()
+        after = service_name(new, network) if isinstance(new, Service) else pb.ServiceName()
         if after.service_id:
             if after != before:
                 yield after
