@@ -1,11 +1,12 @@
-"""Starts and stops a manager.
+"""Starts, runs and stops a manager process. Start reading in ``manager``.
 
-- ``manager`` starts everything, in order; ``join``, ``new_swarm`` and ``from_backup`` are for the first start;
+- ``manager`` starts everything, in order; ``join``, ``new_swarm`` and ``from_backup`` are for the
+  first start;
 - ``front`` accepts the connections of port 2377 in a process of its own;
-- ``log`` opens the log, and ``log_migration`` moves it between Raft and etcd; ``raft_state``, ``raft_links`` and
-  ``learners`` are only for Raft;
-- ``leadership`` runs the duties of the leader: the dispatcher, the scheduler, ``key_rotation``, ``roles``,
-  ``task_reaper`` and the rotation of the root CA. They are listed in ``Manager._serve``;
+- ``log`` opens the log, and ``log_migration`` moves it between Raft and etcd; ``raft_state``,
+  ``raft_links`` and ``learners`` are only for Raft;
+- ``leadership`` runs the duties of the leader: the dispatcher, the scheduler, ``key_rotation``,
+  ``roles``, ``task_reaper`` and the rotation of the root CA. They are listed in ``Manager._serve``;
 - ``autolock`` encrypts the manager's files;
 - ``gc_tuning`` keeps Python's garbage collector from delaying Raft.
 """

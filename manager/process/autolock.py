@@ -16,7 +16,7 @@ RETRY_SECONDS: Final = 0.5
 
 
 class Autolock:
-    """The encryption of the log's keys and of the private key."""
+    """Keeps the log's keys and the manager's private key encrypted with the unlock key."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class Autolock:
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def try_apply(self) -> bool:
-        """Call :meth:`apply`; return False if no leader confirms a change."""
+        """Apply the cluster's unlock key, and return False if no leader can confirm it."""
         try:
             await self.apply()
         except (QuorumLostError, DroppedError):
@@ -50,10 +50,10 @@ class Autolock:
         return True
 
     async def apply(self) -> None:
-        """Lock, unlock or change the key as the cluster object says."""
+        """Encrypt, decrypt or re-encrypt the manager's keys to match the cluster's unlock key."""
         async with self._applying:
             if any(unlock_key(each) != self.key for each in self._store.view.clusters.all()):
-                # A new manager replays the log, and must not follow what the cluster said long ago.
+                # A new manager replays the log, and must not apply an outdated unlock key.
                 await self._replication.read_barrier()
             for cluster in self._store.view.clusters.all():
                 key = unlock_key(cluster)
@@ -67,7 +67,7 @@ class Autolock:
             self._keystore.save(credentials, key)
 
     def _private_key_lock(self) -> bytes | None:
-        """Return the key that encrypts the private key."""
+        """Return the unlock key that encrypts the private key, or None if it is unencrypted."""
         try:
             self._keystore.load(None)
         except LockedError:

@@ -1,7 +1,7 @@
-"""A new manager with the state of a cluster from a backup (``swarm restore``) or from Docker (``swarm migrate``).
+"""Starts a manager from a backup (``swarm restore``) or Docker's state (``swarm migrate``).
 
-It is the only manager. The former ones become workers, as after ``swarm init --force-new-cluster``, because they may
-still be running.
+The new manager is the only one. The former managers may still be running, so they are demoted to
+workers, as after ``swarm init --force-new-cluster``.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def read_backup(path: Path) -> SavedState:
 
     Raises:
         HostError: the backup cannot be read.
-        WireError: it is not the state of a cluster.
+        WireError: the file does not contain a cluster's state.
     """
     try:
         state = backup_pb2.ClusterState.FromString(path.read_bytes())
@@ -48,7 +48,7 @@ def read_backup(path: Path) -> SavedState:
 def enter_restored_swarm(
     tx: Transaction, config: ManagerConfig, identity: Identity, *, csr: bytes
 ) -> bytes:
-    """Add this manager to the restored cluster and make workers of the former managers.
+    """Add this manager to the restored cluster and demote the former managers.
 
     Returns the certificate chain (PEM) for its certificate request.
     """
@@ -58,7 +58,7 @@ def enter_restored_swarm(
     node = tx.nodes.get(identity.node_id)
     if node is None:
         create_node(tx, certificate, availability)
-    else:  # it keeps its labels and addresses
+    else:  # The existing node keeps its labels and addresses.
         spec = replace(node.spec, availability=availability)
         tx.update(replace(node, spec=spec, certificate=certificate))
     demote_lost_managers(tx, {identity.node_id})

@@ -1,10 +1,10 @@
-"""Runs the listener of port 2377 in a process of its own, the front.
+"""Runs the TLS listener for port 2377 in a separate process, called the front.
 
-A TLS handshake takes about a millisecond of CPU time, and anybody can start one. In the manager's process, a flood of
-them would delay Raft's heartbeats until another manager is elected.
+A TLS handshake takes about a millisecond of CPU time, and anybody can start one. In the manager's
+process, a flood of them would delay Raft's heartbeats until another manager is elected.
 
-:meth:`Front.fork` creates the process before the manager has threads or an event loop, so that the two share most of
-their memory. It waits for commands on a socket, and ends with the manager.
+:meth:`Front.fork` creates the process before the manager has threads or an event loop, so that the
+two share most of their memory. It waits for commands on a socket, and ends with the manager.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from swarm.net.listener import TlsListener, bind
 from swarm.net.tls import server_context
 
 MAX_COMMAND: Final = 128 * 1024
-"""Certificates have a few KiB."""
+"""Maximum size of a command to the front process, in bytes. Certificates take a few KiB."""
 
 NAMES_AT_ONCE: Final = 1000
-"""Names in a command."""
+"""Maximum number of member names in one command to the front process."""
 
 MAX_SOCKETS: Final = 16
 BUSY_SECONDS: Final = 1.0
-"""How often a busy front says so."""
+"""Minimum interval between the front process's overload reports, in seconds."""
 
 _BUSY: Final = b"busy"
 STOP_SECONDS: Final = 5.0
@@ -44,14 +44,14 @@ log = structlog.get_logger(__name__)
 
 
 class Front:
-    """The manager's connection to the front."""
+    """The manager's control connection to the front process, which terminates TLS."""
 
     def __init__(self, control: socket.socket) -> None:
         self._control = control
 
     @classmethod
     def fork(cls) -> Front:
-        """Start the front; this process must not have threads yet."""
+        """Fork the front process. This must be called before any thread is started."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         if os.fork() == 0:
             ours.close()
@@ -62,12 +62,12 @@ class Front:
     def listener(
         self, *, directory: Path, credentials: Credentials, listen: Sequence[tuple[str, int]]
     ) -> RemoteListener:
-        """Create a listener that runs in the front; only one may run at a time."""
+        """Create a TLS listener that runs in the front process. Only one may run at a time."""
         return RemoteListener(self._control, directory, credentials, listen)
 
 
 class RemoteListener:
-    """Has the methods of :class:`TlsListener` that a manager needs."""
+    """A proxy for a :class:`TlsListener` that runs in the front process."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class RemoteListener:
     ) -> None:
         server_context(credentials)
         self.on_busy: Callable[[], None] = lambda: None
-        """See :class:`TlsListener`."""
+        """Called when the listener is overloaded. See :class:`TlsListener`."""
         self._control = control
         self._directory = directory
         self._credentials = credentials
@@ -88,19 +88,19 @@ class RemoteListener:
         self._running = False
 
     def bind(self) -> None:
-        """See :meth:`TlsListener.bind`."""
+        """Bind the listening sockets. See :meth:`TlsListener.bind`."""
         if not self._sockets:
             self._sockets = bind(self._listen)
 
     def reload(self, credentials: Credentials) -> None:
-        """See :meth:`TlsListener.reload`."""
+        """Replace the TLS credentials. See :meth:`TlsListener.reload`."""
         server_context(credentials)
         self._credentials = credentials
         if self._running:
             self._send({"reload": _plain(credentials)})
 
     def refuse(self, members: Iterable[str]) -> None:
-        """See :meth:`TlsListener.refuse`."""
+        """Stop accepting these members' certificates. See :meth:`TlsListener.refuse`."""
         members = tuple(members)
         self._refused.update(members)
         if self._running:
@@ -108,23 +108,24 @@ class RemoteListener:
                 self._send({"refuse": members[start : start + NAMES_AT_ONCE]})
 
     def disconnect(self, members: Sequence[str]) -> None:
-        """See :meth:`TlsListener.disconnect`."""
+        """Close these members' connections. See :meth:`TlsListener.disconnect`."""
         if self._running:
             for start in range(0, len(members), NAMES_AT_ONCE):
                 self._send({"disconnect": members[start : start + NAMES_AT_ONCE]})
 
     async def run(self) -> None:
-        """See :meth:`TlsListener.run`.
+        """Accept connections in the front process until cancelled.
 
         Raises:
-            HostError: also if the front has ended.
+            HostError: the port cannot be bound, or the front process has exited.
         """
         loop = asyncio.get_running_loop()
         self.bind()
         answer: asyncio.Future[None] = loop.create_future()
 
         def receive() -> None:
-            with contextlib.suppress(ConnectionResetError):  # it ended with unread commands
+            # The front exited with unread commands.
+            with contextlib.suppress(ConnectionResetError):
                 if self._control.recv(MAX_COMMAND) == _BUSY:
                     self.on_busy()
                     return
@@ -158,7 +159,7 @@ class RemoteListener:
 
 
 def _plain(credentials: Credentials) -> list[str]:
-    """Return credentials as JSON; PEM is ASCII."""
+    """Convert credentials to a JSON-serializable list of PEM strings."""
     parts = credentials.root_pem, credentials.cert_pem or b"", credentials.key_pem or b""
     return [each.decode("ascii") for each in parts]
 
@@ -168,11 +169,11 @@ def _credentials(plain: list[str]) -> Credentials:
     return Credentials(root_pem=root, cert_pem=cert, key_pem=key)
 
 
-# In the front
+# The functions below run in the front process.
 
 
 def _run(control: socket.socket) -> None:
-    """Carry out commands until this process ends."""
+    """Run the front process, which executes the manager's commands. This never returns."""
     try:
         # The manager still needs the port while it transfers its leadership.
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -202,7 +203,7 @@ async def _follow(control: socket.socket) -> None:
         nonlocal reported
         if loop.time() - reported >= BUSY_SECONDS:
             reported = loop.time()
-            with contextlib.suppress(OSError):  # the manager reads it later, or has ended
+            with contextlib.suppress(OSError):  # The socket is full, or the manager has exited.
                 control.send(_BUSY)
 
     listener: TlsListener | None = None

@@ -1,8 +1,9 @@
-"""Keeps the pauses of Python's garbage collector short, because Raft sends no heartbeats during them.
+"""Keeps garbage collection pauses short, because Raft sends no heartbeats during them.
 
-The sessions of 5000 nodes are a million objects, and scanning them all for cycles takes almost as long as an election
-timeout. It is also futile: sessions and stored objects have no cycles. So young objects are scanned often, and old ones
-only when the process has grown more than the number of nodes accounts for.
+The sessions of 5000 nodes are a million objects, and scanning them all for cycles takes almost as
+long as an election timeout. It is also futile: sessions and stored objects have no cycles. So young
+objects are scanned often, and old ones only when the process has grown more than the number of
+nodes accounts for.
 """
 
 from __future__ import annotations
@@ -15,22 +16,27 @@ from typing import Final
 from manager.store import Store
 
 YOUNG_SECONDS: Final = 0.1
-"""How often young objects are searched. Python itself would wait for their number to grow, so it misses those that
-replace others."""
+"""Interval between collections of the young generations, in seconds.
+
+Python collects only when the number of objects grows, so it misses objects that replace others.
+"""
 
 THRESHOLDS: Final = (5000, 1, (1 << 31) - 1)
-"""Python still collects young objects, because our timer cannot fire while the event loop is busy. It never collects
-old ones."""
+"""Garbage collector thresholds that disable automatic collection of the oldest generation.
+
+Young objects are still collected automatically, because the timer cannot fire while the event loop
+is busy.
+"""
 
 FEW_NODES: Final = 100
 FEW_NODES_SECONDS: Final = 1.0
-"""Replaces ``YOUNG_SECONDS`` in small clusters, which create little garbage."""
+"""Seconds between young-generation collections in small clusters, which create little garbage."""
 
 BLOCKS_PER_NODE: Final = 1000
-"""More memory blocks than a node and its session need."""
+"""Upper estimate of the memory blocks that one node and its session use."""
 
 SIZE_SECONDS: Final = 60.0
-"""How often the size of the process is checked."""
+"""Interval between checks of the process's memory use, in seconds."""
 
 
 async def collect_garbage(store: Store) -> None:
@@ -46,7 +52,10 @@ async def collect_garbage(store: Store) -> None:
 
 
 def collect_if_grown(needed: int, nodes: int) -> int:
-    """Search all objects if there are far more memory blocks than ``needed``; return how many are needed now."""
+    """Run a full garbage collection if far more memory blocks are allocated than expected.
+
+    ``needed`` is the baseline number of blocks. Return the new baseline.
+    """
     if sys.getallocatedblocks() <= 2 * needed + nodes * BLOCKS_PER_NODE:
         return needed
     gc.collect()

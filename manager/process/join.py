@@ -1,6 +1,7 @@
 """Calls to other managers: join the Raft group, report a new address, check health.
 
-While a manager joins, its port serves only health checks, which the leader uses to test the address.
+While a manager joins, its port serves only health checks, which the leader uses to test the
+address.
 """
 
 from __future__ import annotations
@@ -49,37 +50,49 @@ from swarm.net.sockets import split_target
 from swarm.release import version
 
 CALL_SECONDS: Final = 15.0
-"""Long enough for the leader's own health check and for an election."""
+"""Timeout of a call to another manager, in seconds.
+
+It allows for the leader's health check and an election.
+"""
 
 HEALTH_SECONDS: Final = 5.0
 JOIN_SECONDS: Final = 20.0
-"""How long to try while no manager is reachable or leads."""
+"""Seconds to keep trying to join while no manager is reachable or there is no leader."""
 
 JOIN_RETRY_SECONDS: Final = 0.5
 ADDRESS_RETRY_SECONDS: Final = 1.0
 POLL_SECONDS: Final = 0.2
 END_CHECKS: Final = 20
 END_CHECK_SECONDS: Final = 0.01
-"""The process that serves a manager's port ends a moment after the manager."""
+"""Seconds between checks that a manager's port has closed.
+
+The process that serves the port exits shortly after the manager.
+"""
 
 log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinedGroup:
-    """What a new manager learns when it joins; ``addresses`` are those of the others by raft id."""
+    """The result of joining the manager group.
+
+    ``addresses`` maps the other managers' Raft IDs to their addresses.
+    """
 
     identity: LogIdentity
     addresses: Mapping[int, str]
     unlock_key: bytes | None = field(repr=False)
     access: bytes = field(repr=False)
-    """See :attr:`manager.replication.Log.access`."""
+    """The etcd connection settings, or empty for Raft.
+
+    See :attr:`manager.replication.Log.access`.
+    """
 
 
 async def join_raft_group(
     managers: Sequence[str], *, addr: str, identity: Identity, dialer: TlsDialer
 ) -> JoinedGroup:
-    """Join the Raft group through one of several managers; ``addr`` is this manager's address."""
+    """Join the Raft group through any of ``managers``, advertising the address ``addr``."""
     now = asyncio.get_running_loop().time
     deadline = now() + JOIN_SECONDS
     while True:
@@ -105,7 +118,7 @@ async def _join(channel: grpc.aio.Channel, addr: str, identity: Identity) -> Joi
     )
     if not 0 < response.raft_id < 1 << 63:
         raise UnavailableError("the leader returned an invalid raft id")
-    # Before this manager was a member, the others could still have moved to another log.
+    # Request access only after joining. Until then, the managers could move to another log.
     access = await log_pb2_grpc.LogStub(channel).GetAccess(
         log_pb2.GetAccessRequest(), timeout=CALL_SECONDS
     )
@@ -128,7 +141,10 @@ async def serve_health(
     credentials: Credentials,
     on_fatal: Callable[[InvariantError], None],
 ) -> AsyncGenerator[None]:
-    """Serve only health checks, for managers, while the block runs; ``directory`` is for the socket."""
+    """Serve only health checks to other managers for the duration of the context.
+
+    The server's Unix socket is created in ``directory``.
+    """
     identity = credentials.identity
     assert identity is not None  # noqa: S101  # the caller has checked it
     listener = listener_of(directory=directory, credentials=credentials, listen=[listen])
@@ -151,7 +167,10 @@ async def serve_health(
 
 
 async def check_health(dialer: TlsDialer, addr: str, service: str) -> None:
-    """Check that a service of another manager is running; the empty name stands for the process."""
+    """Raise unless a service of another manager is ready.
+
+    An empty service name means the process as a whole.
+    """
     async with _connection(dialer, addr) as channel:
         response = await health_pb2_grpc.HealthStub(channel).Check(
             health_pb2.HealthCheckRequest(service=service), timeout=HEALTH_SECONDS
@@ -161,9 +180,9 @@ async def check_health(dialer: TlsDialer, addr: str, service: str) -> None:
 
 
 async def has_ended(dialer: TlsDialer, addr: str) -> bool:
-    """Watch another manager until the connection ends.
+    """Wait until the connection to another manager closes, and return whether it has exited.
 
-    Returns whether its process has ended after it had answered: a new connection is then refused.
+    A manager counts as exited if it responded earlier and now refuses new connections.
     """
     answered = False
     with contextlib.suppress(SwarmError):
@@ -188,7 +207,7 @@ async def has_ended(dialer: TlsDialer, addr: str) -> bool:
 
 
 async def get_access(dialer: TlsDialer, addr: str) -> bytes:
-    """Ask another manager for the access to its log; see :attr:`manager.replication.Log.access`."""
+    """Fetch another manager's etcd connection settings, which are empty if it uses Raft."""
     async with _connection(dialer, addr) as channel:
         response = await log_pb2_grpc.LogStub(channel).GetAccess(
             log_pb2.GetAccessRequest(), timeout=HEALTH_SECONDS
@@ -197,9 +216,9 @@ async def get_access(dialer: TlsDialer, addr: str) -> bytes:
 
 
 async def report_address(replication: Log, addr: str, dialer: TlsDialer) -> None:
-    """Tell the other managers when this one has a new address, until cancelled.
+    """Report changes of this manager's address to the other managers, until cancelled.
 
-    Nodes learn it in their sessions.
+    Nodes receive the new address through their sessions.
     """
 
     def has_changed(status: LogStatus) -> bool:
@@ -245,7 +264,11 @@ async def _report_address(
 async def wait_for_status(
     replication: Log, condition: Callable[[LogStatus], bool], poll: float | None = POLL_SECONDS
 ) -> None:
-    """Return when the status of the log meets a condition. One that only concerns the members needs no ``poll``."""
+    """Wait until the replicated log's status satisfies ``condition``.
+
+    ``poll`` is the polling interval in seconds. It may be None if the condition depends only on the
+    membership, whose changes trigger a notification.
+    """
     changed = asyncio.Event()
     unsubscribe = replication.on_status(lambda _: changed.set())
     try:
@@ -260,7 +283,7 @@ async def wait_for_status(
 
 @contextlib.asynccontextmanager
 async def _connection(dialer: TlsDialer, target: str) -> AsyncIterator[grpc.aio.Channel]:
-    """Connect to a manager; failed calls raise the errors of this project."""
+    """Open a channel to a manager, and convert gRPC errors to SwarmError."""
     channel = dialer.channel(target)
     try:
         yield channel

@@ -1,7 +1,7 @@
-"""Rotates the network keys every twelve hours, and after a node that knows them is removed.
+"""Rotates the network keys every twelve hours, and after a node that has them is removed.
 
-The cluster object does not say when the keys were last rotated. Every manager therefore records it
-in a file, so that neither a restart nor a change of leader postpones the next rotation.
+The cluster object does not store the time of the last rotation. Every manager therefore records it
+in a file, so that neither a restart nor a leader change postpones the next rotation.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ log = structlog.get_logger(__name__)
 
 
 class KeyAge:
-    """How long the current network keys have been in use, recorded in a file."""
+    """Tracks the age of the current network keys in a file."""
 
     def __init__(self, path: Path, wall: Callable[[], int]) -> None:
         self._path = path
@@ -46,26 +46,26 @@ class KeyAge:
             self._lamport, self._since = int(stored["lamport"]), int(stored["since"])
 
     def record(self, lamport: int, since: int | None = None) -> None:
-        """Record the Lamport clock of the current keys; a changed clock means new keys.
+        """Record the Lamport time of the network keys, and reset their age if it has changed.
 
-        They came into use at ``since`` at the latest, or now.
+        ``since`` is the latest time at which the keys could have come into use. It defaults to now.
         """
         now = self._wall()
         if lamport == self._lamport and self._since <= now:
             return
         self._lamport, self._since = lamport, now if since is None else min(since, now)
         temporary = self._path.with_suffix(".new")
-        with contextlib.suppress(OSError):  # then only the next rotation may be late
+        with contextlib.suppress(OSError):  # At worst, the next rotation is late.
             temporary.write_text(json.dumps({"lamport": lamport, "since": self._since}))
             temporary.replace(self._path)
 
     def seconds_left(self, period: float) -> float:
-        """Return the time until keys that are rotated every ``period`` seconds are due."""
+        """Return the seconds until the next key rotation, given one every ``period`` seconds."""
         return max(period - (self._wall() - self._since) / _SECOND, 0.0)
 
 
 async def record_key_age(store: Store, age: KeyAge) -> None:
-    """Record when the keys change, on every manager, until cancelled."""
+    """Record the time of each network key change until cancelled. Runs on every manager."""
     changes = ChangeFeed(store, Cluster)
     while True:
         missed = (
@@ -77,10 +77,11 @@ async def record_key_age(store: Store, age: KeyAge) -> None:
 
 
 async def rotate_keys(store: Store, age: KeyAge, period: float) -> None:
-    """Rotate the keys every ``period`` seconds, on the leader, until cancelled.
+    """Rotate the network keys every ``period`` seconds until cancelled. Runs on the leader.
 
-    While a removed node knows a key that is still accepted, they are rotated as fast as the nodes can follow.
-    They also rotate early before a link in Docker's format reaches its packet limit.
+    While a removed node has a key that is still accepted, the keys are rotated as fast as the nodes
+    can follow. They are also rotated early, before a link in Docker's format reaches its packet
+    limit.
     """
     changes = ChangeFeed(store, Cluster, Node)
     while True:

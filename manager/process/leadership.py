@@ -1,4 +1,4 @@
-"""Runs the leader's duties while this manager is the leader."""
+"""Runs the leader-only background tasks, called duties, while this manager is the leader."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from manager.store import Store, Transaction
 from swarm.errors import InvariantError, SwarmError
 
 RESTART_SECONDS: Final = 0.1
-"""Pause before the duties are restarted after one of them failed."""
+"""Delay before the leader's background tasks are restarted after a failure, in seconds."""
 
 WRITE_RETRY_SECONDS: Final = 10.0
 
@@ -25,7 +25,7 @@ log = structlog.get_logger(__name__)
 async def run_while_leading(
     leader: LeaderTracker, read_barrier: Callable[[], Awaitable[object]], duties: Sequence[Duty]
 ) -> None:
-    """Run the duties in every term that this manager leads, until cancelled."""
+    """Run the background tasks in ``duties`` whenever this manager leads, until cancelled."""
     async with asyncio.TaskGroup() as group:
         over = asyncio.Event()
         try:
@@ -48,10 +48,10 @@ async def run_while_leading(
 async def _run_duties(
     read_barrier: Callable[[], Awaitable[object]], duties: Sequence[Duty], over: asyncio.Event
 ) -> None:
-    """Run the duties, and restart them when one fails because the term is ending.
+    """Run the leader's background tasks, and restart all of them if one fails.
 
-    ``over`` is set before this task is cancelled, because a task group whose child fails at that
-    moment raises the failure and forgets the cancellation (Python 3.11).
+    ``over`` is set before this task is cancelled. In Python 3.11, a task group whose child fails at
+    that moment raises the failure and swallows the cancellation.
     """
     while True:
         try:
@@ -73,7 +73,7 @@ async def _call(duty: Duty) -> Any:
 
 
 async def transact_until_successful(store: Store, build: Callable[[Transaction], None]) -> None:
-    """Commit a transaction; try again when it fails, as writes do while leadership changes."""
+    """Commit a transaction, retrying after failures such as those caused by a leader change."""
     while True:
         try:
             return await store.transact(build)

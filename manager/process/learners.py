@@ -15,7 +15,7 @@ from manager.replication import NotLeaderError
 from swarm.errors import InvariantError, SwarmError
 
 PROMOTION_SECONDS: Final = 2.0
-"""How long to wait for one learner before trying the next."""
+"""Seconds to wait for one learner to catch up before trying the next."""
 
 RETRY_SECONDS: Final = 0.5
 
@@ -23,7 +23,7 @@ log = structlog.get_logger(__name__)
 
 
 async def promote_learners(raft: RaftThread) -> None:
-    """Make voters of all learners as soon as they have caught up, until cancelled."""
+    """Promote each learner to a voter as soon as it has caught up, until cancelled."""
     changed = asyncio.Event()
     unsubscribe = raft.on_status(lambda _: changed.set())
     try:

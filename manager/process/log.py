@@ -1,4 +1,4 @@
-"""The log of this manager: the only place that knows which kind it is."""
+"""Opens the manager's replicated log, and hides whether the backend is Raft or etcd."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ class OpenedLog:
     log: Log
     identity: LogIdentity
     receiver: RaftReceiver | None = None
-    """Receives the messages of other managers."""
+    """The receiver of Raft messages from other managers, or None with etcd."""
     duties: tuple[Duty, ...] = field(default=())
-    """What the leader does for the log."""
+    """Background tasks that the log's backend needs the leader to run."""
 
 
 class LogOpener:
-    """Opens the log in ``directory``, or creates it at the first start."""
+    """Opens the replicated log in ``directory``, or creates it on the first start."""
 
     def __init__(
         self,
@@ -65,12 +65,15 @@ class LogOpener:
         self._dialer = dialer
         self._rng = rng
         self.snapshot_interval = config.snapshot_interval
-        """Entries between two snapshots; the manager sets it when the cluster's setting changes."""
+        """Number of log entries between snapshots.
+
+        The manager keeps it in sync with the cluster's setting.
+        """
 
     async def open(self, unlock_key: bytes | None) -> OpenedLog | None:
-        """Open the log; None if there is none yet."""
+        """Open the existing replicated log, or return None if there is none."""
         if (self._directory / ETCD_STATE).exists():
-            remove_raft_state(self._directory)  # of the log before
+            remove_raft_state(self._directory)  # left over from before the move to etcd
             return self._etcd(await asyncio.to_thread(self._load_etcd, unlock_key))
         if not RaftStorage.exists(self._directory):
             return None
@@ -83,7 +86,7 @@ class LogOpener:
         return self._raft(await asyncio.to_thread(create_raft_state, self._directory))
 
     async def restore(self, state: SavedState) -> OpenedLog:
-        """Create a log that continues a state, with this manager as the only one."""
+        """Create a replicated log from a saved state, with this manager as its only member."""
         identity = new_identity(state.cluster_id, state.node_id)
         if self._config.log:
             return await self._create_etcd(identity, state)
@@ -93,7 +96,7 @@ class LogOpener:
         )
 
     async def join(self, joined: JoinedGroup) -> OpenedLog:
-        """Take part in the log of a swarm that this manager has joined."""
+        """Create the local replica of the log for a swarm that this manager has just joined."""
         if joined.access:
             access = EtcdAccess.decode(joined.access)
             state = EtcdState(identity=joined.identity, access=access)
@@ -137,7 +140,7 @@ class LogOpener:
 
     def _load_etcd(self, unlock_key: bytes | None) -> EtcdState:
         state = EtcdState.load(self._directory, unlock_key)
-        if self._config.log_cert:  # to replace certificates that have expired
+        if self._config.log_cert:  # This setting lets users replace expired certificates.
             certificates = read_texts(Path(self._config.log_cert), ETCD_CERTIFICATES)
             state = replace(state, access=state.access.with_certificates(certificates))
             state.save(self._directory, unlock_key)

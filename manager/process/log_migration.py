@@ -1,12 +1,14 @@
-"""Moves all managers to another log, from embedded Raft to etcd or back, without losing a write.
+"""Moves the replicated log from embedded Raft to etcd or back, without losing a write.
 
-1. The leader checks the next log and then stores in the cluster object that the managers move
-   (``manager.rpc.log_access``). This is the last change in the old log: the store rejects all later ones.
-2. Every manager then has the same state, with which the next log begins. For etcd, the leader writes it there.
-   For Raft, every manager writes it to its own disk.
+1. The leader checks the new log and records the move in the cluster object
+   (``manager.rpc.log_access``). This is the last change in the old log, because the store rejects
+   all later ones.
+2. Every manager then has the same state, with which the next log begins. For etcd, the leader
+   writes it there. For Raft, every manager writes it to its own disk.
 3. Every manager opens the next log. A manager that was down finds it when it starts.
 
-If etcd fails permanently after step 1, ``swarm init --force-new-cluster`` continues with embedded Raft.
+If etcd fails permanently after step 1, ``swarm init --force-new-cluster`` continues with embedded
+Raft.
 """
 
 from __future__ import annotations
@@ -44,22 +46,22 @@ RAFT: Final = "raft"
 """Name of the embedded log in ``swarm update --log``."""
 
 LINGER_SECONDS: Final = 0.5
-"""How long a manager stays in the old log, so that the others also receive its last entry."""
+"""Seconds that a manager keeps the old log open, so that the others receive its last entry."""
 
 RETRY_SECONDS: Final = 0.2
 LOST_SECONDS: Final = 5.0
-"""Without a leader for so long, a manager asks the others whether they have moved."""
+"""Seconds between a leaderless manager's checks of whether the others have moved to etcd."""
 
 log = structlog.get_logger(__name__)
 
 
 class LogMovedError(SwarmError):
-    """The managers use another log now, and this one must be started again.
+    """The managers have moved to another replicated log, so this manager must restart.
 
     Attributes:
-        replace_files: to be called when the old log is closed. If a crash prevents it, the manager opens the
-            old log again and comes here once more.
-        unlock_key: for the new files.
+        replace_files: switches to the new log's files. Call it after closing the old log. If a
+            crash prevents that, the manager reopens the old log and raises this error again.
+        unlock_key: the key that encrypts the new files.
     """
 
     def __init__(self, replace_files: Callable[[], None], unlock_key: bytes | None) -> None:
@@ -69,13 +71,7 @@ class LogMovedError(SwarmError):
 
 
 async def prepare_log(address: str, certificates: Sequence[str], current: bytes) -> bytes | None:
-    """Return the access to a new log at an address; None if ``current`` is already there.
-
-    Other certificates also need a new log, because every manager must receive them.
-
-    Raises:
-        SwarmError: the address is invalid, or no log can be created there.
-    """
+    """Check the destination of a log move and return its encoded connection settings."""
     if address == RAFT:
         return b"" if current else None
     target = str(EtcdAddress.parse(address))
@@ -90,9 +86,10 @@ async def prepare_log(address: str, certificates: Sequence[str], current: bytes)
 
 
 class LogFollower:
-    """Follows the managers to their next log; then both methods raise LogMovedError.
+    """Detects that the managers have moved to another replicated log.
 
-    If this manager continues ``alone``, that is always embedded Raft.
+    :meth:`follow` and :meth:`search` then raise LogMovedError. With ``alone``, this manager forms a
+    new group by itself, which always uses embedded Raft.
     """
 
     def __init__(
@@ -113,7 +110,7 @@ class LogFollower:
         self._unlock_key = unlock_key
 
     async def follow(self) -> None:
-        """Wait until this log is closed."""
+        """Wait until the current log is closed for a move, then raise LogMovedError."""
         changes = ChangeFeed(self._store, Cluster)
         while True:
             await changes.next()
@@ -125,7 +122,7 @@ class LogFollower:
                     raise LogMovedError(replace_files, self._unlock_key())
 
     async def _enter(self, move: LogMove) -> Callable[[], None]:
-        """Wait until this manager can use the next log; return how to replace its files."""
+        """Wait until the new log is usable, and return a function that switches to its files."""
         state = state_for_next_log(self._store)
         members = {
             each.raft_id: LogMember(raft_id=each.raft_id, node_id=each.node_id, addr=each.addr)
@@ -134,7 +131,7 @@ class LogFollower:
         if self._alone or not move.access:
             membership = RaftMembership(members=members)
             if self._alone:
-                # The others may move as well. They must not take part here.
+                # The other managers may also move, but must not be members of this group.
                 membership = membership.reduced_to(members[self._identity.raft_id])
             return partial(self._enter_raft, membership, state, self._unlock_key())
         etcd = EtcdState(identity=self._identity, access=EtcdAccess.decode(move.access))
@@ -144,7 +141,7 @@ class LogFollower:
     async def _await_etcd(
         self, etcd: EtcdState, members: Sequence[LogMember], state: SavedState
     ) -> None:
-        """Wait until the log exists; the leader creates it."""
+        """Wait until the new log exists in etcd, creating it if this manager is the leader."""
         while True:
             try:
                 if await log_exists(etcd):
@@ -162,14 +159,15 @@ class LogFollower:
         self, membership: RaftMembership, state: SavedState, unlock_key: bytes | None
     ) -> None:
         restore_raft_state(self._directory, self._identity, state, membership, unlock_key).close()
-        # While this file exists, a restarted manager uses etcd and comes here again.
+        # While this file exists, a restarted manager opens etcd and repeats the move.
         (self._directory / ETCD_STATE).unlink(missing_ok=True)
         sync_directory(self._directory)
 
     async def search(self, dialer: TlsDialer) -> None:
-        """Ask the other managers for their log if this one has no leader.
+        """Check whether the other managers have moved to etcd whenever Raft has no leader.
 
-        They may have moved from Raft while this manager was down. A log in etcd tells this itself.
+        They may have moved while this manager was down. A log in etcd needs no such check, because
+        its last entry stays readable.
         """
         while not self._replication.access:
             await asyncio.sleep(LOST_SECONDS)
@@ -183,7 +181,7 @@ class LogFollower:
 
 
 async def _ask(dialer: TlsDialer, addr: str) -> bytes:
-    """Return another manager's access to the log; empty if it has none or does not answer."""
+    """Return another manager's etcd settings, or empty bytes if it uses Raft or is unreachable."""
     try:
         return await get_access(dialer, addr)
     except SwarmError:

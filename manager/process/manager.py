@@ -70,11 +70,11 @@ from swarm.util.files import private_directory
 
 KEY_AGE_FILE: Final = "network-keys.json"
 CLEANUP_SECONDS: Final = 3600.0
-"""Interval at which expired certificates of removed nodes are forgotten."""
+"""Interval between purges of removed nodes' expired certificates, in seconds."""
 
 ISSUE_SECONDS: Final = 10.0
 PATIENCE_SECONDS: Final = 3.0
-"""How long the log may take to open before the agent is told why."""
+"""Seconds to wait for the replicated log before reporting the cause of the delay to the agent."""
 
 log = structlog.get_logger(__name__)
 
@@ -130,7 +130,7 @@ class Manager:
             raise cause from failures
 
     async def _run_log(self, group: asyncio.TaskGroup) -> None:
-        """Start the log and the store, and serve on top of them."""
+        """Start the replicated log and the store, then serve the API."""
         opened = await self._open_log()
         replication = self._replication = opened.log
         replication.on_status(self._leader.update)
@@ -147,7 +147,10 @@ class Manager:
                 task.cancel()
 
     async def _replicate(self, replication: Log) -> None:
-        """Run the log. Calls fail as soon as it does, so the agent must know the cause before this process has ended."""
+        """Run the replicated log, and report a host failure to the agent immediately.
+
+        Calls fail as soon as the log does, so the agent needs the cause before this process exits.
+        """
         try:
             await replication.run()
         except HostError as error:
@@ -155,14 +158,17 @@ class Manager:
             raise
 
     def _check_versions(self, replication: Log) -> None:
-        """Check that this release works with those that the managers, and this one before, have run last."""
+        """Check that this release is compatible with the one that each manager last ran.
+
+        This includes the previous release of this manager.
+        """
         for member in replication.status.members.values():
             node = self.store.view.nodes.get(member.node_id)
             if node is not None and node.description is not None:
                 check_version(f"manager {node.description.hostname}", node.description)
 
     async def _await_log(self, replication: Log) -> None:
-        """Wait until the log is ready, and say why if that takes long."""
+        """Wait until the replicated log is ready, reporting the reason for any long delay."""
         while True:
             try:
                 async with asyncio.timeout(PATIENCE_SECONDS):
@@ -171,7 +177,7 @@ class Manager:
                 self._notifier.status(self._leader.outage)
 
     async def _open_log(self) -> OpenedLog:
-        """Open the log; at the first start, create a new swarm or join one."""
+        """Open the replicated log. On the first start, create, restore or join a swarm."""
         opener = self._opener
         opened = await opener.open(self._unlock_key)
         if opened is not None:
@@ -218,7 +224,7 @@ class Manager:
         return joined
 
     async def _serve(self, opened: OpenedLog) -> None:
-        """Serve the API, and run everything that a manager does by itself."""
+        """Serve the API and run the manager's background tasks."""
         replication = opened.log
         identity = Identity(
             node_id=opened.identity.node_id,
@@ -348,7 +354,7 @@ class Manager:
                     await replication.stop_gracefully()  # the port must still accept votes
 
     async def _enter_swarm(self, identity: Identity, build: Callable[..., bytes]) -> None:
-        """Commit the first transaction of a new or restored swarm, which signs this manager's certificate."""
+        """Commit a new or restored swarm's first transaction, and save the issued certificate."""
         key, csr = new_key_and_csr()
         chain = await self.store.transact(lambda tx: build(tx, self.config, identity, csr=csr))
         cluster = self.store.view.clusters.require(identity.cluster_id)
@@ -362,11 +368,14 @@ class Manager:
         )
 
     async def _wait_until_ready(self, dispatcher: Dispatcher) -> None:
-        """Wait until an only manager leads, or until a new one is a voter and has the state."""
+        """Wait until this manager is ready to serve.
+
+        A sole manager must be the leader. A newly joined one must be a voter and have the state.
+        """
         status = self.replication.status
         if status.members.keys() == {status.id}:
             await dispatcher.ready.wait()
-            # A manager whose log moves takes no writes. It starts again, and comes back here.
+            # Writes are rejected during a log move. This step runs again after the restart.
             if self.config.force_new_cluster and not self._log_moves:
                 await self.store.transact(lambda tx: demote_lost_managers(tx, self.managers()))
         elif self._has_joined:
@@ -377,7 +386,7 @@ class Manager:
 
     @property
     def unlock_key(self) -> bytes | None:
-        """The key that opens this manager's files now; None if they are not locked."""
+        """The current unlock key of this manager's files, or None if they are not encrypted."""
         return self._unlock_key if self._autolock is None else self._autolock.key
 
     @property
@@ -386,13 +395,13 @@ class Manager:
 
     @property
     def replication(self) -> Log:
-        """The log, once the manager runs."""
+        """The replicated log. It is available once the manager is running."""
         if self._replication is None:
             raise InvariantError("the manager was used before it ran")
         return self._replication
 
     def managers(self) -> Mapping[str, ManagerStatus]:
-        """Return the managers by node id."""
+        """Return the status of each manager, keyed by node ID."""
         status = self.replication.status
         reachable = status.active if len(status.members) > 1 else status.members
         return {
@@ -426,7 +435,10 @@ class Manager:
         return status.certificate.certificate
 
     async def _update_listener(self, listener: Listener) -> None:
-        """Have the listener refuse removed nodes and revoked clients, and disconnect demoted managers."""
+        """Make the listener reject revoked certificates and disconnect demoted managers.
+
+        The revoked certificates include those of removed nodes.
+        """
         changes = ChangeFeed(self.store, Cluster, Node)
         refused: frozenset[str] = frozenset()
         while True:
@@ -462,8 +474,8 @@ class Manager:
 def first_cause(group: BaseExceptionGroup[BaseException]) -> BaseException:
     """Return the most informative of several failures.
 
-    This project's own errors come first, and of these a cause (a full disk) before its
-    consequences, which are retryable.
+    A SwarmError is preferred to other exceptions. A permanent one, such as a full disk, is
+    preferred to the retryable errors that it causes.
     """
     found: list[BaseException] = []
     pending: list[BaseException] = [group]

@@ -1,4 +1,4 @@
-"""All services that a manager offers, on port 2377 and on its private socket."""
+"""The list of gRPC services that a manager serves on port 2377 and on its private socket."""
 
 from __future__ import annotations
 
@@ -71,7 +71,10 @@ def manager_services(
     apply_autolock: Callable[[], Awaitable[None]],
     prepare_log: PrepareLog,
 ) -> tuple[RpcService, ...]:
-    """Return the services with their handlers; the arguments are described there."""
+    """Create the handlers of all the manager's gRPC services.
+
+    The arguments are passed on to the handlers.
+    """
     logs, log_changes = LogBroker(client), asyncio.Lock()
     handlers: tuple[tuple[Any, str, object | None], ...] = (
         (control_pb2, "Control", Control(client, managers, replication.quorum, apply_autolock)),

@@ -1,4 +1,4 @@
-"""The calls that move the slots of a service."""
+"""RPCs that move a service's replicas between nodes, or preview such moves."""
 
 from __future__ import annotations
 

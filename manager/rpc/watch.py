@@ -1,7 +1,7 @@
 """The Scheduler API's watch: a full snapshot, then all changes.
 
-A watcher has a position in the store's history, not a queue. If it is too slow, or resumes from too
-old a version, it starts again with a snapshot; it never misses a change without being told.
+Each watcher has a position in the store's history rather than a queue. A watcher that falls behind,
+or resumes from too old a version, restarts with a snapshot. It never misses a change silently.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ from swarm.scheduler.model import (
 
 MAX_WATCHES: Final = 256
 MAX_ITEMS: Final = 250
-"""Objects per message."""
+"""Maximum number of objects per watch message."""
 
 MAX_REFUSALS: Final = 1024
-"""Recent refusals kept for watchers. They are not replicated."""
+"""Number of recent refused placements kept for watchers. They are not replicated."""
 
 VERSION_DELAY: Final = 0.1
-"""Seconds after which a watcher is sent the version of changes that do not concern it."""
+"""Seconds before a watcher is sent the new store version after changes that it filters out."""
 
 CHECK_SECONDS: Final = 3.0
-"""Seconds without changes after which a watch checks that this manager has a quorum."""
+"""Idle time after which a watch checks that the managers still have a quorum, in seconds."""
 
 _KINDS: Final = {
     Task: WatchKind.TASKS,
@@ -53,13 +53,13 @@ T = TypeVar("T")
 
 
 class RecentRefusals:
-    """The last refused placements, as events for watchers."""
+    """A ring buffer of recently refused placements, stored as events for watchers."""
 
     def __init__(self) -> None:
         self._events: deque[Event] = deque(maxlen=MAX_REFUSALS)
         self._listeners: set[asyncio.Event] = set()
         self.end = 0
-        """Position after the last event."""
+        """The position after the newest event, which equals the number of events ever added."""
 
     def add(self, refusal: Refusal) -> None:
         self._events.append(
@@ -78,13 +78,13 @@ class RecentRefusals:
             listener.set()
 
     def since(self, position: int) -> tuple[Event, ...]:
-        """Return the events from a position on that are still kept."""
+        """Return the buffered events at or after ``position``."""
         count = min(self.end - position, len(self._events))
         return tuple(self._events)[len(self._events) - count :]
 
     @contextmanager
     def waking(self, listener: asyncio.Event) -> Iterator[None]:
-        """Set ``listener`` at every new event while the block runs."""
+        """Set ``listener`` on every new event for the duration of the context."""
         self._listeners.add(listener)
         try:
             yield
@@ -94,7 +94,10 @@ class RecentRefusals:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchFilter:
-    """What a watcher wants to see; no services means all."""
+    """The object kinds and services that a watcher subscribes to.
+
+    An empty ``services`` matches all services.
+    """
 
     kinds: frozenset[WatchKind]
     services: frozenset[str]
@@ -111,7 +114,7 @@ class WatchFilter:
         )
 
     def matches(self, item: object) -> bool:
-        """Return whether a watcher wants to see an object."""
+        """Return whether an object passes this filter."""
         return _KINDS.get(type(item)) in self.kinds and (
             not isinstance(item, Task) or self.matches_service(item.service_id)
         )
@@ -130,7 +133,7 @@ class Watches:
         self._open = 0
 
     async def watch(self, wanted: WatchFilter, since: int) -> AsyncGenerator[WatchUpdate]:
-        """Yield everything, or what changed after version ``since``, and then all further changes."""
+        """Yield a snapshot or the changes after version ``since``, then all further changes."""
         if self._open >= MAX_WATCHES:
             raise ExhaustedError(f"too many open watches (limit: {MAX_WATCHES}); close one first")
         self._open += 1
@@ -165,12 +168,12 @@ class Watches:
                             else:
                                 await self._client.read_barrier()
                     except StaleError:
-                        since = 0  # too slow, or a snapshot replaced the state
+                        since = 0  # The watcher fell behind, or a snapshot replaced the state.
         finally:
             self._open -= 1
 
     def _resume(self, since: int) -> Watch | None:
-        """Return a watch from a version on; None if the watcher must read everything."""
+        """Return a store watch that resumes after ``since``, or None if a snapshot is needed."""
         if 0 < since <= self._store.index:
             try:
                 return self._store.watch(since=since)
@@ -189,7 +192,10 @@ async def _wait(event: asyncio.Event, seconds: float) -> bool:
 
 
 def snapshot(view: View, wanted: WatchFilter, version: int) -> list[WatchUpdate]:
-    """Return everything. The first update resets the watcher, the last one has the version."""
+    """Return the complete filtered state as watch updates.
+
+    The first update resets the watcher, and the last one carries the version.
+    """
     items = [
         WatchChange(item=item)
         for table in (view.networks, view.nodes, view.services, view.tasks)
@@ -207,7 +213,7 @@ def snapshot(view: View, wanted: WatchFilter, version: int) -> list[WatchUpdate]
 
 
 def updates(commit: Commit, view: View, wanted: WatchFilter) -> list[WatchUpdate]:
-    """Return what a watcher is sent about a commit. The last update has the version."""
+    """Return the watch updates for one commit. The last update carries the version."""
     changes = [
         WatchChange(item=change.item, removed=change.new is None)  # type: ignore[arg-type]  # clusters never match
         for change in commit.changes
@@ -238,7 +244,7 @@ def _usage(view: View, network_id: str) -> list[Allocation]:
 
 
 def _changed_usage(commit: Commit, view: View) -> list[Allocation]:
-    """Return the usage of the networks on which a commit changed addresses."""
+    """Return the address usage of each network whose allocations a commit changed."""
     networks: dict[str, None] = {}
     removed = []
     for change in commit.changes:
@@ -269,7 +275,7 @@ def _addresses(item: object) -> dict[str, object]:
 
 
 def events_of(change: Change) -> Iterator[Event]:
-    """Return the events in the life of nodes and tasks, with their reasons."""
+    """Yield the node and task lifecycle events that a store change represents."""
     old, new = change.old, change.new
     if isinstance(change.item, Node):
         about = Event(
