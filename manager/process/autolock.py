@@ -38,7 +38,7 @@ class Autolock:
         changes = ChangeFeed(self._store, Cluster)
         while True:
             await changes.next()
-            while not await self.try_apply():  # noqa: ASYNC110  # each attempt asks the leader
+            while not await self.try_apply():  # noqa: ASYNC110  # each attempt contacts the leader
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def try_apply(self) -> bool:
@@ -52,7 +52,8 @@ class Autolock:
     async def apply(self) -> None:
         """Encrypt, decrypt or re-encrypt the manager's keys to match the cluster's unlock key."""
         async with self._applying:
-            if any(unlock_key(each) != self.key for each in self._store.view.clusters.all()):
+            clusters = self._store.view.clusters.all()
+            if any(unlock_key(cluster) != self.key for cluster in clusters):
                 # A new manager replays the log, and must not apply an outdated unlock key.
                 await self._replication.read_barrier()
             for cluster in self._store.view.clusters.all():

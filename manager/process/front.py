@@ -97,7 +97,7 @@ class RemoteListener:
         server_context(credentials)
         self._credentials = credentials
         if self._running:
-            self._send({"reload": _plain(credentials)})
+            self._send({"reload": _encode_credentials(credentials)})
 
     def refuse(self, members: Iterable[str]) -> None:
         """Stop accepting these members' certificates. See :meth:`TlsListener.refuse`."""
@@ -133,7 +133,10 @@ class RemoteListener:
             if not answer.done():
                 answer.set_result(None)
 
-        start = {"directory": str(self._directory), "credentials": _plain(self._credentials)}
+        start = {
+            "directory": str(self._directory),
+            "credentials": _encode_credentials(self._credentials),
+        }
         self._send({"start": start}, self._sockets)
         for sock in self._sockets:
             sock.close()
@@ -153,19 +156,19 @@ class RemoteListener:
     def _send(self, command: dict[str, Any], sockets: Sequence[socket.socket] = ()) -> None:
         try:
             data = json.dumps(command).encode()
-            socket.send_fds(self._control, [data], [each.fileno() for each in sockets])
+            socket.send_fds(self._control, [data], [sock.fileno() for sock in sockets])
         except OSError as error:
             raise HostError(f"the process that serves the manager's port: {error}") from error
 
 
-def _plain(credentials: Credentials) -> list[str]:
+def _encode_credentials(credentials: Credentials) -> list[str]:
     """Convert credentials to a JSON-serializable list of PEM strings."""
     parts = credentials.root_pem, credentials.cert_pem or b"", credentials.key_pem or b""
-    return [each.decode("ascii") for each in parts]
+    return [pem.decode("ascii") for pem in parts]
 
 
 def _credentials(plain: list[str]) -> Credentials:
-    root, cert, key = (each.encode("ascii") for each in plain)
+    root, cert, key = (pem.encode("ascii") for pem in plain)
     return Credentials(root_pem=root, cert_pem=cert, key_pem=key)
 
 
@@ -181,7 +184,7 @@ def _run(control: socket.socket) -> None:
         with contextlib.suppress(OSError):
             Path("/proc/self/comm").write_text("swarm-front")
         control.setblocking(False)
-        uvloop.run(_follow(control))
+        uvloop.run(_serve_commands(control))
     except BaseException:  # the manager notices that this process has ended
         log.exception("front.failed")
     finally:
@@ -194,7 +197,7 @@ def _end_if_failed(listener: asyncio.Task[None]) -> None:
         os._exit(1)
 
 
-async def _follow(control: socket.socket) -> None:
+async def _serve_commands(control: socket.socket) -> None:
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
     reported = -BUSY_SECONDS
@@ -224,7 +227,7 @@ async def _follow(control: socket.socket) -> None:
             listener = TlsListener(
                 directory=Path(start["directory"]),
                 credentials=_credentials(start["credentials"]),
-                sockets=[socket.socket(fileno=each) for each in descriptors],
+                sockets=[socket.socket(fileno=descriptor) for descriptor in descriptors],
             )
             listener.on_busy = report_busy
             running = loop.create_task(listener.run())

@@ -122,11 +122,13 @@ async def _join(channel: grpc.aio.Channel, addr: str, identity: Identity) -> Joi
     access = await log_pb2_grpc.LogStub(channel).GetAccess(
         log_pb2.GetAccessRequest(), timeout=CALL_SECONDS
     )
+    addresses = {member.raft_id: member.addr for member in response.members}
+    addresses.pop(response.raft_id, None)
     return JoinedGroup(
         identity=LogIdentity(
             cluster_id=identity.cluster_id, raft_id=response.raft_id, node_id=identity.node_id
         ),
-        addresses={m.raft_id: m.addr for m in response.members if m.raft_id != response.raft_id},
+        addresses=addresses,
         unlock_key=bytes(key.unlock_key) or None,
         access=bytes(access.access),
     )
@@ -288,7 +290,8 @@ async def _connection(dialer: TlsDialer, target: str) -> AsyncIterator[grpc.aio.
     try:
         yield channel
     except grpc.aio.AioRpcError as error:
-        code, text = error.code(), explain(error, "it")
+        code = error.code()
+        text = explain(error, "it")
         if code in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}:
             failure = dialer.last_error(target) or UnavailableError(f"manager {target}: {text}")
             raise failure from error

@@ -53,7 +53,8 @@ class KeyAge:
         now = self._wall()
         if lamport == self._lamport and self._since <= now:
             return
-        self._lamport, self._since = lamport, now if since is None else min(since, now)
+        self._lamport = lamport
+        self._since = now if since is None else min(since, now)
         temporary = self._path.with_suffix(".new")
         with contextlib.suppress(OSError):  # At worst, the next rotation is late.
             temporary.write_text(json.dumps({"lamport": lamport, "since": self._since}))
@@ -68,9 +69,8 @@ async def record_key_age(store: Store, age: KeyAge) -> None:
     """Record the time of each network key change until cancelled. Runs on every manager."""
     changes = ChangeFeed(store, Cluster)
     while True:
-        missed = (
-            await changes.next() is None
-        )  # the keys may have changed while this manager was down
+        # The keys may have changed while this manager was down.
+        missed = await changes.next() is None
         for cluster in store.view.clusters.all():
             since = cluster.meta.updated_at if missed else None
             age.record(cluster.encryption_key_lamport_clock, since)
@@ -90,7 +90,8 @@ async def rotate_keys(store: Store, age: KeyAge, period: float) -> None:
         age.record(lamport)
         exposed = has_exposed_keys(cluster)
         left = age.seconds_left(GENERATION_PAUSE.total_seconds() if exposed else period)
-        if worn := has_worn_key(cluster, store.view.nodes.all()):
+        exhausted = has_worn_key(cluster, store.view.nodes.all())
+        if exhausted:
             left = min(left, age.seconds_left(WORN_KEY_PERIOD.total_seconds()))
         if left > 0:
             await changes.next(min(left, MAX_SLEEP))
@@ -99,4 +100,4 @@ async def rotate_keys(store: Store, age: KeyAge, period: float) -> None:
             store,
             lambda tx, lamport=lamport: rotate_network_keys(tx, lamport),  # type: ignore[misc]
         )
-        log.info("network_keys.rotated", exposed=exposed, worn=worn)
+        log.info("network_keys.rotated", exposed=exposed, worn=exhausted)

@@ -29,7 +29,7 @@ async def promote_learners(raft: RaftThread) -> None:
     try:
         while True:
             changed.clear()
-            learners = [each.raft_id for each in raft.status.members.values() if each.learner]
+            learners = [member.raft_id for member in raft.status.members.values() if member.learner]
             for raft_id in learners:
                 try:
                     async with asyncio.timeout(PROMOTION_SECONDS):

@@ -107,7 +107,8 @@ class LogOpener:
         return self._raft(storage, joined.addresses)
 
     def _raft(self, storage: RaftStorage, addresses: Mapping[int, str] | None = None) -> OpenedLog:
-        identity, config = storage.identity, self._config
+        identity = storage.identity
+        config = self._config
         transport = RaftTransport(
             raft_id=identity.raft_id,
             addr=config.advertise_addr,

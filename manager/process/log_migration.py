@@ -71,7 +71,14 @@ class LogMovedError(SwarmError):
 
 
 async def prepare_log(address: str, certificates: Sequence[str], current: bytes) -> bytes | None:
-    """Check the destination of a log move and return its encoded connection settings."""
+    """Check the destination of a log move and return its encoded connection settings.
+
+    Return None if ``current`` already refers to that destination. New certificates also
+    require a move, because every manager must receive them.
+
+    Raises:
+        SwarmError: the address is invalid, or no log can be created there.
+    """
     if address == RAFT:
         return b"" if current else None
     target = str(EtcdAddress.parse(address))
@@ -125,8 +132,10 @@ class LogFollower:
         """Wait until the new log is usable, and return a function that switches to its files."""
         state = state_for_next_log(self._store)
         members = {
-            each.raft_id: LogMember(raft_id=each.raft_id, node_id=each.node_id, addr=each.addr)
-            for each in move.managers
+            manager.raft_id: LogMember(
+                raft_id=manager.raft_id, node_id=manager.node_id, addr=manager.addr
+            )
+            for manager in move.managers
         }
         if self._alone or not move.access:
             membership = RaftMembership(members=members)
@@ -172,15 +181,20 @@ class LogFollower:
         while not self._replication.access:
             await asyncio.sleep(LOST_SECONDS)
             status = self._replication.status
-            for member in status.members.values() if status.leader_id is None else ():
-                if member.raft_id != status.id and (access := await _ask(dialer, member.addr)):
+            if status.leader_id is not None:
+                continue
+            for member in status.members.values():
+                if member.raft_id == status.id:
+                    continue
+                access = await _try_get_access(dialer, member.addr)
+                if access:
                     etcd = EtcdState(identity=self._identity, access=EtcdAccess.decode(access))
                     log.info("log.found", manager=member.addr)
                     key = self._unlock_key()
                     raise LogMovedError(partial(etcd.save, self._directory, key), key)
 
 
-async def _ask(dialer: TlsDialer, addr: str) -> bytes:
+async def _try_get_access(dialer: TlsDialer, addr: str) -> bytes:
     """Return another manager's etcd settings, or empty bytes if it uses Raft or is unreachable."""
     try:
         return await get_access(dialer, addr)

@@ -105,7 +105,8 @@ class Manager:
         self._keystore = KeyStore(state_dir / CERTIFICATES)
         self._dialer = TlsDialer(directory=self._control_socket.with_name("dial"))
         self._key_age = KeyAge(state_dir / KEY_AGE_FILE, self.clock.wall)
-        self._rng = random.Random(secrets.token_bytes(32))  # noqa: S311  # spreads timers, makes no keys
+        # Used for timer jitter, never for keys.
+        self._rng = random.Random(secrets.token_bytes(32))  # noqa: S311
         self._opener = LogOpener(self._log_dir, self.config, self.store, self._dialer, self._rng)
         self._leader = LeaderTracker()
         self._replication: Log | None = None
@@ -186,8 +187,9 @@ class Manager:
             return await opener.join(await self._join())
         if not self._backup.exists() and (self._keystore.directory / CERT_FILE).exists():
             raise PreconditionError(
-                f"the state of the swarm is missing from {self._log_dir}, and no other manager is known: put the "
-                "directory back, or run 'swarm leave --force' and then 'swarm restore' with a backup"
+                f"the state of the swarm is missing from {self._log_dir}, and no other manager "
+                "is known: put the directory back, or run 'swarm leave --force' and then "
+                "'swarm restore' with a backup"
             )
         for listener in listen_tcp(*self.config.listen):  # fails now if the port is in use
             listener.close()
@@ -404,17 +406,18 @@ class Manager:
         """Return the status of each manager, keyed by node ID."""
         status = self.replication.status
         reachable = status.active if len(status.members) > 1 else status.members
-        return {
-            member.node_id: ManagerStatus(
+        managers = {}
+        for raft_id, member in status.members.items():
+            reachability = Reachability.UNREACHABLE
+            if raft_id in reachable:
+                reachability = Reachability.REACHABLE
+            managers[member.node_id] = ManagerStatus(
                 raft_id=raft_id,
                 addr=member.addr,
                 leader=raft_id == status.leader_id,
-                reachability=(
-                    Reachability.REACHABLE if raft_id in reachable else Reachability.UNREACHABLE
-                ),
+                reachability=reachability,
             )
-            for raft_id, member in status.members.items()
-        }
+        return managers
 
     async def _issue_certificate(self, csr: bytes) -> bytes:
         """Request a certificate through this manager's own socket, which reaches the leader."""
@@ -442,8 +445,8 @@ class Manager:
         changes = ChangeFeed(self.store, Cluster, Node)
         refused: frozenset[str] = frozenset()
         while True:
-            found = await changes.next()
-            listener.disconnect([each.item.id for each in found or () if _is_demotion(each)])
+            batch = await changes.next() or ()
+            listener.disconnect([change.item.id for change in batch if _is_demotion(change)])
             for cluster in self.store.view.clusters.all():
                 removed = frozenset(cluster.blacklisted_certificates)
                 listener.refuse(removed - refused)
@@ -477,21 +480,25 @@ def first_cause(group: BaseExceptionGroup[BaseException]) -> BaseException:
     A SwarmError is preferred to other exceptions. A permanent one, such as a full disk, is
     preferred to the retryable errors that it causes.
     """
-    found: list[BaseException] = []
+    failures: list[BaseException] = []
     pending: list[BaseException] = [group]
     while pending:
-        each = pending.pop()
-        if isinstance(each, BaseExceptionGroup):
-            pending.extend(each.exceptions)
+        failure = pending.pop()
+        if isinstance(failure, BaseExceptionGroup):
+            pending.extend(failure.exceptions)
         else:
-            found.append(each)
-    own = [each for each in found if isinstance(each, SwarmError)]
-    return next((each for each in own if not each.retryable), own[0] if own else found[0])
+            failures.append(failure)
+    swarm_errors = [error for error in failures if isinstance(error, SwarmError)]
+    for error in swarm_errors:
+        if not error.retryable:
+            return error
+    return swarm_errors[0] if swarm_errors else failures[0]
 
 
 def _is_demotion(change: Change) -> bool:
-    roles = [each.role for each in (change.old, change.new) if isinstance(each, Node)]
-    return roles == [NodeRole.MANAGER, NodeRole.WORKER]
+    if not isinstance(change.old, Node) or not isinstance(change.new, Node):
+        return False
+    return change.old.role is NodeRole.MANAGER and change.new.role is NodeRole.WORKER
 
 
 def _is_voter(status: LogStatus) -> bool:

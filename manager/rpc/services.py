@@ -75,7 +75,8 @@ def manager_services(
 
     The arguments are passed on to the handlers.
     """
-    logs, log_changes = LogBroker(client), asyncio.Lock()
+    logs = LogBroker(client)
+    log_changes = asyncio.Lock()
     handlers: tuple[tuple[Any, str, object | None], ...] = (
         (control_pb2, "Control", Control(client, managers, replication.quorum, apply_autolock)),
         (resource_pb2, "ResourceAllocator", ResourceAllocator(client)),

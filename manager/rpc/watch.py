@@ -115,9 +115,9 @@ class WatchFilter:
 
     def matches(self, item: object) -> bool:
         """Return whether an object passes this filter."""
-        return _KINDS.get(type(item)) in self.kinds and (
-            not isinstance(item, Task) or self.matches_service(item.service_id)
-        )
+        if _KINDS.get(type(item)) not in self.kinds:
+            return False
+        return not isinstance(item, Task) or self.matches_service(item.service_id)
 
     def matches_service(self, service_id: str) -> bool:
         return not self.services or service_id in self.services
@@ -144,7 +144,8 @@ class Watches:
             while True:
                 watch = self._resume(since)
                 if watch is None:
-                    since, watch = self._store.index, self._store.watch()
+                    since = self._store.index
+                    watch = self._store.watch()
                     for update in snapshot(self._store.view, wanted, since):
                         yield update
                 with watch.waking(wake), self.refusals.waking(wake):
@@ -155,7 +156,8 @@ class Watches:
                                 for update in updates(commit, self._store.view, wanted):
                                     yield update
                                     since = update.version or since
-                            events, refusals = self.refusals.since(refusals), self.refusals.end
+                            events = self.refusals.since(refusals)
+                            refusals = self.refusals.end
                             if WatchKind.EVENTS in wanted.kinds:
                                 for part in _parts(events):
                                     yield WatchUpdate(events=part)
@@ -196,43 +198,43 @@ def snapshot(view: View, wanted: WatchFilter, version: int) -> list[WatchUpdate]
 
     The first update resets the watcher, and the last one carries the version.
     """
-    items = [
-        WatchChange(item=item)
-        for table in (view.networks, view.nodes, view.services, view.tasks)
-        for item in table.all()
-        if wanted.matches(item)
-    ]
-    found = [WatchUpdate(changes=part) for part in _parts(items)]
+    items: list[WatchChange] = []
+    for table in (view.networks, view.nodes, view.services, view.tasks):
+        items.extend(WatchChange(item=item) for item in table.all() if wanted.matches(item))
+    messages = [WatchUpdate(changes=part) for part in _parts(items)]
     if WatchKind.ALLOCATIONS in wanted.kinds:
-        usage = [each for network in view.networks.all() for each in _usage(view, network.id)]
-        found += [WatchUpdate(allocations=part) for part in _parts(usage)]
-    found = found or [WatchUpdate()]
-    found[0] = replace(found[0], reset=True)
-    found[-1] = replace(found[-1], version=version)
-    return found
+        usage = []
+        for network in view.networks.all():
+            usage += _usage(view, network.id)
+        messages += [WatchUpdate(allocations=part) for part in _parts(usage)]
+    messages = messages or [WatchUpdate()]
+    messages[0] = replace(messages[0], reset=True)
+    messages[-1] = replace(messages[-1], version=version)
+    return messages
 
 
 def updates(commit: Commit, view: View, wanted: WatchFilter) -> list[WatchUpdate]:
     """Return the watch updates for one commit. The last update carries the version."""
     changes = [
-        WatchChange(item=change.item, removed=change.new is None)  # type: ignore[arg-type]  # clusters never match
+        # The item is never a cluster, because no filter matches clusters.
+        WatchChange(item=change.item, removed=change.new is None)  # type: ignore[arg-type]
         for change in commit.changes
         if wanted.matches(change.item)
     ]
-    found = [WatchUpdate(changes=part) for part in _parts(changes)]
+    messages = [WatchUpdate(changes=part) for part in _parts(changes)]
     if WatchKind.ALLOCATIONS in wanted.kinds:
-        found += [WatchUpdate(allocations=part) for part in _parts(_changed_usage(commit, view))]
+        messages += [WatchUpdate(allocations=part) for part in _parts(_changed_usage(commit, view))]
     if WatchKind.EVENTS in wanted.kinds:
-        events = [
-            event
-            for change in commit.changes
-            for event in events_of(change)
-            if not event.service_id or wanted.matches_service(event.service_id)
-        ]
-        found += [WatchUpdate(events=part) for part in _parts(events)]
-    if found:
-        found[-1] = replace(found[-1], version=commit.index)
-    return found
+        events = []
+        for change in commit.changes:
+            for event in events_of(change):
+                if event.service_id and not wanted.matches_service(event.service_id):
+                    continue
+                events.append(event)
+        messages += [WatchUpdate(events=part) for part in _parts(events)]
+    if messages:
+        messages[-1] = replace(messages[-1], version=commit.index)
+    return messages
 
 
 def _usage(view: View, network_id: str) -> list[Allocation]:
@@ -246,29 +248,32 @@ def _usage(view: View, network_id: str) -> list[Allocation]:
 def _changed_usage(commit: Commit, view: View) -> list[Allocation]:
     """Return the address usage of each network whose allocations a commit changed."""
     networks: dict[str, None] = {}
-    removed = []
+    allocations = []
     for change in commit.changes:
-        old, new = _addresses(change.old), _addresses(change.new)
+        old = _addresses(change.old)
+        new = _addresses(change.new)
         if old != new:
             networks.update(dict.fromkeys((*old, *new)))
         if isinstance(change.old, Network) and change.new is None and change.old.ipam is not None:
-            removed += [
+            allocations += [
                 Allocation(network_id=change.old.id, subnet=config.subnet, removed=True)
                 for config in change.old.ipam.configs
                 if config.subnet
             ]
-    return removed + [each for network_id in networks for each in _usage(view, network_id)]
+    for network_id in networks:
+        allocations += _usage(view, network_id)
+    return allocations
 
 
 def _addresses(item: object) -> dict[str, object]:
     """Return the addresses that an object occupies, by network id."""
     match item:
         case Task() if holds_addresses(item):
-            return {each.network.id: each.addresses for each in item.networks}
+            return {attachment.network.id: attachment.addresses for attachment in item.networks}
         case Node():
-            return {each.network.id: each.addresses for each in item.attachments}
+            return {attachment.network.id: attachment.addresses for attachment in item.attachments}
         case Service(endpoint=endpoint) if endpoint is not None:
-            return {each.network_id: endpoint.virtual_ips for each in endpoint.virtual_ips}
+            return {vip.network_id: endpoint.virtual_ips for vip in endpoint.virtual_ips}
         case Network():
             return {item.id: ()}
     return {}
@@ -278,24 +283,24 @@ def events_of(change: Change) -> Iterator[Event]:
     """Yield the node and task lifecycle events that a store change represents."""
     old, new = change.old, change.new
     if isinstance(change.item, Node):
-        about = Event(
+        event = Event(
             kind=EventKind.NODE_STATE,
             time=change.item.meta.updated_at or 0,
             node_id=change.item.id,
             state="removed",
         )
         if not isinstance(new, Node):
-            yield about
+            yield event
             return
         before = old if isinstance(old, Node) else None
         if before is None or before.status.state is not new.status.state:
             state = new.status.state.name.lower()
-            yield replace(about, state=state, reason=new.status.message)
+            yield replace(event, state=state, reason=new.status.message)
         if before is not None and before.spec.availability is not new.spec.availability:
             state = new.spec.availability.name.lower()
-            yield replace(about, kind=EventKind.NODE_AVAILABILITY, state=state)
+            yield replace(event, kind=EventKind.NODE_AVAILABILITY, state=state)
     elif isinstance(new, Task) and isinstance(old, Task):
-        about = Event(
+        event = Event(
             kind=EventKind.TASK_STATE,
             time=new.meta.updated_at or 0,
             node_id=new.node_id,
@@ -303,11 +308,12 @@ def events_of(change: Change) -> Iterator[Event]:
             task_id=new.id,
         )
         if old.status.state is not new.status.state:
-            state, reason = new.status.state.name.lower(), new.status.err or new.status.message
-            yield replace(about, state=state, reason=reason)
+            state = new.status.state.name.lower()
+            reason = new.status.err or new.status.message
+            yield replace(event, state=state, reason=reason)
         if old.desired_state is not new.desired_state:
             state = new.desired_state.name.lower()
-            yield replace(about, kind=EventKind.TASK_DESIRED_STATE, state=state)
+            yield replace(event, kind=EventKind.TASK_DESIRED_STATE, state=state)
 
 
 def _parts(items: Sequence[T]) -> Iterator[tuple[T, ...]]:
