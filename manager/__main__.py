@@ -20,8 +20,10 @@ if __name__ == "__main__":
     )
     options = parser.parse_args()
     configure(level=options.log_level)
-    imported()  # memory that the garbage collector does not touch stays shared with the front
-    front = Front.fork()  # now, because it needs few of the modules
+    # Memory that the garbage collector never touches stays shared with the front process.
+    imported()
+    # Fork before the remaining imports, which the front process does not need.
+    front = Front.fork()
 
     from manager.daemon import main
 

@@ -1,4 +1,4 @@
-"""The two clocks of a manager; tests replace them."""
+"""The manager's wall and monotonic clocks, which tests can replace."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from datetime import UTC, datetime
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Clock:
-    """Wall-clock time for display and certificates, monotonic time for deadlines; both in nanoseconds."""
+    """A wall clock and a monotonic clock, both in nanoseconds.
+
+    The wall clock is for display and certificates, and the monotonic clock is for deadlines.
+    """
 
     wall: Callable[[], int] = time.time_ns
     monotonic: Callable[[], int] = time.monotonic_ns
 
 
 def utc(nanoseconds: int) -> datetime:
-    """Convert nanoseconds since the epoch."""
+    """Convert nanoseconds since the epoch to a UTC datetime."""
     return datetime.fromtimestamp(nanoseconds / 1e9, UTC)

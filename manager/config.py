@@ -56,44 +56,50 @@ class ManagerConfig:
     mode: Mode = Mode.INIT
     """Whether the first start creates a cluster, joins one, or restores one from a backup."""
     listen_addr: str = "0.0.0.0:2377"
-    """``host:port``; 0.0.0.0 and [::] mean all IPv4 and IPv6 addresses."""
+    """The ``host:port`` to listen on. Both 0.0.0.0 and [::] mean all IPv4 and IPv6 addresses."""
     advertise_addr: str = ""
     """``ip:port`` at which other nodes reach this manager."""
     join_addrs: tuple[str, ...] = ()
-    """``host:port`` of other managers: to join through, and to try if members have new addresses."""
+    """The ``host:port`` addresses of other managers.
+
+    They are used to join, and to find members whose addresses have changed.
+    """
     log: str = ""
-    """``etcd://HOST:PORT,.../PREFIX`` for a new log in etcd; empty for embedded Raft."""
+    """Location of a new replicated log: ``etcd://HOST:PORT,.../PREFIX``, or empty for Raft."""
     log_cert: str = ""
-    """Directory with certificates for etcd. Later starts use them instead of those that the manager has."""
+    """Directory with the certificates for etcd. On later starts, they replace the stored ones."""
     force_new_cluster: bool = False
-    """Disaster recovery: continue alone, without all other managers."""
+    """Whether to recover from a lost quorum by making this the only manager."""
     availability: Availability = Availability.ACTIVE
-    """Availability of this node."""
+    """The initial scheduling availability of this node."""
 
     default_address_pools: tuple[str, ...] = ()
-    """Where subnets are allocated from (CIDR); by default 10.0.0.0/8."""
+    """The CIDR ranges from which subnets are allocated. The default is 10.0.0.0/8."""
     host_routes: str = ""
-    """The subnets that this host reaches, which the first ingress network avoids; see :mod:`swarm.settings.routes`."""
+    """The subnets to which this host has routes, which the first ingress network avoids.
+
+    See :mod:`swarm.settings.routes`.
+    """
     subnet_size: int = 24
     """Prefix length of allocated IPv4 subnets."""
     data_path_port: int = 4789
-    """UDP port of VXLAN."""
+    """The UDP port for VXLAN traffic."""
     cert_expiry_ns: int = 2160 * HOUR
-    """Validity of node certificates."""
+    """Lifetime of node certificates, in nanoseconds."""
     heartbeat_ns: int = 5 * SECOND
-    """Heartbeat period of the nodes."""
+    """Interval between a node's heartbeats, in nanoseconds."""
     key_rotation_ns: int = 12 * HOUR
-    """Time between two rotations of the network keys."""
+    """Interval between rotations of the network keys, in nanoseconds."""
     task_history_limit: int = 5
-    """Ended tasks kept per slot of a service; -1 for all."""
+    """Number of tasks kept as history per service slot, or -1 for no limit."""
     encrypt_networks: bool = False
     """Whether overlay networks, including the ingress network, are encrypted by default."""
     autolock: bool = False
     """Whether managers need the unlock key after a restart."""
     snapshot_interval: int = 10_000
-    """Log entries between two snapshots."""
+    """Number of log entries between snapshots."""
     max_snapshots: int = 0
-    """Old snapshots to keep."""
+    """Number of old snapshots to keep."""
 
     @property
     def listen(self) -> tuple[str, int]:
@@ -165,10 +171,11 @@ class ManagerConfig:
 
     @classmethod
     def from_json(cls, text: str | bytes) -> ManagerConfig:
-        """Read a configuration.
+        """Parse and validate a manager configuration in JSON.
 
         Raises:
-            InvalidArgumentError: it is not a JSON object, has an unknown key, or a value is invalid.
+            InvalidArgumentError: it is not a JSON object, has an unknown key, or a value is
+                invalid.
         """
         try:
             content: Any = json.loads(text)

@@ -1,6 +1,7 @@
-"""The manager process; the agent's supervisor starts it.
+"""The manager's entry point, which handles signals, restarts and exit codes.
 
-Exit codes are defined in :class:`swarm.contract.ManagerExit`. Errors are also sent to the supervisor.
+Exit codes are defined in :class:`swarm.contract.ManagerExit`. Errors are also sent to the
+supervisor.
 """
 
 from __future__ import annotations
@@ -31,22 +32,26 @@ from swarm.process.footprint import imported
 from swarm.process.notify import Notifier
 
 SWITCH_SECONDS: Final = 0.001
-"""How long Raft's thread waits for a busy main thread. It does so after every system call."""
+"""The interpreter's thread switch interval, in seconds.
+
+The Raft thread may wait this long for the GIL after every system call.
+"""
 
 log = structlog.get_logger("manager")
 
 
 class _RestartError(Exception):
-    """The manager has stopped, and is to start again."""
+    """Raised after the manager has stopped, to request a restart."""
 
     def __init__(self, unlock_key: bytes | None) -> None:
         self.unlock_key = unlock_key
 
 
 def main(options: Namespace, front: Front) -> int:
-    """Run until SIGTERM or SIGINT; return the exit code. ``manager/__main__.py`` defines the options.
+    """Run the manager until SIGTERM or SIGINT, and return the exit code.
 
-    SIGHUP starts the manager again with its current configuration, and without locking it.
+    SIGHUP restarts the manager with its current configuration and keeps it unlocked.
+    ``manager/__main__.py`` defines the options.
     """
     imported()
     sys.setswitchinterval(SWITCH_SECONDS)
@@ -109,7 +114,7 @@ async def _run(
 
 
 def _start_again(unlock_key: bytes | None) -> NoReturn:
-    """Replace this program by a new start of it, which keeps the process id that the agent watches."""
+    """Re-execute the manager. This keeps the process ID, which the agent monitors."""
     arguments = [each for each in sys.orig_argv[1:] if each != "--unlock"]
     if unlock_key is not None:
         reader, writer = os.pipe()

@@ -1,7 +1,7 @@
-"""The log that replicates the store to all managers, as seen by the rest of the manager.
+"""The interfaces between the replicated log and the rest of the manager.
 
-A log delivers the same commands in the same order to the state machine of every manager, and reports the
-members and the leader. ``manager.raft`` implements it with the managers' own disks,
+A log delivers the same commands in the same order to the state machine of every manager, and
+reports the members and the leader. ``manager.raft`` implements it with the managers' own disks,
 ``manager.etcd`` with an etcd cluster; ``manager.store`` is the state machine. They meet only here.
 """
 
@@ -17,61 +17,64 @@ from swarm.errors import PreconditionError, StaleError, UnavailableError
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogIdentity:
-    """This manager. A raft id is random, and never used again after a removal."""
+    """The IDs that identify this manager in the replicated log.
+
+    A Raft ID is random, and is never reused after its manager is removed.
+    """
 
     cluster_id: str
     raft_id: int
     node_id: str
 
     def encode(self) -> bytes:
-        """Return the identity as JSON; it is part of every seal of the Raft state."""
+        """Return the identity as JSON, which is authenticated with all encrypted Raft state."""
         return json.dumps(asdict(self), sort_keys=True).encode()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogMember:
-    """One manager."""
+    """A manager that takes part in the replicated log."""
 
     raft_id: int
     node_id: str
     addr: str
     learner: bool = False
-    """A learner receives the log but has no vote. Only Raft has them."""
+    """Whether the manager receives the log without voting. Only Raft has learners."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogStatus:
-    """What a manager knows about itself and the others."""
+    """One manager's view of the replicated log's leader and members."""
 
     id: int
-    """Its own raft id."""
+    """This manager's Raft ID."""
     term: int
-    """Higher for every new leader."""
+    """The leadership term, which increases with every new leader."""
     leader_id: int | None
     members: Mapping[int, LogMember]
     """All managers, by raft id."""
     active: frozenset[int]
-    """The managers that are reachable, as far as this one knows; the leader always does."""
+    """Raft IDs of the managers known to be reachable. Only the leader is sure to have them all."""
     outage: str
-    """What users are told while there is no leader."""
+    """The error message that users get while there is no leader."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SavedState:
-    """The state of an existing cluster, with which a new log begins."""
+    """A snapshot of an existing cluster, used as the initial state of a new replicated log."""
 
     cluster_id: str
     index: int
     snapshot: bytes = field(repr=False)
     node_id: str = ""
-    """The node that continues as the manager; empty for a new one."""
+    """The node ID that the manager keeps, or empty to generate a new one."""
 
 
 class ReplicatedLog(Protocol):
-    """What the store needs to write and to read the latest state."""
+    """The log operations that the store needs for writes and linearizable reads."""
 
     async def propose(self, data: bytes) -> Any:
-        """Replicate a command, and return what :meth:`StateMachine.apply` returned for it here.
+        """Replicate a command, and return the result of applying it on this manager.
 
         Raises:
             NotLeaderError: another manager leads. The command has no effect.
@@ -91,7 +94,7 @@ class ReplicatedLog(Protocol):
         """
 
     async def settled(self) -> None:
-        """Wait while this manager leads but has not applied all commands of earlier leaders.
+        """If this manager leads, wait until it has applied all commands from earlier terms.
 
         If there is nothing to wait for, this returns without running other tasks. A proposal made
         right afterwards therefore follows everything that the state machine shows.
@@ -99,10 +102,13 @@ class ReplicatedLog(Protocol):
 
 
 class Log(ReplicatedLog, Protocol):
-    """A log in a manager process. All other calls need ``run`` to be running."""
+    """The full interface of a replicated log, including its lifecycle and membership.
+
+    The other methods work only while :meth:`run` is running.
+    """
 
     async def run(self) -> None:
-        """Run until cancelled.
+        """Replicate the log until cancelled.
 
         Raises:
             RemovedError: this manager was removed.
@@ -110,20 +116,23 @@ class Log(ReplicatedLog, Protocol):
         """
 
     async def ready(self) -> None:
-        """Wait until everything is applied that was committed before; an only manager then leads."""
+        """Wait until previously committed entries are applied and a sole manager is the leader."""
 
     async def stop_gracefully(self) -> None:
         """Transfer leadership if this manager has it; afterwards ``run`` may be cancelled."""
 
     @property
     def status(self) -> LogStatus:
-        """The current status."""
+        """This manager's current view of the leader and the members."""
 
     def on_status(self, callback: Callable[[LogStatus], None]) -> Callable[[], None]:
-        """Call back when the leader, the term or the members change. Returns how to unsubscribe."""
+        """Register a callback for changes of the leader, the term or the members.
+
+        Return a function that unregisters it.
+        """
 
     async def add_member(self, *, raft_id: int, node_id: str, addr: str) -> None:
-        """Add a manager. As all changes of the members, this is for the leader."""
+        """Add a manager to the group. Only the leader can change the membership."""
 
     async def update_member(self, *, raft_id: int, addr: str) -> None:
         """Change a manager's address."""
@@ -135,29 +144,34 @@ class Log(ReplicatedLog, Protocol):
         """Transfer leadership, and return the raft id of the new leader."""
 
     def quorum(self, managers: int) -> int:
-        """Return how many of so many managers must be reachable to make changes."""
+        """Return how many managers must be reachable for writes in a group of the given size."""
 
     @property
     def access(self) -> bytes:
-        """What another manager needs to use the same log; empty if it only needs the managers."""
+        """The encoded settings that another manager needs to connect to this log.
+
+        They are empty for Raft, which needs nothing but the managers.
+        """
 
     async def lock(self, old: bytes | None, new: bytes | None) -> None:
-        """Encrypt what this manager has on disk with the unlock key ``new``, or with None not at all.
+        """Encrypt the log's local keys with the unlock key ``new``, or decrypt them if it is None.
 
-        ``old`` is the key before. Nothing happens if the files are as they should be.
+        ``old`` is the previous unlock key. Files that are already in the requested state are left
+        alone.
         """
 
 
 class StateMachine(Protocol):
-    """What a log drives. It must do the same on every manager."""
+    """The deterministic state machine to which a replicated log applies its commands."""
 
     def apply(self, index: int, data: bytes) -> Any:
         """Apply a committed command. The proposer gets the result, or the SwarmError raised."""
 
     def capture(self) -> Callable[[], bytes]:
-        """Return a function that encodes the complete present state.
+        """Capture the current state and return a function that encodes it as a snapshot.
 
-        It takes long with thousands of nodes, so a thread calls it while later commands are applied.
+        Encoding is slow with thousands of nodes, so it runs in a thread while later commands are
+        applied.
         """
 
     def restore(self, index: int, data: bytes) -> None:
@@ -165,7 +179,7 @@ class StateMachine(Protocol):
 
 
 class RemovedError(PreconditionError):
-    """This manager was removed from the group. What it knows about the log is no longer of use."""
+    """This manager was removed from the group, so its copy of the log is obsolete."""
 
 
 class NotLeaderError(StaleError):
@@ -188,4 +202,4 @@ class QuorumLostError(UnavailableError):
 
 
 class DroppedError(UnavailableError):
-    """The call had no effect: there was too much load, or another entry took the proposal's place."""
+    """A call had no effect, because of overload or because another log entry replaced it."""

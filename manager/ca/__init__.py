@@ -1,10 +1,10 @@
 """The cluster's certificate authority.
 
-Certificates are issued within the store transaction that records them. ``rotation`` decides how the
-root CA is replaced, and ``reconciler`` carries that out on the leader. ``own_certificate`` renews
-the certificate of this manager. ``certificates`` issues those of nodes, and ``client_certificates`` those of programs.
-Keys, certificates and tokens themselves are created in
-:mod:`swarm.identity`.
+Certificates are issued within the store transaction that records them. Start reading in
+``certificates``, which issues node certificates. ``client_certificates`` issues certificates to API
+clients, and ``own_certificate`` renews this manager's. ``rotation`` plans the replacement of the
+root CA, and ``reconciler`` carries it out on the leader. The keys, certificates and tokens
+themselves are created in :mod:`swarm.identity`.
 
 Source: SwarmKit ``ca/``.
 """

@@ -75,7 +75,7 @@ def sign_node_certificate(
 def role_of_token(root: RootCA, token: str) -> NodeRole | None:
     """Return the role that a join token grants; None if it is not valid.
 
-    Both comparisons always run, and take the same time wherever the texts differ.
+    Both comparisons always run in constant time, to prevent timing attacks.
     """
     given = token.encode("utf-8", "surrogatepass")
     manager = hmac.compare_digest(given, root.join_tokens.manager.encode())
@@ -96,7 +96,7 @@ def _why_invalid(root: RootCA, token: str) -> str:
 
 
 def signing_ca(cluster: Cluster) -> SigningCA:
-    """Return the CA that signs for the cluster.
+    """Return the CA that currently signs the cluster's certificates.
 
     During a root rotation this is the new one. Its certificates come with an intermediate that
     leads to the old root, which all nodes still trust.
@@ -112,7 +112,7 @@ def signing_ca(cluster: Cluster) -> SigningCA:
 
 
 def trusted_roots(cluster: Cluster) -> bytes:
-    """Return the roots that managers trust: in a root rotation, the old and the new one.
+    """Return the root certificates that managers trust: both old and new during a rotation.
 
     Nodes only learn the new root at the end of the rotation. A manager that was down at that moment
     must still be able to verify the others.

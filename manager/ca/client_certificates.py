@@ -1,4 +1,4 @@
-"""Certificates for schedulers and other API clients: issued under a name, listed and revoked.
+"""Issues and revokes named certificates for schedulers and other API clients.
 
 A revoked certificate is refused by its common name, like the certificate of a removed node.
 """
@@ -20,7 +20,7 @@ from swarm.identity.certs import ROOT_NAME, Role
 from swarm.model import BlacklistedCertificate, ClientCertificate, Cluster
 
 MAX_CLIENTS: Final = 256
-"""Valid certificates at a time."""
+"""Maximum number of valid client certificates in a cluster."""
 
 MIN_VALIDITY: Final = timedelta(hours=1)
 DEFAULT_VALIDITY: Final = timedelta(days=90)
@@ -28,7 +28,7 @@ MAX_VALIDITY: Final = timedelta(days=365)
 
 SERVER_VALIDITY: Final = timedelta(days=1)
 MAX_NAMES: Final = 64
-"""Names in the certificate of a server."""
+"""Maximum number of host names and addresses in a server certificate."""
 
 _DOCKER_ROLES: Final = {"read-only": Role.READER, "full": Role.ADMINISTRATOR}
 
@@ -43,9 +43,10 @@ def issue_client_certificate(
     docker: str = "",
     validity: timedelta = DEFAULT_VALIDITY,
 ) -> tuple[ClientCertificate, bytes]:
-    """Issue a certificate under a name; return its record and the chain (PEM).
+    """Issue a named client certificate, and return its record and PEM chain.
 
-    ``cn`` identifies the client. With ``deploy`` it may also create services, with ``docker`` use Docker's API instead.
+    ``cn`` identifies the client, which has a scheduler's rights by default. ``deploy`` also lets it
+    create services. ``docker`` grants access to the Docker API instead.
     """
     check_name(name)
     if not csr:
@@ -81,7 +82,7 @@ def issue_client_certificate(
 
 
 def revoke_client_certificate(tx: Transaction, name: str) -> None:
-    """Remove a client certificate from the list, and refuse it until a week after it expires."""
+    """Revoke a client certificate. It stays blacklisted until a week after it expires."""
     cluster = tx.clusters.only()
     revoked = [each for each in cluster.client_certificates if each.name == name]
     if not revoked:
@@ -104,9 +105,10 @@ def revoke_client_certificate(tx: Transaction, name: str) -> None:
 def issue_server_certificate(
     cluster: Cluster, *, cn: str, csr: bytes, names: Sequence[str], now: datetime
 ) -> bytes:
-    """Issue a certificate (PEM) for the server of Docker's API on a manager.
+    """Issue a PEM server certificate for the Docker API on a manager.
 
-    It cannot serve as that of a manager: its role has no rights, and names of managers are refused.
+    It cannot be used to impersonate a manager: its role has no rights, and the names reserved for
+    managers are rejected.
     """
     if not 0 < len(names) <= MAX_NAMES:
         raise InvalidArgumentError(f"a server certificate must have 1 to {MAX_NAMES} names")

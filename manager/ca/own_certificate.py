@@ -1,4 +1,4 @@
-"""The certificate of this manager: created when missing or unusable, and renewed before it expires."""
+"""Loads this manager's certificate, replaces it if unusable, and renews it before it expires."""
 
 from __future__ import annotations
 
@@ -29,20 +29,20 @@ from swarm.model import Cluster, IssuanceState, Node, NodeRole
 from swarm.util.backoff import Backoff
 
 MAX_SLEEP: Final = 3600.0
-"""Longest sleep before checking the wall clock again, which may have been set."""
+"""Maximum seconds to sleep before rechecking the wall clock, which may have been adjusted."""
 
 RETRY_SECONDS: Final = 5.0
 MAX_RETRY_SECONDS: Final = 3600.0
-"""First and longest pause after a failed renewal; it doubles in between."""
+"""Upper limit of the exponential backoff after failed certificate renewals, in seconds."""
 
 Issue: TypeAlias = Callable[[bytes], Awaitable[bytes]]
-"""Sends a certificate request to the leader and returns the certificate chain, both PEM."""
+"""A function that sends a PEM certificate request to the leader and returns the PEM chain."""
 
 log = structlog.get_logger(__name__)
 
 
 class OwnCertificate:
-    """This manager's certificate, in its key store and in its node object.
+    """Keeps this manager's certificate valid, both in its key store and in its node object.
 
     ``unlock_key`` returns the key that encrypts the private key, or None. ``issue`` requests a
     certificate from the leader, which may be this manager.
@@ -81,8 +81,9 @@ class OwnCertificate:
         except LockedError:
             if cluster is None:
                 raise
-            stored = None  # the manager crashed after it locked the Raft state and before it locked the key
-        if cluster is None:  # it has just joined, and the leader has not sent the state yet
+            # The manager crashed between encrypting the Raft state and encrypting the key.
+            stored = None
+        if cluster is None:  # This manager has just joined and has not received the state yet.
             if stored is None or stored.cert_pem is None:
                 raise PreconditionError(
                     f"this manager's certificate is missing from {self._keystore.directory}: "
@@ -132,7 +133,7 @@ class OwnCertificate:
                 await asyncio.sleep(backoff.failed())
 
     def with_trusted_roots(self, credentials: Credentials) -> Credentials:
-        """Return credentials that trust all roots which managers trust now."""
+        """Return a copy of ``credentials`` with all currently trusted root certificates."""
         for cluster in self._store.view.clusters.all():
             return replace(credentials, root_pem=trusted_roots(cluster))
         return credentials
@@ -165,7 +166,7 @@ class OwnCertificate:
         return found == self._identity
 
     async def _with_current_root(self, credentials: Credentials, cluster: Cluster) -> Credentials:
-        """Store credentials with the cluster's root if that has changed."""
+        """Return credentials with the cluster's current root, saving them if it has changed."""
         if credentials.root_pem == cluster.root_ca.ca_cert:
             return credentials
         log.info("certificate.root_changed", node=self._identity.node_id)

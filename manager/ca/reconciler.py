@@ -1,4 +1,4 @@
-"""Carries out root rotations on the leader; :mod:`manager.ca.rotation` decides what to do."""
+"""Carries out root CA rotations on the leader, as planned by :mod:`manager.ca.rotation`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ log = structlog.get_logger(__name__)
 
 
 async def reconcile_root_ca(store: Store, clock: Clock) -> None:
-    """Carry out root rotations until cancelled; a new leader continues where the last one stopped."""
+    """Carry out root rotations until cancelled; a new leader continues where the last one
+    stopped.
+    """
     changes = ChangeFeed(store, Node, Cluster)
     next_batch = 0
     pause: float | None = None
@@ -60,7 +62,7 @@ async def reconcile_root_ca(store: Store, clock: Clock) -> None:
 
 
 def _request_renewals(tx: Transaction) -> int:
-    """Ask the next batch of nodes; return how many."""
+    """Mark the next batch of nodes for certificate renewal, and return their number."""
     root = tx.clusters.only().root_ca
     if root.root_rotation is None:
         return 0
@@ -71,7 +73,7 @@ def _request_renewals(tx: Transaction) -> int:
 
 
 def _finish(tx: Transaction) -> bool:
-    """Finish the rotation unless another node has appeared; return whether it is finished."""
+    """Finish the root rotation if no node has an old certificate. Return whether it did."""
     cluster = tx.clusters.only()
     root = cluster.root_ca
     if root.root_rotation is None or next_step(root, tx.nodes.all(), tx.now).remaining:

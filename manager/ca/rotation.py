@@ -1,4 +1,4 @@
-"""How the root CA is replaced without interrupting the cluster. No I/O.
+"""Plans the replacement of the root CA without downtime. This module does no I/O.
 
 1. The cluster object gets a ``root_rotation``: the new root with its key, and the new root's
    certificate signed by the old root. Nodes still trust only the old root.
@@ -28,20 +28,20 @@ from swarm.identity.certs import CertificateError, is_issued_by, issuer_id, same
 from swarm.model import CAConfig, IssuanceState, Node, RootCA, RootRotation
 
 BATCH_SIZE: Final = 30
-"""Nodes asked to renew at a time, as in Docker."""
+"""Number of nodes that renew their certificates per batch. Docker uses the same number."""
 
 BATCH_INTERVAL: Final = 3_000_000_000
-"""Time between two batches, in nanoseconds."""
+"""Interval between batches of certificate renewals, in nanoseconds."""
 
 RENEWAL_TIMEOUT: Final = 10_000_000_000
-"""How long a node may take to report its new certificate before it is asked again, in nanoseconds."""
+"""Nanoseconds that a node has to report its new certificate before it must renew again."""
 
 _RENEWING: Final = frozenset({IssuanceState.RENEW, IssuanceState.PENDING, IssuanceState.ROTATE})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RotationStep:
-    """What a rotation needs now.
+    """The next actions in a root CA rotation.
 
     Attributes:
         renew: nodes to ask for a renewal, at most :data:`BATCH_SIZE`.
@@ -56,7 +56,7 @@ class RotationStep:
 
 
 def next_step(root: RootCA, nodes: Iterable[Node], now: int) -> RotationStep:
-    """Return what a rotation in progress needs."""
+    """Plan the next step of the root CA rotation that is in progress."""
     rotation = root.root_rotation
     if rotation is None:
         raise InvariantError("no root rotation is in progress")
@@ -94,13 +94,13 @@ def _issued_by(node: Node, root_pem: bytes) -> bool:
 
 
 def request_renewal(node: Node) -> Node:
-    """Ask a node to renew its certificate."""
+    """Return a copy of ``node`` that is marked for certificate renewal."""
     status = replace(node.certificate.status, state=IssuanceState.ROTATE)
     return replace(node, certificate=replace(node.certificate, status=status))
 
 
 def finish_rotation(root: RootCA, entropy: Entropy, *, fips: bool = False) -> RootCA:
-    """Replace the old root by the new one."""
+    """Return the root CA that results from completing a rotation, with new join tokens."""
     rotation = root.root_rotation
     if rotation is None:
         raise InvariantError("no root rotation is in progress")

@@ -1,7 +1,7 @@
-"""Connects Raft's thread to the other managers, through port 2377.
+"""Connects the Raft thread to the other managers through port 2377.
 
-gRPC needs the main loop, so Raft uses plain TLS connections with its own ALPN name. It falls back to gRPC for managers
-of an earlier release.
+gRPC needs the main event loop, so Raft uses plain TLS connections with its own ALPN name. It falls
+back to gRPC for managers of an earlier release.
 """
 
 from __future__ import annotations
@@ -30,8 +30,11 @@ from swarm.net.sockets import listen_unix, serve, set_ack_timeout
 from swarm.net.tls import RAFT_PROTOCOL
 
 ACK_SECONDS: Final = 3.0
-"""A stream is given up if the peer's host acknowledges nothing for this long. TCP doubles the pauses between
-retransmissions, so a stream that survived a partition would stay silent for as long again."""
+"""Seconds without a TCP acknowledgement after which a Raft stream is closed.
+
+TCP backs off exponentially, so a stream that survived a partition could otherwise stay silent for
+as long again as the partition lasted.
+"""
 
 _MESSAGES: Final = raft_pb2.DESCRIPTOR.services_by_name["Raft"].methods_by_name["Messages"]
 
@@ -42,7 +45,7 @@ log = structlog.get_logger(__name__)
 async def open_stream(
     dialer: TlsDialer, main: asyncio.AbstractEventLoop, addr: str
 ) -> AsyncGenerator[Write]:
-    """Open a stream to a manager, in Raft's thread; return how to write to it."""
+    """Open a Raft stream to a manager and yield its write function. Runs in the Raft thread."""
     connection = await dialer.connect(addr, RAFT_PROTOCOL)
     try:
         if connection.session.selected_alpn_protocol() == RAFT_PROTOCOL:
@@ -78,7 +81,10 @@ async def _open_grpc_stream(
 
 
 class RaftReceiver:
-    """Passes the streams of other managers to Raft. Also the handler of ``overswarm.v1.Raft``."""
+    """Passes incoming streams from other managers to the Raft thread.
+
+    This is also the handler of ``overswarm.v1.Raft``.
+    """
 
     def __init__(self, raft: RaftThread, transport: RaftTransport) -> None:
         self._main = asyncio.get_running_loop()
@@ -86,7 +92,7 @@ class RaftReceiver:
         self._transport = transport
 
     async def run(self, path: Path, authorize: Authorize) -> None:
-        """Accept the listener's connections on a unix socket, until cancelled."""
+        """Accept Raft connections from the TLS listener on a Unix socket, until cancelled."""
 
         def failed(error: OSError) -> None:
             log.warning("raft.accept_failed", detail=str(error))

@@ -1,4 +1,4 @@
-"""The Raft state of this manager on disk: opened, created for a new swarm, or created when joining.
+"""Creates, opens and removes this manager's Raft state on disk.
 
 A manager that was restored from an old copy of its disk is recognised when other managers
 contradict it. Its state is then marked as unusable, because after a restart it could catch up
@@ -24,13 +24,13 @@ from swarm.identity.ids import new_id
 from swarm.util.files import replace_file
 
 UNUSABLE: Final = "refused"
-"""File that marks a state directory as unusable; it contains the reason."""
+"""Name of the file that marks the Raft state as unusable. The file contains the reason."""
 
 MAX_REASON: Final = 2048
 
 
 def open_raft_state(directory: Path, unlock_key: bytes | None) -> RaftStorage:
-    """Open the stored state, unless it was marked as unusable."""
+    """Open the stored Raft state, or raise StateLostError if it is marked as unusable."""
     mark = directory / UNUSABLE
     if mark.exists():
         raise StateLostError(mark.read_text(encoding="utf-8")[:MAX_REASON])
@@ -38,7 +38,7 @@ def open_raft_state(directory: Path, unlock_key: bytes | None) -> RaftStorage:
 
 
 def create_raft_state(directory: Path) -> RaftStorage:
-    """Create the state of the first manager of a new swarm."""
+    """Create the Raft state for the first manager of a new swarm."""
     return RaftStorage.create(directory, new_identity())
 
 
@@ -49,7 +49,7 @@ def restore_raft_state(
     membership: RaftMembership,
     unlock_key: bytes | None = None,
 ) -> RaftStorage:
-    """Create a state whose log begins after that of an existing cluster.
+    """Create a Raft state that starts from a snapshot of an existing cluster.
 
     If there are several managers, each must do this with the same arguments.
     """
@@ -59,13 +59,13 @@ def restore_raft_state(
 
 
 def remove_raft_state(directory: Path) -> None:
-    """Delete a state that is not in use any more."""
+    """Delete the files of a Raft state that is no longer in use."""
     for name in (DATABASE, f"{DATABASE}-journal", KEY_FILE):
         (directory / name).unlink(missing_ok=True)
 
 
 def new_identity(cluster_id: str = "", node_id: str = "") -> LogIdentity:
-    """Return the identity of the first manager of a new or an existing cluster."""
+    """Return a log identity with a random Raft ID. Missing cluster and node IDs are generated."""
     raft_id = secrets.randbelow(2**63 - 1) + 1
     return LogIdentity(
         cluster_id=cluster_id or new_id(), raft_id=raft_id, node_id=node_id or new_id()
@@ -73,5 +73,5 @@ def new_identity(cluster_id: str = "", node_id: str = "") -> LogIdentity:
 
 
 def mark_unusable(directory: Path, reason: str) -> None:
-    """Mark a state as unusable; this survives a crash."""
+    """Durably mark the Raft state in ``directory`` as unusable."""
     replace_file(directory / UNUSABLE, reason[:MAX_REASON].encode(), durable=True)

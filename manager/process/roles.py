@@ -1,8 +1,8 @@
 """Promotes and demotes managers; runs on the leader.
 
 A promotion is stored at once. The node then gets a manager's certificate, starts a manager, and
-joins the group of managers. A demotion first removes the node from the group and then stores the new role, with which the node gets a worker's
-certificate.
+joins the group of managers. A demotion first removes the node from the group and then stores the
+new role, with which the node gets a worker's certificate.
 
 Source: SwarmKit ``manager/role_manager.go``.
 """
@@ -26,7 +26,7 @@ log = structlog.get_logger(__name__)
 
 
 async def apply_roles(store: Store, replication: Log) -> None:
-    """Give every node its desired role, until cancelled."""
+    """Promote or demote each node whose role differs from its desired role, until cancelled."""
     changes = ChangeFeed(store, Node)
     pending: set[str] = set()
     while True:

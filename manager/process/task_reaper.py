@@ -1,4 +1,4 @@
-"""Deletes tasks that nobody needs any more; runs on the leader.
+"""Deletes tasks, networks, secrets and configs that are no longer needed. Runs on the leader.
 
 - A task whose desired state is REMOVE, or whose service was removed, is stopped and then deleted.
 - Of the tasks in a slot of a service, the newest are kept as history, up to the cluster's limit.
@@ -35,14 +35,17 @@ from swarm.model import Config, Network, Node, Secret, Service, Task, TaskState
 from swarm.specs import restart_policy_of
 
 ATTACHMENT_SECONDS: Final = 60
-"""How long an attachment that ended is kept."""
+"""Seconds that a terminated attachment task is kept before it is deleted."""
 
 MAX_KEPT_ATTEMPTS: Final = 100
-"""Most restart attempts of a slot that are kept beyond the history limit."""
+"""Maximum number of tasks per slot that are kept as a record of restart attempts.
+
+A higher task history limit takes precedence.
+"""
 
 RETRY_SECONDS: Final = 1.0
 PAUSE_SECONDS: Final = 0.05
-"""Pause between two transactions, because tasks often end together."""
+"""Seconds between the reaper's passes, so that tasks which end together are deleted together."""
 
 Slot: TypeAlias = tuple[str, int, str]
 
@@ -50,7 +53,7 @@ log = structlog.get_logger(__name__)
 
 
 class TaskReaper:
-    """The task reaper; :meth:`run` runs while this manager leads."""
+    """Deletes obsolete tasks and the objects that only they used. Runs on the leader."""
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
@@ -59,7 +62,7 @@ class TaskReaper:
         self._slots: set[Slot] = set()  # slots in which a task has ended
         self._attachments: dict[str, int] = {}  # ended attachment -> when to delete it
         self._networks: set[str] = set()  # removed, but not deleted yet
-        self._files: set[str] = set()  # retired, and at most in use by tasks
+        self._files: set[str] = set()  # old secret and config versions that no service uses
 
     async def run(self) -> None:
         changes = ChangeFeed(self._store, Network, Node, Service, Task, Secret, Config)
@@ -97,7 +100,7 @@ class TaskReaper:
                 yield from tasks.by_node(change.old.id)
 
     def _check(self, tasks: Iterable[Task]) -> None:
-        """Record what may have to be done for some tasks."""
+        """Queue each task for removal, expiry or history trimming, as its state requires."""
         for task in tasks:
             ended = task.status.state > TaskState.RUNNING
             if not task.service_id and task.spec.attachment is not None:
@@ -147,14 +150,16 @@ class TaskReaper:
 
 
 def _surplus(view: View, service: Service, tasks: list[Task], limit: int) -> list[Task]:
-    """Return the ended tasks of a slot that are too old to be kept."""
+    """Return a slot's terminated tasks that exceed the history limit."""
     ended = [task for task in tasks if task.status.state > TaskState.RUNNING]
     ended.sort(key=lambda task: task.meta.created_at or 0)
     if has_external_scheduler(view, service):
-        return ended[: -max(limit, 1)]  # the last end tells it when the next task may start
+        # Keep the latest one, whose end time determines when the next task may start.
+        return ended[: -max(limit, 1)]
     if attempts := restart_policy_of(service.spec.task).max_attempts:
         limit = min(attempts + 1, max(limit, MAX_KEPT_ATTEMPTS))
-    # The scheduler still needs a task that has the slot's state, or whose end it has not handled yet.
+    # The scheduler still needs a task that has the slot's state, or whose end it has not handled
+    # yet.
     history = [task for task in ended if task.slot_state is None and not _is_unhandled(task, tasks)]
     return history[: max(len(tasks) - max(limit, 1), 0)]
 
@@ -165,7 +170,10 @@ def _is_unhandled(task: Task, tasks: list[Task]) -> bool:
 
 
 def slot_of(task: Task) -> Slot:
-    """Return what a task has in common with the one that replaces it."""
+    """Return the slot key that a task shares with its replacements.
+
+    The key is (service ID, slot number, node ID). Only tasks without a slot number have a node ID.
+    """
     return task.service_id, task.slot, "" if task.slot else task.node_id
 
 

@@ -1,4 +1,4 @@
-"""The cluster's objects: in memory, indexed, and changed only through the replicated log.
+"""An indexed in-memory store of the cluster's objects, changed only through the log.
 
 How to use it::
 
@@ -18,13 +18,14 @@ How to use it::
     async for commit in store.watch(since=store.index):  # StaleError: read the view, watch again
         for change in commit.changes: ...
 
-Writes that arrive while a log entry is being committed form the next one together. Names, VNIs, ports,
-subnets and addresses are checked when a transaction is built, and again on every manager when it is
-applied. ``docs/internals/store.md`` explains the guarantees.
+Writes that arrive while a log entry is being committed form the next one together. Names, VNIs,
+ports, subnets and addresses are checked when a transaction is built, and again on every manager
+when it is applied. ``docs/internals/store.md`` explains the guarantees.
 
-The modules, from top to bottom: ``store`` (writes), ``watch``, ``machine`` (what the log drives),
-``transaction``, ``state`` (all objects), ``log_format``, ``claims``, ``addresses``, ``tables``, ``undo``.
-``next_log`` builds the initial state for a move to another log.
+Start reading in ``store``, which batches writes. Below it are ``watch``, ``machine`` (applies log
+entries), ``transaction``, ``limits``, ``state`` (all objects), ``log_format``, ``claims``,
+``addresses``, ``tables`` and ``undo``. ``next_log`` builds the initial state for a move to another
+log.
 """
 
 from manager.store.addresses import Address, AddressPool, Subnet, parse_address, parse_subnet

@@ -1,4 +1,4 @@
-"""Subnets and addresses: which are taken, by whom, and which is the next free one."""
+"""Tracks the owners of allocated subnets and IP addresses, and finds free ones."""
 
 from __future__ import annotations
 
@@ -18,16 +18,19 @@ Address: TypeAlias = IPAddress
 Subnet: TypeAlias = IPNetwork
 
 REST_NS = 60_000_000_000
-"""How long a freed address is not used again (nanoseconds), if others are free. Other hosts and their
-neighbour caches may still know the old owner."""
+"""Cooldown before a freed address is reused, in nanoseconds, unless no other one is free.
+
+Other hosts' neighbour caches may still point to the old owner. An address in its cooldown is called
+*resting*.
+"""
 
 LEASE = "an allocation in progress"
-"""Holder of an address that a transaction has picked but not written yet."""
+"""Placeholder owner of an address that a transaction has reserved but not yet written."""
 
 
 @lru_cache(maxsize=65536)
 def parse_address(text: str) -> Address:
-    """Return the address in ``10.0.0.2`` or ``10.0.0.2/24``.
+    """Parse an IP address with an optional prefix length, such as ``10.0.0.2/24``.
 
     Raises:
         InvalidArgumentError: malformed.
@@ -51,7 +54,7 @@ def parse_address(text: str) -> Address:
 
 @lru_cache(maxsize=4096)
 def parse_subnet(text: str) -> Subnet:
-    """Return the network in ``10.0.0.0/24``.
+    """Parse a subnet in CIDR notation, such as ``10.0.0.0/24``.
 
     Raises:
         InvalidArgumentError: malformed, or address bits are set after the prefix.
@@ -65,7 +68,7 @@ def parse_subnet(text: str) -> Subnet:
 
 
 class TakenSubnet(NamedTuple):
-    """A subnet and the network that it belongs to. They are sorted by their first address."""
+    """An allocated subnet and the ID of its network. Instances sort by their first address."""
 
     first: int
     last: int
@@ -74,7 +77,7 @@ class TakenSubnet(NamedTuple):
 
 
 class Subnets:
-    """The subnets of all networks, which do not overlap."""
+    """An index of the non-overlapping subnets allocated to all networks."""
 
     def __init__(self) -> None:
         self._taken: dict[int, list[TakenSubnet]] = {4: [], 6: []}
@@ -86,7 +89,7 @@ class Subnets:
         return len(self._taken[4]) + len(self._taken[6])
 
     def overlap(self, subnet: Subnet, *, but: str = "") -> TakenSubnet | None:
-        """Return a taken subnet that overlaps ``subnet`` and does not belong to the network ``but``."""
+        """Return an allocated subnet that overlaps ``subnet``, ignoring the network ``but``."""
         taken = self._taken[subnet.version]
         first, last = int(subnet.network_address), int(subnet.broadcast_address)
         start = max(bisect_left(taken, (first,)) - 1, 0)
@@ -111,7 +114,7 @@ class Subnets:
                 self._search_from[pool, length] = min(start, first)
 
     def lowest_free(self, pool: Subnet, length: int, *, start: int = 0) -> Subnet | None:
-        """Return the lowest free subnet with a prefix length in ``pool``, or None if it is full.
+        """Return the lowest free subnet of the given size in ``pool``, or None if it is full.
 
         Args:
             pool: where to search.
@@ -138,12 +141,12 @@ class Subnets:
 
 
 class AddressPool:
-    """The addresses of one subnet of a network.
+    """Allocates the addresses of one subnet of a network.
 
     Attributes:
-        subnet: the subnet.
-        low, high: first and last address (as integers) that are allocated automatically: those in the
-            range that the network's owner gave, but never the network or broadcast address.
+        subnet: the subnet. low, high: first and last address (as integers) that are allocated
+            automatically: those in the range that the network's owner gave, but never the network
+            or broadcast address.
         size: number of addresses from ``low`` to ``high``.
         holders: address (as integer) to its holder.
         used: how many of ``holders`` are between ``low`` and ``high``.
@@ -185,12 +188,12 @@ class AddressPool:
 
     @property
     def in_use(self) -> bool:
-        """Whether anything is attached."""
+        """Whether any address is allocated, apart from reserved ones such as the gateway."""
         return len(self.holders) > self._reserved
 
     @property
     def resting(self) -> tuple[tuple[int, int], ...]:
-        """(freed at, address) of recently freed addresses, the oldest first."""
+        """The recently freed addresses as (time freed, address) pairs, oldest first."""
         return tuple(self._resting)
 
     def address(self, number: int) -> Address:
@@ -204,11 +207,13 @@ class AddressPool:
     def next_free(
         self, now: int, is_reserved: Callable[[int], bool] = lambda _: False
     ) -> int | None:
-        """Return the next free address after the last allocated one, or None if all are held or reserved.
+        """Return the next free address after the last allocated one, or None if there is none.
 
-        Recently freed addresses are skipped. If no others are left, the one freed first is returned.
+        Recently freed addresses are skipped. If no others are left, the one freed first is
+        returned.
 
-        Source: libnetwork's serial allocation (``com.docker.network.ipam.serial``), except for the rest.
+        Source: libnetwork's serial allocation (``com.docker.network.ipam.serial``), which has no
+        cooldown.
         """
         free = self.size - self.used
         if free <= 0:
@@ -231,7 +236,10 @@ class AddressPool:
         )
 
     def take(self, number: int, holder: str, undo: UndoLog, *, in_order: bool) -> None:
-        """Give a free or leased address to ``holder``; ``in_order`` also moves the cursor."""
+        """Assign a free or leased address to ``holder``.
+
+        With ``in_order``, sequential allocation continues after this address.
+        """
         if self.holders.get(number) == LEASE:
             undo.put(self.holders, number, holder)
             return
@@ -244,7 +252,7 @@ class AddressPool:
             self.cursor = number
 
     def release(self, number: int, now: int, undo: UndoLog) -> None:
-        """Free a held address and let it rest."""
+        """Free an allocated address and start its cooldown."""
         undo.add(self._hold, number, self._free(number))
         if self._in_range(number):
             # Removing two for each one added keeps the list short.
@@ -255,7 +263,7 @@ class AddressPool:
             undo.add(self._end_rest, number)
 
     def restore(self, cursor: int | None, resting: Iterable[tuple[int, int]]) -> None:
-        """Continue with the state from a snapshot."""
+        """Restore the allocation cursor and the recently freed addresses from a snapshot."""
         self.cursor = cursor
         for freed_at, number in resting:
             self._rest(number, freed_at)

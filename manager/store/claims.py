@@ -1,6 +1,8 @@
-"""What an object holds exclusively: names, VNIs, published ports, subnets and addresses.
+"""Computes the resources that an object owns exclusively, which are called its claims.
 
-These are pure functions of one object. The store checks all claims when a transaction is built, and
+These are names, VNIs, published ports, subnets and addresses.
+
+Claims depend only on the object itself. The store checks them when a transaction is built, and
 again on every manager when it is applied.
 """
 
@@ -32,31 +34,34 @@ from swarm.model import (
 MIN_VNI = 4096
 MAX_VNI = (1 << 24) - 1
 MAX_VNIS = 256
-"""VNIs of one network."""
+"""Maximum number of VNIs per network."""
 
 UniqueKey: TypeAlias = tuple[str, str | int] | tuple[str, str, int]
-"""What only one object may have: ("network", lower-case name), ("vni", 4097), ("port", "tcp", 80)."""
+"""A value that only one object may own, such as ("vni", 4097) or ("port", "tcp", 80).
+
+Names are in lower case: ("network", "web").
+"""
 
 NetworkAddress: TypeAlias = tuple[str, int, int]
-"""(network id, 4 or 6, address as integer)."""
+"""An address on a network, as (network ID, IP version, address as an integer)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Claims:
-    """The claims of one object."""
+    """The unique keys, subnets and addresses that one object owns exclusively."""
 
     keys: frozenset[UniqueKey] = frozenset()
     subnets: frozenset[Subnet] = frozenset()
     addresses: frozenset[NetworkAddress] = frozenset()
     requested: frozenset[tuple[int, int]] = frozenset()
-    """(4 or 6, address as integer) of the addresses that the user chose."""
+    """The addresses that the user requested explicitly, as (IP version, integer) pairs."""
 
 
 _NOTHING = Claims()
 
 
 def claims_of(item: StoreObject | None) -> Claims:
-    """Return what an object claims.
+    """Return the names, VNIs, ports, subnets and addresses that an object owns exclusively.
 
     Raises:
         InvalidArgumentError: an address, subnet or VNI is malformed.
@@ -92,7 +97,7 @@ def claims_of(item: StoreObject | None) -> Claims:
 
 
 def holds_addresses(task: Task) -> bool:
-    """Return whether a task still has its addresses: until it is known to have ended.
+    """Return whether a task still owns its addresses, which it does until it has terminated.
 
     Source: SwarmKit counts tasks with state <= RUNNING as users of a network.
     """
@@ -134,7 +139,7 @@ def _network_keys(network: Network) -> Iterator[UniqueKey]:
     for vni in vnis_of(network.driver_state):
         yield "vni", vni
     if network.pending_delete:
-        return  # another may have its name already
+        return  # The name may already have been reused.
     yield from _name_key("network", network.spec.annotations.name)
     if network.spec.ingress:
         yield "ingress", ""

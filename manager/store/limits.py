@@ -1,7 +1,8 @@
 """Limits on the size of a transaction, and of the whole state.
 
-The state must fit into a snapshot, or no manager could join and no backup could be restored. Only the leader checks
-this, when it builds a transaction, so managers of different releases still apply the same entries.
+The state must fit into a snapshot, or no manager could join and no backup could be restored. Only
+the leader checks this, when it builds a transaction, so managers of different releases still apply
+the same entries.
 """
 
 from __future__ import annotations
@@ -25,27 +26,33 @@ MAX_STATE_BYTES: Final[dict[tuple[int, int], int]] = {
     **{(StoreAction.CREATE, table): MAX_STATE_FOR_TASKS for table in (TableId.TASK, TableId.NODE)},
     **{(StoreAction.UPDATE, table): MAX_STATE_FOR_UPDATES for table in _USERS},
 }
-"""How large each kind of change may make the state. A swarm that takes no new services still replaces tasks, and one
-that takes no new tasks can still be scaled down. Other changes, such as statuses and removals, are never refused."""
+"""Maximum size of the state after a change, in bytes, keyed by (action, table).
+
+The limits are staggered. A swarm that accepts no new services still replaces tasks, and one that
+accepts no new tasks can still be scaled down. Other changes, such as status updates and removals,
+are never rejected.
+"""
 
 
 class TooLargeError(InvalidArgumentError):
-    """A transaction is too large; its parts may not be."""
+    """A transaction exceeds the size limit. It may succeed if it is split up."""
 
 
 def check_size(
     transaction: store_pb2.StoreTransaction, state: int, size_of: Callable[[int, str], int]
 ) -> int:
-    """Check a transaction, and return by how many bytes its limited changes make the state grow.
+    """Enforce the size limits on a transaction, and return the growth of the state in bytes.
+
+    Only changes that are subject to a limit count towards the growth.
 
     Args:
-        transaction: encoded.
-        state: the size of the state before it.
+        transaction: the encoded transaction.
+        state: the size of the state before the transaction, in bytes.
         size_of: returns the size of a stored object, by table and id.
 
     Raises:
         TooLargeError: the transaction is too large.
-        ExhaustedError: the state would be.
+        ExhaustedError: the state would become too large.
     """
     parts = [len(part) for part in transaction.parts]
     shared = growth = 0
