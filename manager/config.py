@@ -116,7 +116,8 @@ class ManagerConfig:
                     f"{key} must be from {low} to {high}, not {getattr(self, key)}"
                 )
         try:
-            unspecified = ipaddress.ip_address(split_target(self.advertise_addr)[0]).is_unspecified
+            host, _ = split_target(self.advertise_addr)
+            unspecified = ipaddress.ip_address(host).is_unspecified
         except ValueError as error:
             raise InvalidArgumentError(
                 f"advertise_addr must be an address and a port, not {self.advertise_addr!r}"
@@ -188,7 +189,7 @@ class ManagerConfig:
             raise InvalidArgumentError(
                 f"unknown key in the manager configuration: {', '.join(unknown)}"
             )
-        return cls(**{key: _convert(key, defaults[key], each) for key, each in content.items()})
+        return cls(**{key: _convert(key, defaults[key], value) for key, value in content.items()})
 
 
 def _convert(key: str, default: Any, value: Any) -> Any:
@@ -200,7 +201,7 @@ def _convert(key: str, default: Any, value: Any) -> Any:
             choices = ", ".join(type(default))
             raise InvalidArgumentError(f"{key} must be one of {choices}, not {value!r}") from error
     if isinstance(default, tuple):
-        if not isinstance(value, list) or not all(isinstance(each, str) for each in value):
+        if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
             raise InvalidArgumentError(f"{key} must be a list of strings")
         return tuple(value)
     if type(value) is not type(default):  # not isinstance: in Python, True is an int

@@ -63,7 +63,8 @@ def main(options: Namespace, front: Front) -> int:
         _start_again(restart.unlock_key)
     except SwarmError as error:
         log.debug("manager.failed", exc_info=error)
-        text, code = str(error), ManagerExit.FAILED
+        text = str(error)
+        code = ManagerExit.FAILED
         if isinstance(error, LockedError | RaftLockedError):
             code = ManagerExit.LOCKED
         elif isinstance(error, RemovedError):
@@ -71,10 +72,12 @@ def main(options: Namespace, front: Front) -> int:
     except OSError as error:  # such as a full disk
         log.exception("manager.failed")
         about = f"{error.filename}: " if error.filename else ""
-        text, code = f"{about}{error.strerror or error}", ManagerExit.FAILED
+        text = f"{about}{error.strerror or error}"
+        code = ManagerExit.FAILED
     except Exception as error:  # reported to the supervisor like any other failure
         log.exception("manager.failed")
-        text, code = f"internal error: {type(error).__name__}: {error}", ManagerExit.FAILED
+        text = f"internal error: {type(error).__name__}: {error}"
+        code = ManagerExit.FAILED
     else:
         return 0
     notifier.failed(text)
@@ -115,7 +118,7 @@ async def _run(
 
 def _start_again(unlock_key: bytes | None) -> NoReturn:
     """Re-execute the manager. This keeps the process ID, which the agent monitors."""
-    arguments = [each for each in sys.orig_argv[1:] if each != "--unlock"]
+    arguments = [argument for argument in sys.orig_argv[1:] if argument != "--unlock"]
     if unlock_key is not None:
         reader, writer = os.pipe()
         os.write(writer, f"{format_unlock_key(unlock_key)}\n".encode())

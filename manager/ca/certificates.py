@@ -118,4 +118,6 @@ def trusted_roots(cluster: Cluster) -> bytes:
     must still be able to verify the others.
     """
     root = cluster.root_ca
-    return root.ca_cert + (b"" if root.root_rotation is None else root.root_rotation.ca_cert)
+    if root.root_rotation is None:
+        return root.ca_cert
+    return root.ca_cert + root.root_rotation.ca_cert

@@ -59,8 +59,8 @@ def issue_client_certificate(
         raise InvalidArgumentError("access to the Docker API must be 'read-only' or 'full'")
     role = _DOCKER_ROLES.get(docker, Role.DEPLOYER if deploy else Role.SCHEDULER)
     cluster = tx.clusters.only()
-    valid = tuple(each for each in cluster.client_certificates if (each.expiry or 0) > tx.now)
-    if any(each.name == name for each in valid):
+    valid = tuple(record for record in cluster.client_certificates if (record.expiry or 0) > tx.now)
+    if any(record.name == name for record in valid):
         raise ConflictError(
             f"client certificate {name} already exists; revoke it first, or choose another name"
         )
@@ -84,18 +84,18 @@ def issue_client_certificate(
 def revoke_client_certificate(tx: Transaction, name: str) -> None:
     """Revoke a client certificate. It stays blacklisted until a week after it expires."""
     cluster = tx.clusters.only()
-    revoked = [each for each in cluster.client_certificates if each.name == name]
+    revoked = [record for record in cluster.client_certificates if record.name == name]
     if not revoked:
         raise NotFoundError(f"client certificate {name} not found")
     refused = {
-        each.cn: BlacklistedCertificate(expiry=(each.expiry or 0) + REFUSE_AFTER_EXPIRY)
-        for each in revoked
+        record.cn: BlacklistedCertificate(expiry=(record.expiry or 0) + REFUSE_AFTER_EXPIRY)
+        for record in revoked
     }
     tx.update(
         replace(
             cluster,
             client_certificates=tuple(
-                each for each in cluster.client_certificates if each not in revoked
+                record for record in cluster.client_certificates if record not in revoked
             ),
             blacklisted_certificates={**cluster.blacklisted_certificates, **refused},
         )
@@ -112,7 +112,8 @@ def issue_server_certificate(
     """
     if not 0 < len(names) <= MAX_NAMES:
         raise InvalidArgumentError(f"a server certificate must have 1 to {MAX_NAMES} names")
-    if reserved := {ROOT_NAME, *Role} & set(names):
+    reserved = {ROOT_NAME, *Role} & set(names)
+    if reserved:
         raise InvalidArgumentError(f"invalid server name {min(reserved)}")
     return signing_ca(cluster).issue(
         csr,

@@ -119,12 +119,15 @@ class OwnCertificate:
                         changed = credentials.root_pem != cluster.root_ca.ca_cert
                         if changed and self._is_valid(credentials, cluster):
                             credentials = await self._with_current_root(credentials, cluster)
-                    if self.with_trusted_roots(credentials) != applied:
-                        on_change(applied := self.with_trusted_roots(credentials))
+                    trusting = self.with_trusted_roots(credentials)
+                    if trusting != applied:
+                        applied = trusting
+                        on_change(applied)
                     left = (renew_at - utc(self._clock.wall())).total_seconds()
                     await changes.next(min(max(left, 0), MAX_SLEEP))
                 credentials = await self._renew()
-                on_change(applied := self.with_trusted_roots(credentials))
+                applied = self.with_trusted_roots(credentials)
+                on_change(applied)
                 backoff.reset()
             except InvariantError:
                 raise
@@ -160,10 +163,10 @@ class OwnCertificate:
             return False
         try:
             now = utc(self._clock.wall())
-            found = verify_chain(credentials.cert_pem, cluster.root_ca.ca_cert, now)
+            identity = verify_chain(credentials.cert_pem, cluster.root_ca.ca_cert, now)
         except CertificateError:
             return False
-        return found == self._identity
+        return identity == self._identity
 
     async def _with_current_root(self, credentials: Credentials, cluster: Cluster) -> Credentials:
         """Return credentials with the cluster's current root, saving them if it has changed."""

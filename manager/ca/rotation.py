@@ -80,8 +80,10 @@ def next_step(root: RootCA, nodes: Iterable[Node], now: int) -> RotationStep:
 
 
 def _reported_issuer(node: Node) -> tuple[bytes, bytes] | None:
-    info = node.description.tls_info if node.description is not None else None
-    return None if info is None else (info.cert_issuer_subject, info.cert_issuer_public_key)
+    if node.description is None or node.description.tls_info is None:
+        return None
+    info = node.description.tls_info
+    return info.cert_issuer_subject, info.cert_issuer_public_key
 
 
 def _issued_by(node: Node, root_pem: bytes) -> bool:

@@ -30,8 +30,8 @@ async def apply_roles(store: Store, replication: Log) -> None:
     changes = ChangeFeed(store, Node)
     pending: set[str] = set()
     while True:
-        found = await changes.next(RETRY_SECONDS if pending else None)
-        nodes = store.view.nodes.all() if found is None else [each.new for each in found]
+        batch = await changes.next(RETRY_SECONDS if pending else None)
+        nodes = store.view.nodes.all() if batch is None else [change.new for change in batch]
         pending |= {node.id for node in nodes if isinstance(node, Node) and _has_wrong_role(node)}
         for node_id in tuple(pending):
             try:

@@ -68,16 +68,20 @@ class TaskReaper:
         changes = ChangeFeed(self._store, Network, Node, Service, Task, Secret, Config)
         failed = False
         while True:
-            found = await changes.next(RETRY_SECONDS if failed or self._attachments else None)
+            batch = await changes.next(RETRY_SECONDS if failed or self._attachments else None)
             view = self._store.view
-            self._check(view.tasks.all() if found is None else self._affected_tasks(found))
-            networks = (
-                view.networks.all() if found is None else [each.new for each in found if each.new]
-            )
-            self._networks |= {
-                each.id for each in networks if isinstance(each, Network) and each.pending_delete
-            }
-            if found is None or any(isinstance(it.item, Service | Secret | Config) for it in found):
+            if batch is None:  # The changes are unknown, so check everything.
+                self._check(view.tasks.all())
+                networks = list(view.networks.all())
+                files_changed = True
+            else:
+                self._check(self._affected_tasks(batch))
+                networks = [change.new for change in batch if isinstance(change.new, Network)]
+                files_changed = any(
+                    isinstance(change.item, Service | Secret | Config) for change in batch
+                )
+            self._networks.update(network.id for network in networks if network.pending_delete)
+            if files_changed:
                 self._files = unused_by_services(view, retired_files(view))
             failed = False
             try:
@@ -116,7 +120,8 @@ class TaskReaper:
 
     async def _reap(self) -> None:
         self._trim_history()
-        for task_id in [each for each, end in self._attachments.items() if end <= self._now()]:
+        expired = [task_id for task_id, end in self._attachments.items() if end <= self._now()]
+        for task_id in expired:
             del self._attachments[task_id]
             self._remove[task_id] = None
         for network_id in tuple(self._networks):
@@ -138,13 +143,15 @@ class TaskReaper:
         limit = clusters[0].spec.orchestration.task_history_retention_limit if clusters else -1
         if limit < 0:
             return
-        found: dict[Slot, list[Task]] = {}
-        for service_id, number in sorted({slot[:2] for slot in slots}):
+        tasks_by_slot: dict[Slot, list[Task]] = {}
+        slot_numbers = {(service_id, number) for service_id, number, _ in slots}
+        for service_id, number in sorted(slot_numbers):
             for task in view.tasks.by_slot(service_id, number):
                 if slot_of(task) in slots:
-                    found.setdefault(slot_of(task), []).append(task)
-        for (service_id, _, _), tasks in found.items():
-            if len(tasks) > 1 and (service := view.services.get(service_id)) is not None:
+                    tasks_by_slot.setdefault(slot_of(task), []).append(task)
+        for (service_id, _, _), tasks in tasks_by_slot.items():
+            service = view.services.get(service_id)
+            if service is not None and len(tasks) > 1:
                 surplus = _surplus(view, service, tasks, limit)
                 self._remove.update((task.id, None) for task in surplus)
 

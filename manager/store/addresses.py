@@ -42,13 +42,10 @@ def parse_address(text: str) -> Address:
         raise InvalidArgumentError(f"{text!r} is not an IP address") from error
     if getattr(address, "scope_id", None) is not None:
         raise InvalidArgumentError(f"{text!r} carries a scope; give the address without it")
-    if slash and not (
-        length.isascii()
-        and length.isdigit()
-        and len(length) < 10
-        and int(length) <= address.max_prefixlen
-    ):
-        raise InvalidArgumentError(f"{text!r} is not an IP address with a prefix length")
+    if slash:
+        is_number = length.isascii() and length.isdigit() and len(length) < 10
+        if not is_number or int(length) > address.max_prefixlen:
+            raise InvalidArgumentError(f"{text!r} is not an IP address with a prefix length")
     return address
 
 
@@ -65,6 +62,10 @@ def parse_subnet(text: str) -> Subnet:
         return ip_network(text)
     except ValueError as error:
         raise InvalidArgumentError(f"invalid CIDR address: {text} ({error})") from error
+
+
+def _round_up(number: int, multiple: int) -> int:
+    return (number + multiple - 1) // multiple * multiple
 
 
 class TakenSubnet(NamedTuple):
@@ -91,23 +92,26 @@ class Subnets:
     def overlap(self, subnet: Subnet, *, but: str = "") -> TakenSubnet | None:
         """Return an allocated subnet that overlaps ``subnet``, ignoring the network ``but``."""
         taken = self._taken[subnet.version]
-        first, last = int(subnet.network_address), int(subnet.broadcast_address)
+        first = int(subnet.network_address)
+        last = int(subnet.broadcast_address)
         start = max(bisect_left(taken, (first,)) - 1, 0)
-        for each in taken[start:]:
-            if each.first > last:
+        for other in taken[start:]:
+            if other.first > last:
                 break
-            if each.last >= first and each.owner != but:
-                return each
+            if other.last >= first and other.owner != but:
+                return other
         return None
 
     def add(self, subnet: Subnet, owner: str) -> None:
         """Mark a free subnet as taken."""
-        first, last = int(subnet.network_address), int(subnet.broadcast_address)
+        first = int(subnet.network_address)
+        last = int(subnet.broadcast_address)
         insort(self._taken[subnet.version], TakenSubnet(first, last, owner, subnet))
 
     def remove(self, subnet: Subnet) -> None:
         """Mark a taken subnet as free."""
-        taken, first = self._taken[subnet.version], int(subnet.network_address)
+        taken = self._taken[subnet.version]
+        first = int(subnet.network_address)
         del taken[bisect_left(taken, (first,))]
         for (pool, length), start in self._search_from.items():
             if pool.version == subnet.version:
@@ -127,11 +131,11 @@ class Subnets:
         end = int(pool.broadcast_address) + 1
         taken = self._taken[pool.version]
         known = self._search_from.get((pool, length), 0) // size * size
-        candidate = -(-max(int(pool.network_address), start, known) // size) * size
+        candidate = _round_up(max(int(pool.network_address), start, known), size)
         position = max(bisect_left(taken, (candidate,)) - 1, 0)
         while position < len(taken) and taken[position].first < candidate + size <= end:
             if taken[position].last >= candidate:
-                candidate = -(-(taken[position].last + 1) // size) * size
+                candidate = _round_up(taken[position].last + 1, size)
             position += 1
         if not start:
             self._search_from[pool, length] = candidate
@@ -147,6 +151,8 @@ class AddressPool:
         subnet: the subnet. low, high: first and last address (as integers) that are allocated
             automatically: those in the range that the network's owner gave, but never the network
             or broadcast address.
+        low, high: first and last address (as integers) that are allocated automatically. They
+            respect the configured range and exclude the network and broadcast addresses.
         size: number of addresses from ``low`` to ``high``.
         holders: address (as integer) to its holder.
         used: how many of ``holders`` are between ``low`` and ``high``.
@@ -165,13 +171,14 @@ class AddressPool:
         if config.gateway:
             self.holders.setdefault(int(parse_address(config.gateway)), "the gateway")
         self._reserved = len(self.holders)
-        self.low, self.high = first + 1, last - (self.subnet.version == 4)
+        self.low = first + 1
+        self.high = last - 1 if self.subnet.version == 4 else last
         if config.range:
             part = parse_subnet(config.range)
             self.low = max(self.low, int(part.network_address))
             self.high = min(self.high, int(part.broadcast_address))
         self.size = max(self.high - self.low + 1, 0)
-        self.used = sum(self._in_range(each) for each in self.holders)
+        self.used = sum(self._in_range(number) for number in self.holders)
         self.cursor: int | None = None
         self._resting: list[tuple[int, int]] = []  # (freed at, address), sorted; free and in range
         self._freed_at: dict[int, int] = {}  # the same by address
@@ -219,7 +226,7 @@ class AddressPool:
         if free <= 0:
             return None
         rested_since = now - REST_NS
-        rested = bisect_right(self._resting, rested_since, key=lambda each: each[0])
+        rested = bisect_right(self._resting, rested_since, key=lambda entry: entry[0])
         start = self.low if self.cursor is None else self.cursor + 1
         if not self._in_range(start):
             start = self.low
@@ -230,10 +237,9 @@ class AddressPool:
             and self._freed_at.get(number, rested_since) <= rested_since
         )
         resting = (self._resting[place][1] for place in range(rested, len(self._resting)))
-        all_rest = free <= len(self._resting) - rested
-        return next(
-            filterfalse(is_reserved, resting if all_rest else chain(in_order, resting)), None
-        )
+        only_resting_left = free <= len(self._resting) - rested
+        candidates = resting if only_resting_left else chain(in_order, resting)
+        return next(filterfalse(is_reserved, candidates), None)
 
     def take(self, number: int, holder: str, undo: UndoLog, *, in_order: bool) -> None:
         """Assign a free or leased address to ``holder``.

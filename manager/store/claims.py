@@ -73,7 +73,7 @@ def claims_of(item: StoreObject | None) -> Claims:
             texts = (text for config in item.spec.networks for text in config.addresses if text)
             return Claims(
                 addresses=frozenset(_addresses(item.networks)),
-                requested=frozenset(map(_pair, texts)),
+                requested=frozenset(map(_version_and_number, texts)),
             )
         case Node():
             return Claims(addresses=frozenset(_addresses(item.attachments)))
@@ -84,7 +84,9 @@ def claims_of(item: StoreObject | None) -> Claims:
             return Claims(
                 keys=frozenset(_service_keys(item)),
                 addresses=frozenset(
-                    (each.network_id, *_pair(each.addr)) for each in virtual_ips if each.addr
+                    (vip.network_id, *_version_and_number(vip.addr))
+                    for vip in virtual_ips
+                    if vip.addr
                 ),
             )
         case Cluster():
@@ -116,12 +118,12 @@ def vnis_of(driver: Driver | None) -> tuple[int, ...]:
 
 @lru_cache(maxsize=4096)
 def _parse_vnis(text: str) -> tuple[int, ...]:
-    parts = [each.strip() for each in text.split(",")]
+    parts = [part.strip() for part in text.split(",")]
     if len(parts) > MAX_VNIS:
         raise InvalidArgumentError(f"{VNI_OPTION} names more than {MAX_VNIS} VNIs")
-    if not all(each.isascii() and each.isdigit() and len(each) <= 8 for each in parts):
+    if not all(part.isascii() and part.isdigit() and len(part) <= 8 for part in parts):
         raise InvalidArgumentError(f"{VNI_OPTION} {text!r} is not a list of decimal VNIs")
-    vnis = tuple(int(each) for each in parts)
+    vnis = tuple(int(part) for part in parts)
     for vni in vnis:
         if not MIN_VNI <= vni <= MAX_VNI:
             raise InvalidArgumentError(f"VNI {vni} is not in {MIN_VNI}-{MAX_VNI}")
@@ -147,7 +149,7 @@ def _network_keys(network: Network) -> Iterator[UniqueKey]:
 
 def _subnets(network: Network) -> frozenset[Subnet]:
     configs = network.ipam.configs if network.ipam else ()
-    subnets = [parse_subnet(each.subnet) for each in configs if each.subnet]
+    subnets = [parse_subnet(config.subnet) for config in configs if config.subnet]
     for number, one in enumerate(subnets):
         for other in subnets[:number]:
             if one.overlaps(other):
@@ -165,9 +167,9 @@ def _service_keys(service: Service) -> Iterator[UniqueKey]:
 def _addresses(attachments: Iterable[NetworkAttachment]) -> Iterator[NetworkAddress]:
     for attachment in attachments:
         for text in attachment.addresses:
-            yield (attachment.network.id, *_pair(text))
+            yield (attachment.network.id, *_version_and_number(text))
 
 
-def _pair(text: str) -> tuple[int, int]:
+def _version_and_number(text: str) -> tuple[int, int]:
     address = parse_address(text)
     return address.version, int(address)

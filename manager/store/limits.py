@@ -20,11 +20,14 @@ MAX_STATE_FOR_OBJECTS: Final = 384 * MIB
 MAX_STATE_FOR_TASKS: Final = 416 * MIB
 MAX_STATE_FOR_UPDATES: Final = 448 * MIB
 
-_USERS: Final = (TableId.SERVICE, TableId.SECRET, TableId.CONFIG)
+_USER_TABLES: Final = (TableId.SERVICE, TableId.SECRET, TableId.CONFIG)
 MAX_STATE_BYTES: Final[dict[tuple[int, int], int]] = {
-    **{(StoreAction.CREATE, table): MAX_STATE_FOR_OBJECTS for table in (*_USERS, TableId.NETWORK)},
+    **{
+        (StoreAction.CREATE, table): MAX_STATE_FOR_OBJECTS
+        for table in (*_USER_TABLES, TableId.NETWORK)
+    },
     **{(StoreAction.CREATE, table): MAX_STATE_FOR_TASKS for table in (TableId.TASK, TableId.NODE)},
-    **{(StoreAction.UPDATE, table): MAX_STATE_FOR_UPDATES for table in _USERS},
+    **{(StoreAction.UPDATE, table): MAX_STATE_FOR_UPDATES for table in _USER_TABLES},
 }
 """Maximum size of the state after a change, in bytes, keyed by (action, table).
 
@@ -60,7 +63,8 @@ def check_size(
     for change in transaction.changes:
         size = sum([parts[place] for place in change.parts])
         shared += size
-        if (limit := MAX_STATE_BYTES.get((change.action, change.table))) is not None:
+        limit = MAX_STATE_BYTES.get((change.action, change.table))
+        if limit is not None:
             growth += size + len(change.object) - size_of(change.table, change.id)
             limits.add(limit)
     for size, limit in (
@@ -69,11 +73,12 @@ def check_size(
     ):
         if size > limit:
             raise TooLargeError(
-                f"a transaction of {size} bytes exceeds {limit}; make it smaller, or split it into several"
+                f"a transaction of {size} bytes exceeds {limit}; "
+                "make it smaller, or split it into several"
             )
     if growth > 0 and state + growth > min(limits):
         raise ExhaustedError(
-            f"the state of the swarm would exceed {min(limits) // MIB} MiB: remove configs, secrets or"
-            " services, or lower the task history limit"
+            f"the state of the swarm would exceed {min(limits) // MIB} MiB: "
+            "remove configs, secrets or services, or lower the task history limit"
         )
     return growth
