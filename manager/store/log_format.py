@@ -1,13 +1,14 @@
-"""What the store writes into the replicated log and into snapshots.
+"""The store's encoding of log entries and snapshots.
 
-The dataclasses correspond to the messages in ``store.proto``, and ``swarm.api.codec`` converts them.
+The dataclasses correspond to the messages in ``store.proto``, and ``swarm.api.codec`` converts
+them.
 
-The tasks of a service have the same spec, endpoint and so on, and each task contains complete copies,
-because the agents need them. Here such parts are written once per transaction, read once, and shared in
-memory; the networks of tasks and nodes are written as ids.
+The tasks of a service have the same spec, endpoint and so on, and each task contains complete
+copies, because the agents need them. Here such parts are written once per transaction, read once,
+and shared in memory; the networks of tasks and nodes are written as ids.
 
-A change of a node contains only the changed fields. The others are 2 kB, mainly its certificate, and one
-request may give an address to every node.
+A change of a node contains only the changed fields. The others are 2 kB, mainly its certificate,
+and one request may give an address to every node.
 """
 
 from __future__ import annotations
@@ -46,44 +47,61 @@ from swarm.release import version
 from swarm.util.caching import bytes_cache
 
 MAX_ID_BYTES = 128
-"""Length of object, request and transaction ids."""
+"""Maximum length of an object, request or transaction ID, in bytes."""
 MAX_CHANGES = 10_000
-"""Changes in one transaction, such as one for each node."""
+"""Maximum number of changes in one transaction. Some transactions change every node."""
 MAX_TRANSACTION_BYTES = 1024 * 1024
-"""Size of one transaction."""
+"""Maximum size of an encoded transaction, in bytes."""
 MAX_OBJECT_BYTES = 64 * 1024 * 1024
-"""Size of all objects of one transaction, with their shared parts."""
+"""Maximum total size of a transaction's objects with their shared parts expanded, in bytes."""
 MAX_BATCH_BYTES = 384 * 1024
-"""Size above which an entry gets no further transaction. Entries therefore fit into the Raft log,
-and into a request to etcd (1.5 MiB)."""
+"""Size in bytes at which no more transactions are added to a log entry.
+
+This keeps entries within the limits of the Raft log and of an etcd request (1.5 MiB).
+"""
 MAX_BATCH_TRANSACTIONS = 128
-"""Transactions in one entry."""
+"""Maximum number of transactions accepted when a log entry is read."""
 BATCH_TRANSACTIONS = 32
-"""Transactions after which an entry gets no further one. Each can take a millisecond to build, and Raft waits meanwhile."""
+"""Maximum number of transactions written to one log entry.
+
+Each can take a millisecond to build, during which Raft waits.
+"""
 MAX_ENTRY_BYTES = 1600 * 1024
-"""Size of one entry; less than the Raft log accepts (2 MiB)."""
+"""Maximum size of a log entry, in bytes. It is below the Raft log's limit of 2 MiB."""
 
 FORMAT: Final = 0
-"""Increase it with a change that would mislead older managers, one release after they can read it (:mod:`swarm.release`)."""
+"""The base format number of log entries and snapshots.
+
+Increase it for a change that older managers would misinterpret, but only one release after they can
+read the new format (:mod:`swarm.release`).
+"""
 
 FEATURES_FORMAT: Final = 1
-"""The same encoding, from the first use of a setting that release 0.1.0 would store and ignore (:mod:`swarm.features`).
+"""The format number once the swarm has used a setting that release 0.1 would ignore.
 
-All managers know such a setting when it is accepted. One that is downgraded later stops, so it can never lead.
+Compatibility with 0.1 and earlier: the encoding is unchanged, but a manager that is downgraded
+stops at this number, so it can never lead. Such a setting is accepted only if all managers support
+it (:mod:`swarm.features`).
 """
 
 SCHEDULING_FORMAT: Final = 2
-"""Likewise, from the first use of a setting whose fields release 0.2.0 would drop (``Feature.SCHEDULING``)."""
+"""The format number once the swarm has used a setting of ``Feature.SCHEDULING``.
+
+Compatibility with 0.2 and earlier: this number stops managers that would drop such fields.
+"""
 
 ALLOWLISTS_FORMAT: Final = 3
-"""Likewise, from the first allowlist: under a leader of release 0.3.0, its port would be open."""
+"""The format number once the swarm has used an allowlist for a published port.
+
+Compatibility with 0.3 and earlier: this number stops managers that would leave the port open.
+"""
 
 NetworkOf: TypeAlias = Callable[[str], Network | None]
-"""Returns the stored network with an id."""
+"""A function that looks up a stored network by its ID."""
 
 
 class StoreAction(IntEnum):
-    """The kind of a change. The numbers are used in the log."""
+    """The kind of change to an object. The numbers are stored in the log."""
 
     CREATE = 1
     UPDATE = 2
@@ -92,7 +110,7 @@ class StoreAction(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreChange:
-    """One changed object."""
+    """The creation, update or deletion of one object, as stored in the log."""
 
     action: StoreAction
     table: TableId
@@ -100,13 +118,13 @@ class StoreChange:
     object: bytes = b""
     """The new object; empty for DELETE."""
     parts: tuple[int, ...] = ()
-    """Positions in the transaction's parts, which also belong to the object."""
+    """Indexes of the transaction's shared parts that complete this object."""
     fields: tuple[int, ...] = ()
-    """Numbers of the fields in ``object``, if an UPDATE of a node leaves the others as they are."""
+    """For a partial update of a node, the protobuf numbers of the fields that it replaces."""
     seen_index: int = 0
-    """The version that was changed; 0 for CREATE."""
+    """The object version on which the change is based, or 0 for CREATE."""
     seen_transaction: int = 0
-    """If not 0, that version was written by this transaction of the same entry (the first is 1)."""
+    """The 1-based number of the transaction in the same entry that last wrote the object, or 0."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,9 +132,9 @@ class StoreTransaction:
     """Changes that are applied together or not at all."""
 
     id: bytes
-    """Unique for each attempt to commit."""
+    """The transaction ID, which is unique to each commit attempt."""
     request_id: str = ""
-    """The same for all attempts at one request."""
+    """The idempotency key, which all attempts at one request share."""
     time: int = 0
     """The proposer's clock, in nanoseconds since the epoch."""
     changes: tuple[StoreChange, ...] = ()
@@ -126,7 +144,7 @@ class StoreTransaction:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreRef:
-    """Names an object."""
+    """A reference to an object by table and ID."""
 
     table: TableId
     id: str
@@ -134,13 +152,13 @@ class StoreRef:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreOutcome:
-    """What happened to a transaction."""
+    """A record of whether a transaction was applied or rejected, kept to recognize retries."""
 
     id: bytes
     request_id: str = ""
     index: int = 0
     rejected: str = ""
-    """The reason; empty if the transaction was applied."""
+    """The reason for rejecting the transaction, or empty if it was applied."""
     created: tuple[StoreRef, ...] = ()
 
 
@@ -157,7 +175,7 @@ class StoreRecord:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreRest:
-    """An address (16 bytes) that was freed recently."""
+    """A recently freed address (16 bytes), with the time at which it was freed."""
 
     address: bytes
     freed_at: int
@@ -165,19 +183,19 @@ class StoreRest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StorePool:
-    """The state of an address pool that its holders do not determine."""
+    """The part of an address pool's state that cannot be rebuilt from the stored objects."""
 
     network_id: str
     subnet: str
     cursor: bytes | None = None
-    """The last address that was allocated in order (16 bytes)."""
+    """The last sequentially allocated address, as 16 bytes."""
     resting: tuple[StoreRest, ...] = ()
-    """The oldest first."""
+    """The recently freed addresses, oldest first."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StorePort:
-    """The last published port of a protocol that was allocated in order."""
+    """The last sequentially allocated published port for one protocol."""
 
     protocol: str
     port: int
@@ -185,13 +203,13 @@ class StorePort:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreSnapshot:
-    """The complete state."""
+    """A snapshot of the store's complete state."""
 
     records: tuple[StoreRecord, ...]
     pools: tuple[StorePool, ...]
     last_vni: int
     outcomes: tuple[StoreOutcome, ...]
-    """The oldest first."""
+    """The outcomes of recent transactions, oldest first."""
     last_ports: tuple[StorePort, ...]
     format: int = 0
 
@@ -200,17 +218,17 @@ class StoreSnapshot:
 
 
 def encode_entry(transactions: Iterable[store_pb2.StoreTransaction], number: int = FORMAT) -> bytes:
-    """Return an entry that contains encoded transactions, in the format with a number."""
+    """Serialize transactions as one log entry with the given format number."""
     entry = store_pb2.StoreEntry(transactions=transactions, format=number)
     return entry.SerializeToString(deterministic=True)
 
 
 def read_entry(data: bytes) -> tuple[int, tuple[StoreTransaction, ...]]:
-    """Return the format and the transactions of an entry.
+    """Decode a log entry, and return its format number and transactions.
 
     Raises:
         WireError: malformed or too large.
-        InvariantError: of a newer release.
+        InvariantError: a newer release wrote the entry.
     """
     if len(data) > MAX_ENTRY_BYTES:
         raise WireError(f"a store entry of {len(data)} bytes exceeds {MAX_ENTRY_BYTES}")
@@ -232,9 +250,9 @@ def read_entry(data: bytes) -> tuple[int, tuple[StoreTransaction, ...]]:
 
 
 def check_format(number: int) -> None:
-    """Raise InvariantError for the format of a newer release.
+    """Raise InvariantError if a log format number is too new for this release.
 
-    This manager must stop then: if it skipped what it cannot read, its state would differ from the others'.
+    The manager must then stop. If it skipped unreadable entries, its state would diverge.
     """
     if number > ALLOWLISTS_FORMAT:
         raise InvariantError(
@@ -270,7 +288,7 @@ _SHARED: Final[dict[str, type[Any]]] = {
     "log_driver": Driver,
     "slot_state": SlotState,
 }
-"""Fields that many tasks have in common."""
+"""The task fields that are encoded once per transaction, because many tasks share them."""
 _NOT_IN_TASK: Final = frozenset({*_SHARED, "meta", "networks"})
 
 _NODE_FIELDS: Final = {
@@ -287,7 +305,7 @@ class TransactionWriter:
         transaction_id: unique for each attempt to commit.
         request_id: the same for all attempts at one request.
         time: the proposer's clock.
-        network_of: finds the networks that need no copy.
+        network_of: looks up stored networks, which are encoded by ID rather than copied.
     """
 
     def __init__(
@@ -298,7 +316,8 @@ class TransactionWriter:
         )
         self._network_of = network_of
         self._parts: dict[bytes, int] = {}
-        # Position of the part for a value. The value is kept, so that no other gets the same id().
+        # Caches the position of each value's part. Holding the value keeps its id() from being
+        # reused.
         self._known: dict[tuple[str, int], tuple[object, int]] = {}
 
     def add(
@@ -311,7 +330,7 @@ class TransactionWriter:
         old: StoreObject | None,
         new: StoreObject | None,
     ) -> None:
-        """Add a change from one object to another; see :class:`StoreChange`."""
+        """Append a change that replaces ``old`` with ``new``. See :class:`StoreChange`."""
         data, parts, fields = b"", tuple[int, ...](), tuple[int, ...]()
         if isinstance(old, Node) and isinstance(new, Node):
             same = {
@@ -333,12 +352,12 @@ class TransactionWriter:
         )
 
     def finish(self) -> store_pb2.StoreTransaction:
-        """Return the transaction."""
+        """Return the completed transaction message."""
         self._message.parts.extend(self._parts)
         return self._message
 
     def _encode(self, item: StoreObject) -> tuple[bytes, tuple[int, ...]]:
-        """Return an object's own bytes, and the positions of its parts."""
+        """Encode an object, and return its unshared bytes and the indexes of its shared parts."""
         parts: tuple[int, ...] = ()
         message: Any
         if isinstance(item, Task):
@@ -392,12 +411,12 @@ def read_object(
     network_of: NetworkOf,
     unchanged: Mapping[str, Any] = MappingProxyType({}),
 ) -> StoreObject:
-    """Return an encoded object.
+    """Decode an object from a log entry or a snapshot.
 
     Args:
         table: the table it belongs to.
         data: its bytes, which contain all parts if it comes from a snapshot.
-        parts: its parts otherwise.
+        parts: its shared parts, if it comes from a log entry.
         meta: its version and times.
         network_of: finds the networks that are written as ids.
         unchanged: attributes of a node that need not be read again.
@@ -428,13 +447,13 @@ def read_object(
 
 
 def unchanged_attributes(node: StoreObject | None, change: StoreChange) -> dict[str, Any]:
-    """Return what a change that contains only some fields leaves as it is."""
+    """Return the attributes of a node that a partial update leaves unchanged."""
     kept = (name for name, number in _NODE_FIELDS.items() if number not in change.fields)
     return {name: getattr(node, name) for name in kept}
 
 
 def updated_node(old: bytes, change: StoreChange) -> bytes:
-    """Return the bytes of a node after a change that contains only some fields.
+    """Apply a partial update to an encoded node, and return the new encoding.
 
     Raises:
         WireError: malformed.
@@ -490,7 +509,7 @@ def _read_attachments(
     attachments = []
     for message in messages:
         network = network_of(message.network.id)
-        if network is None:  # a predefined one
+        if network is None:  # Predefined networks are encoded in full.
             network = _read_network(message.network.SerializeToString(deterministic=True))
         attachments.append(codec.decode(NetworkAttachment, message, network=network))
     return tuple(attachments)

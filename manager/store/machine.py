@@ -1,4 +1,7 @@
-"""The state machine. The same entries give the same state, snapshots and errors on every manager."""
+"""The store's deterministic state machine.
+
+The same entries produce the same state, snapshots and errors on every manager.
+"""
 
 from __future__ import annotations
 
@@ -41,11 +44,13 @@ from swarm.errors import (
 from swarm.model import Meta, Network, Version
 
 MAX_OUTCOMES = 16384
-"""Transactions whose outcome is remembered, so that a repeated one is not applied again."""
+"""Number of recent transaction outcomes that are kept so that retries are not applied twice."""
 
 MAX_REMEMBERED_IDS = 64
-"""If a transaction created more objects, their ids are not remembered, to limit memory. Callers that
-create so many derive the ids from the request."""
+"""Maximum number of created object IDs kept with a transaction's outcome.
+
+Larger transactions keep none, to limit memory use. Their callers derive the IDs from the request.
+"""
 
 
 class RepeatedError(ConflictError):
@@ -53,8 +58,8 @@ class RepeatedError(ConflictError):
 
     Attributes:
         index: version of the objects that it wrote.
-        created: (noun, id) of the objects that it created, so that a repeated request can return them;
-            empty if there were more than ``MAX_REMEMBERED_IDS``.
+        created: (noun, id) of the objects that it created, so that a repeated request can return
+            them; empty if there were more than ``MAX_REMEMBERED_IDS``.
     """
 
     def __init__(self, request_id: str, index: int, created: tuple[tuple[str, str], ...]) -> None:
@@ -65,7 +70,7 @@ class RepeatedError(ConflictError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EntryResult:
-    """What an entry did."""
+    """The result of applying one log entry to the store."""
 
     errors: tuple[SwarmError | None, ...]
     """For each transaction, why it was rejected, or None."""
@@ -75,16 +80,16 @@ class EntryResult:
 
 @dataclass(slots=True)
 class _AppliedEntry:
-    """An entry while it is applied."""
+    """The changes accumulated while a log entry is being applied."""
 
     index: int
     written: dict[tuple[TableId, str], int] = field(default_factory=dict)
-    """Objects written so far, and by which transaction (the first is 1)."""
+    """Maps each object written so far to the 1-based number of the transaction that wrote it."""
     changes: list[Change] = field(default_factory=list)
 
 
 class StoreMachine:
-    """Applies entries to a state, and remembers the outcome of recent transactions.
+    """Applies log entries to the store's state, and keeps the outcomes of recent transactions.
 
     Attributes:
         state: the objects.
@@ -96,19 +101,19 @@ class StoreMachine:
         self.state = StoreState()
         self.index = 0
         self.size = 0
-        # Each object as logged, in the parts that it shares with others. Encoding 10,000 tasks again
-        # would add 0.35 s to each snapshot, and meanwhile the manager sends no heartbeats.
+        # Each object as logged, in the parts that it shares with others. Encoding 10,000 tasks
+        # again would add 0.35 s to each snapshot, and meanwhile the manager sends no heartbeats.
         self._encoded: dict[tuple[int, str], tuple[bytes, ...]] = {}
         self._outcomes: deque[StoreOutcome] = deque()
         self._by_attempt: dict[bytes, StoreOutcome] = {}
         self._by_request: dict[str, StoreOutcome] = {}
 
     def size_of(self, table: int, object_id: str) -> int:
-        """Return the bytes of an encoded object; 0 if there is none."""
+        """Return the encoded size of an object in bytes, or 0 if it does not exist."""
         return sum(map(len, self._encoded.get((table, object_id), ())))
 
     def find_repeated(self, request_id: str) -> RepeatedError | None:
-        """Return the error for a request that was already carried out, or None."""
+        """Return a RepeatedError if this request was already applied, otherwise None."""
         found = self._by_request.get(request_id) if request_id else None
         if found is None:
             return None
@@ -248,11 +253,14 @@ class StoreMachine:
     # Snapshots ------------------------------------------------------------------------------------
 
     def snapshot(self) -> bytes:
-        """Return the complete state. All managers return the same bytes at the same index."""
+        """Encode the complete state. All managers produce the same bytes at the same index."""
         return self.capture()()
 
     def capture(self) -> Callable[[], bytes]:
-        """Return a function that encodes the present state; a thread may call it, even after later changes."""
+        """Capture the current state and return a function that encodes it.
+
+        The function may run in another thread, even after later changes.
+        """
         state = self.state
         objects = [
             (table.id, self._encoded[table.id, item.id], item.meta)
@@ -296,7 +304,8 @@ class StoreMachine:
                 )
                 for table, parts, meta in objects
             )
-            # Concatenated messages are one message. Raft's thread cannot run during a single large call.
+            # Encode record by record, because one large call would block the Raft thread.
+            # Concatenated protobuf messages parse as one.
             empty = StoreSnapshot(records=(), pools=(), last_vni=0, outcomes=(), last_ports=())
             encoded = [codec.dumps(replace(empty, records=(each,))) for each in records]
             return b"".join([*encoded, codec.dumps(snapshot)])
@@ -308,7 +317,7 @@ class StoreMachine:
 
         Raises:
             WireError: malformed, or its objects conflict with each other; nothing has changed.
-            InvariantError: of a newer release.
+            InvariantError: a newer release wrote the snapshot.
         """
         snapshot = codec.loads(StoreSnapshot, data)
         check_format(snapshot.format)

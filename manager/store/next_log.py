@@ -1,4 +1,4 @@
-"""The initial state of the new log when the managers move to another one."""
+"""Builds the initial state of the new log when the managers move between Raft and etcd."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from swarm.errors import InvariantError
 
 
 def state_for_next_log(store: Store) -> SavedState:
-    """Return the state without the move. It is the same on all managers that know of the move."""
+    """Return a snapshot of the store with the cluster's ``log_move`` marker removed.
+
+    The result is identical on all managers that have applied the marker.
+    """
     cluster = store.view.clusters.only()
     if cluster.log_move is None:
         raise InvariantError("the log is still in use")

@@ -1,4 +1,4 @@
-"""All objects, and what they claim. ``change`` is the only way to change anything here."""
+"""The store's tables and resource allocations. Only :meth:`StoreState.change` modifies them."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ TABLE_IDS: dict[type[StoreObject], TableId] = {
 
 
 class StoreState:
-    """The state of the cluster.
+    """All of the cluster's objects, and the resources allocated to them.
 
     Attributes:
         pools: network id to its address pools, one per subnet.
@@ -92,13 +92,13 @@ class StoreState:
         return self.tables[TABLE_IDS[type(item)]]
 
     def holder(self, key: UniqueKey) -> str | None:
-        """Return the id of the object that has a unique key, or None."""
+        """Return the ID of the object that owns a name, VNI or port, or None if it is free."""
         return self._holders.get(key)
 
     def change(
         self, old: StoreObject | None, new: StoreObject | None, now: int, undo: UndoLog
     ) -> None:
-        """Replace ``old``, which the table contains, by ``new``. None stands for absence.
+        """Replace ``old`` with ``new``. ``old`` is None to create, and ``new`` is None to delete.
 
         If this raises, nothing has changed.
 
@@ -146,7 +146,7 @@ class StoreState:
             self._update_attachments(new, undo)
 
     def check(self, item: StoreObject) -> None:
-        """Check whether ``item`` could be written as far as names, VNIs, ports and subnets go.
+        """Check that no other object owns the name, VNIs, ports or subnets of ``item``.
 
         Raises:
             ConflictError: another object has one of them.
@@ -235,10 +235,10 @@ class StoreState:
         undo.put(self.pools, item.id, pools or None)
 
     def _update_attachments(self, network: Network, undo: UndoLog) -> None:
-        """Give nodes and tasks the new description of a network, which they contain for the agents.
+        """Update the copies of a network that are embedded in nodes and tasks.
 
-        Only the change of nodes is announced. There may be many more tasks, and agents use the newest description that
-        they have.
+        Watchers are notified only of the changed nodes. There may be many more tasks, and agents
+        use the newest copy that they have.
         """
         for node in self.nodes.by_network(network.id):
             changed = replace(node, attachments=_with_network(node.attachments, network))

@@ -33,14 +33,17 @@ from swarm.model import Version
 T = TypeVar("T")
 
 MAX_WAITING = 65536
-"""Waiting writes above which new ones are rejected."""
+"""Maximum number of queued writes. Further writes are rejected."""
 MAX_REBUILDS = 3
-"""How often a transaction is built again after it was rejected when applied (a change of leader)."""
+"""Maximum number of retries for a transaction that is rejected when it is applied.
+
+This happens after a leader change.
+"""
 
 
 @dataclass(slots=True, kw_only=True)
 class _Write(Generic[T]):
-    """One call of ``transact``."""
+    """A pending call to :meth:`Store.transact`."""
 
     build: Callable[[Transaction], T]
     request_id: str
@@ -48,28 +51,28 @@ class _Write(Generic[T]):
     result: T | None = None
     error: Exception | None = None
     position: int | None = None
-    """Of its transaction in the entry. None if it changes nothing."""
+    """Index of the write's transaction in the log entry, or None if it changes nothing."""
     rebuilds: int = 0
     after_barrier: bool = False
-    """It is built on a state that contains everything committed before the call."""
+    """Whether a read barrier has ensured that the write is built on up-to-date state."""
 
     def finish(self, error: Exception | None) -> None:
-        """Give the caller the error or the result."""
+        """Resolve the write's future with ``error``, or with its result if there is no error."""
         if self.done.done():
             return
         if error is None:
             self.done.set_result(self.result)  # type: ignore[arg-type]  # set if there is no error
         else:
             self.done.set_exception(error)
-            self.done.exception()  # no warning if the caller has gone
+            self.done.exception()  # Avoid asyncio's warning if the caller was cancelled.
 
 
 class Store:
-    """The cluster's objects in memory; the state machine of the replicated log.
+    """Holds the cluster's objects in memory, as the state machine of the replicated log.
 
-    Build functions run synchronously, one after another. Each sees the changes of the earlier ones in
-    the same batch; nobody else sees them before they are committed. A build function may run several
-    times, so it must only change its transaction.
+    Build functions run synchronously, one after another. Each sees the changes of the earlier ones
+    in the same batch; nobody else sees them before they are committed. A build function may run
+    several times, so it must only change its transaction.
     """
 
     def __init__(self, *, clock_ns: Callable[[], int]) -> None:
@@ -78,23 +81,23 @@ class Store:
         self._history = CommitHistory()
         self._queue: deque[_Write[Any]] = deque()
         self._requests: dict[str, _Write[Any]] = {}
-        """Unfinished writes with a request id."""
+        """The pending writes that have a request ID, keyed by that ID."""
         self._arrived = asyncio.Event()
         self._stopped = False
         self._id_prefix = secrets.token_bytes(8)
-        """Makes transaction ids unique across managers and restarts."""
+        """A random prefix that makes transaction IDs unique across managers and restarts."""
         self._id_numbers = count(1)
         self._generation = 0
-        """Incremented with each change of the committed state."""
+        """A counter that is incremented whenever the committed state changes."""
 
     @property
     def view(self) -> View:
-        """The committed state, as far as this manager knows it."""
+        """A read-only view of the committed state that this manager has applied."""
         return View(self._machine.state)
 
     @property
     def index(self) -> int:
-        """Index of the last entry that was applied here."""
+        """Index of the last log entry that this manager applied."""
         return self._machine.index
 
     def watch(self, *, since: int | None = None) -> Watch:
@@ -114,9 +117,9 @@ class Store:
     async def transact(self, build: Callable[[Transaction], T], *, request_id: str = "") -> T:
         """Run ``build``, commit its changes, and return what it returned.
 
-        Objects in the result have a provisional version; the view has the real one. If the caller is
-        cancelled or gets QuorumLostError, the transaction may still be committed. It is safe to repeat
-        it with the same ``request_id``.
+        Objects in the result have a provisional version; the view has the real one. If the caller
+        is cancelled or gets QuorumLostError, the transaction may still be committed. It is safe to
+        repeat it with the same ``request_id``.
 
         Args:
             build: reads and changes its transaction; may run several times.
@@ -126,7 +129,7 @@ class Store:
             RepeatedError: the request was already carried out.
             ExhaustedError: too many writes are waiting, or the state would be too large.
             TooLargeError: the transaction is too large.
-            UnavailableError: :meth:`run` does not run any more.
+            UnavailableError: :meth:`run` has stopped.
             Exception: whatever ``build`` raises, conflicts that appear only when the transaction is
                 applied, and the errors of :meth:`manager.replication.ReplicatedLog.propose`.
         """
@@ -149,11 +152,13 @@ class Store:
         return await asyncio.shield(write.done)  # others may wait for the same request
 
     async def run(self, log: ReplicatedLog) -> None:
-        """Write to the log until cancelled. While an entry is committed, the next one collects.
+        """Commit queued writes to the log until cancelled.
+
+        Writes that arrive while one entry is being committed are batched into the next.
 
         A write that fails or changes nothing is not logged, so its result only depends on the state
-        that it has read. On a leader that was replaced without knowing it, this state is old. Such a
-        write is therefore built again after a read barrier before its caller gets the result.
+        that it has read. On a leader that was replaced without knowing it, this state is old. Such
+        a write is therefore built again after a read barrier before its caller gets the result.
         """
         self._stopped = False
         writes: list[_Write[Any]] = []
@@ -176,7 +181,10 @@ class Store:
             self._queue.clear()
 
     def _build(self, batch: TransactionBatch) -> list[_Write[Any]]:
-        """Build waiting writes on the committed state, undo their changes, and return them."""
+        """Build a batch of transactions from queued writes, and return those writes.
+
+        Their changes are undone afterwards, so that they stay invisible until they are committed.
+        """
         writes = []
         size = 0
         try:
@@ -194,7 +202,7 @@ class Store:
         return writes
 
     def _build_one(self, write: _Write[Any], batch: TransactionBatch) -> int:
-        """Build a write and return the size of its transaction."""
+        """Run one write's build function, and return the size of its transaction in bytes."""
         write.position = write.result = None
         write.error = self._machine.find_repeated(write.request_id)
         if write.error is None:
@@ -214,7 +222,7 @@ class Store:
                     batch.transactions.append(message)
                     return message.ByteSize()
         if write.after_barrier and not batch.transactions:
-            write.finish(write.error)  # it has seen nothing uncommitted
+            write.finish(write.error)  # The write has read only committed state.
         return 0
 
     async def _commit(
@@ -249,7 +257,9 @@ class Store:
         self._queue.extendleft(reversed(again))
 
     async def _confirm(self, log: ReplicatedLog, writes: list[_Write[Any]]) -> None:
-        """Queue writes that changed nothing again, to be built on the latest state."""
+        """Requeue writes that changed nothing after a read barrier, in case they read
+        stale data.
+        """
         waiting = [write for write in writes if not write.done.done()]
         if not waiting:
             return
@@ -266,7 +276,7 @@ class Store:
     # The state machine ----------------------------------------------------------------------------
 
     def apply(self, index: int, data: bytes) -> tuple[SwarmError | None, ...]:
-        """Apply an entry. Return for each transaction why it was rejected, or None.
+        """Apply a log entry, and return each transaction's error, or None if it succeeded.
 
         Raises:
             WireError: the entry is malformed; nothing was applied.
@@ -280,11 +290,14 @@ class Store:
         return result.errors
 
     def snapshot(self) -> bytes:
-        """Return the complete state. All managers return the same bytes at the same index."""
+        """Encode the complete state. All managers produce the same bytes at the same index."""
         return self.capture()()
 
     def capture(self) -> Callable[[], bytes]:
-        """Return a function that encodes the present state; a thread may call it, even after later changes."""
+        """Capture the current state and return a function that encodes it.
+
+        The function may run in another thread, even after later changes.
+        """
         return self._machine.capture()
 
     def restore(self, index: int, data: bytes) -> None:

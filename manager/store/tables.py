@@ -1,4 +1,4 @@
-"""Tables of objects, with indexes. Every method returns objects in the order of their ids."""
+"""Indexed tables of the store's objects. All queries return objects sorted by ID."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ from swarm.util.lookup import lookup
 StoreObject: TypeAlias = Cluster | Node | Network | Service | Task | Secret | Config
 T = TypeVar("T", Cluster, Node, Network, Service, Task, Secret, Config)
 IndexKey: TypeAlias = tuple[Hashable, ...]
-"""What to find objects by: ("node", node id), ("name", name) and so on."""
+"""A key in a table's secondary index, such as ("node", node ID) or ("name", name)."""
 
 _LAST = "\U0010ffff"
-"""Sorts after every character of a name or id."""
+"""The highest Unicode character, used as the upper bound in prefix searches."""
 
 _ASSIGNED, _RUNNING = TaskState.ASSIGNED, TaskState.RUNNING
 _FAILURES = frozenset({TaskState.FAILED, TaskState.REJECTED})
@@ -57,19 +57,19 @@ class TableId(IntEnum):
 
     @property
     def noun(self) -> str:
-        """The word for one object, for messages."""
+        """The name of the table's object type in messages, such as ``service``."""
         return self.name.lower()
 
 
 class ObjectTable(Generic[T]):
-    """The objects of one type."""
+    """An indexed table of all objects of one type."""
 
     id: TableId
 
     def __init__(self) -> None:
         self._objects: dict[str, T] = {}
         self._ids: list[str] = []
-        """Sorted."""
+        """The IDs of all objects, sorted."""
         self._names: list[tuple[str, str]] = []
         """The name and id of every object that has a name, sorted."""
         self._index: dict[IndexKey, set[str]] = {}
@@ -108,33 +108,36 @@ class ObjectTable(Generic[T]):
         return found[0] if found else None
 
     def named(self, names: Collection[str]) -> tuple[T, ...]:
-        """Return the objects with one of these names, in exactly this case, even if :meth:`find` hides them."""
+        """Return the objects with any of these case-sensitive names.
+
+        Unlike :meth:`find`, this includes objects that are retired or pending deletion.
+        """
         # The first string after a name is that name with a NUL.
         return self._in_order({it for name in names for it in self._between(name, f"{name}\0")})
 
     def with_name_prefix(self, prefixes: Collection[str]) -> tuple[T, ...]:
-        """Return the objects whose names begin with one of these."""
+        """Return the objects whose names start with any of ``prefixes``."""
         if "" in prefixes:
             return self.all()
         return self._in_order({it for text in prefixes for it in self._between(text, text + _LAST)})
 
     def with_id_prefix(self, prefixes: Collection[str]) -> tuple[T, ...]:
-        """Return the objects whose ids begin with one of these."""
+        """Return the objects whose IDs start with any of ``prefixes``."""
         ids, found = self._ids, set()
         for text in prefixes:
             found.update(ids[bisect_left(ids, text) : bisect_left(ids, text + _LAST)])
         return self._in_order(found)
 
     def in_stack(self, stack: str) -> tuple[T, ...]:
-        """Return the services, tasks, networks, secrets or configs with the label of a stack."""
+        """Return the objects that are labelled as part of ``stack``."""
         return self._select(("stack", stack))
 
     def resolve(self, argument: str) -> T:
-        """Return the network or service that a user means: by id, name, or unique start of its id.
+        """Look up a network or service by ID, name or unique ID prefix.
 
         Raises:
             NotFoundError: nothing matches, or the argument is empty.
-            InvalidArgumentError: several ids start like this.
+            InvalidArgumentError: the ID prefix is ambiguous.
 
         Source: dockerd resolves arguments in this order.
         """
@@ -148,7 +151,10 @@ class ObjectTable(Generic[T]):
         return match or self.require(argument)
 
     def replace(self, old: T | None, new: T | None) -> None:
-        """Replace an object; None stands for absence. Only the store calls this."""
+        """Replace an object and update the indexes. Only the store calls this.
+
+        ``old`` is None to create an object, and ``new`` is None to delete one.
+        """
         item = new or old
         assert item is not None  # noqa: S101  # one of the two exists
         index, item_id = self._index, item.id
@@ -177,22 +183,22 @@ class ObjectTable(Generic[T]):
                 del index[key]
 
     def put_same_keys(self, item: T) -> None:
-        """Replace an object by one that is found by the same keys. Only the store calls this."""
+        """Replace an object whose index keys are unchanged. Only the store calls this."""
         self._objects[item.id] = item
 
     def _keys(self, item: T) -> Iterator[IndexKey]:
-        """Yield the keys by which an object can be found."""
+        """Yield the keys under which an object is indexed."""
         if name := name_of(item):
             yield "name", name.lower()
         if not isinstance(item, Task):
             yield from _stack_keys(item.spec.annotations.labels)
 
     def _select(self, *keys: IndexKey) -> tuple[T, ...]:
-        """Return the objects that can be found by any of the keys."""
+        """Return the objects that are indexed under any of ``keys``."""
         return self._in_order({object_id for key in keys for object_id in self._index.get(key, ())})
 
     def _between(self, first: str, end: str) -> list[str]:
-        """Return the ids of the objects with a name from ``first`` up to, but without, ``end``."""
+        """Return the IDs of the objects for which ``first <= name < end``."""
         names = self._names
         return [it for _, it in names[bisect_left(names, (first,)) : bisect_left(names, (end,))]]
 
@@ -201,7 +207,7 @@ class ObjectTable(Generic[T]):
 
 
 class ClusterTable(ObjectTable[Cluster]):
-    """The cluster object."""
+    """The table that holds the single cluster object."""
 
     id = TableId.CLUSTER
 
@@ -217,7 +223,7 @@ class ClusterTable(ObjectTable[Cluster]):
 
 
 class NodeTable(ObjectTable[Node]):
-    """Nodes."""
+    """The table of nodes, indexed by address, role and network."""
 
     id = TableId.NODE
 
@@ -242,7 +248,7 @@ class NodeTable(ObjectTable[Node]):
 
 
 class NetworkTable(ObjectTable[Network]):
-    """Networks."""
+    """The table of networks. Lookups by name skip networks that are pending deletion."""
 
     id = TableId.NETWORK
 
@@ -256,11 +262,11 @@ class NetworkTable(ObjectTable[Network]):
         return self._select(("attachable",))
 
     def visible(self) -> tuple[Network, ...]:
-        """Return the networks without those that were removed but still have tasks."""
+        """Return all networks except those that are pending deletion."""
         return tuple([each for each in self.all() if not each.pending_delete])
 
     def resolve(self, argument: str) -> Network:
-        """Resolve a visible network. Raises as :meth:`ObjectTable.resolve`."""
+        """Look up a network like :meth:`ObjectTable.resolve`, unless it is pending deletion."""
         found = super().resolve(argument)
         if found.pending_delete:
             raise NotFoundError(f"network {argument} not found")
@@ -277,12 +283,12 @@ class NetworkTable(ObjectTable[Network]):
 
 
 class ServiceTable(ObjectTable[Service]):
-    """Services."""
+    """The table of services, indexed by the networks, ports, secrets and configs that they use."""
 
     id = TableId.SERVICE
 
     def by_host_port(self, protocol: PortProtocol, port: int) -> tuple[Service, ...]:
-        """Return the services whose tasks publish a port on their own host. There may be several."""
+        """Return the services that publish a port in host mode. There may be several."""
         return self._select(("host port", protocol, port))
 
     def by_network(self, network: Network) -> tuple[Service, ...]:
@@ -298,15 +304,18 @@ class ServiceTable(ObjectTable[Service]):
         return ("file", file_id) in self._index or ("previous", "file", file_id) in self._index
 
     def sticky(self) -> tuple[Service, ...]:
-        """Return the services whose slots stay on their nodes."""
+        """Return the sticky services, whose replicas stay on the nodes that have their data."""
         return self._select(("sticky",))
 
     def reserving(self, address: IPAddress) -> tuple[Service, ...]:
-        """Return the services whose labels fix an address, or did before an update that may still be rolled back."""
+        """Return the services whose labels reserve ``address`` as a fixed address.
+
+        A service's previous spec also counts while its update may still be rolled back.
+        """
         return self._select(("fixed", address.version, int(address)))
 
     def reserves(self, version: int, number: int) -> bool:
-        """Return whether :meth:`reserving` finds a service for an address, given as an integer."""
+        """Return whether any service reserves a fixed address, given as IP version and integer."""
         return ("fixed", version, number) in self._index
 
     def _keys(self, item: Service) -> Iterator[IndexKey]:
@@ -331,15 +340,15 @@ class ServiceTable(ObjectTable[Service]):
 
 
 class FileTable(ObjectTable[T]):
-    """Secrets or configs."""
+    """Base class of the tables of secrets and configs."""
 
     def retired(self) -> tuple[T, ...]:
-        """Return the earlier versions, which :meth:`find` hides."""
+        """Return the superseded versions of secrets or configs, which :meth:`find` skips."""
         return self._select(("retired",))
 
 
 class SecretTable(FileTable[Secret]):
-    """Secrets."""
+    """The table of secrets, including their superseded versions."""
 
     id = TableId.SECRET
 
@@ -348,7 +357,7 @@ class SecretTable(FileTable[Secret]):
 
 
 class ConfigTable(FileTable[Config]):
-    """Configs."""
+    """The table of configs, including their superseded versions."""
 
     id = TableId.CONFIG
 
@@ -357,7 +366,7 @@ class ConfigTable(FileTable[Config]):
 
 
 class TaskTable(ObjectTable[Task]):
-    """The tasks of services, and those that stand for attached containers."""
+    """The table of service tasks and of the attachment tasks of standalone containers."""
 
     id = TableId.TASK
 
@@ -370,15 +379,15 @@ class TaskTable(ObjectTable[Task]):
         return self._select(("service", service_id))
 
     def using_file(self, file_id: str) -> tuple[Task, ...]:
-        """Return the tasks with a secret or config, whatever their state."""
+        """Return the tasks in any state that use a secret or config."""
         return self._select(("file", file_id))
 
     def writing_to(self, sources: Collection[str]) -> tuple[Task, ...]:
-        """Return the tasks with a writable mount of one of these volumes or host paths, whatever their state."""
+        """Return the tasks in any state that mount one of these volumes or paths read-write."""
         return self._select(*(("writes", source) for source in sources))
 
     def by_network(self, network_id: str) -> tuple[Task, ...]:
-        """Return the tasks that are attached to a network, or want to be."""
+        """Return the tasks that are attached to a network or request it in their spec."""
         return self._select(("network", network_id))
 
     def by_slot(self, service_id: str, slot: int) -> tuple[Task, ...]:
@@ -394,7 +403,7 @@ class TaskTable(ObjectTable[Task]):
         return self._select(("reserving", node_id))
 
     def count_active(self, node_id: str, service_id: str | None = None) -> int:
-        """Return how many tasks of a node, or of one service on it, are to run and have not ended."""
+        """Count a node's tasks that should run and have not ended, optionally for one service."""
         return len(self._index.get(("active", node_id, service_id), ()))
 
     def count_on_node(self, node_id: str, network_id: str) -> int:
@@ -429,7 +438,7 @@ def _stack_keys(*labels: Mapping[str, str]) -> list[IndexKey]:
 
 @bytes_cache(maxsize=4096)
 def _container_keys(container: bytes | None) -> tuple[IndexKey, ...]:
-    """Return the keys for a container's secrets, configs and writable mounts."""
+    """Return the index keys for a container's secrets, configs and writable mounts."""
     try:
         spec = container_of(TaskSpec(container=container))
     except WireError:  # a committed entry must still be applied
@@ -442,7 +451,7 @@ def _container_keys(container: bytes | None) -> tuple[IndexKey, ...]:
 
 
 def name_of(item: StoreObject) -> str:
-    """Return an object's name. A node's is its hostname."""
+    """Return an object's name, or the host name if it is a node."""
     if isinstance(item, Node):
         return item.description.hostname if item.description else ""
     if isinstance(item, Task):

@@ -1,4 +1,4 @@
-"""Reading the store, and building a transaction."""
+"""Read-only views of the store, and transactions that change it."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ T = TypeVar("T", Cluster, Node, Network, Service, Task, Secret, Config)
 
 
 class View:
-    """Read access to the objects and to what they occupy.
+    """Read-only access to the store's objects and the resources allocated to them.
 
     Attributes:
         clusters, nodes, networks, services, tasks, secrets, configs: the tables.
@@ -66,59 +66,62 @@ class View:
 
     @property
     def last_vni(self) -> int:
-        """The last VNI that was allocated in order, or 0."""
+        """The last sequentially allocated VNI, or 0 if there is none."""
         return self._state.last_vni
 
     @property
     def has_used_features(self) -> bool:
-        """Whether managers of release 0.1.0 can no longer read the log; see :meth:`Transaction.use_features`."""
+        """Whether the swarm has used a setting that makes its log unreadable for release 0.1.
+
+        See :meth:`Transaction.use_features`.
+        """
         return self._state.format >= FEATURES_FORMAT
 
     @property
     def has_used_scheduling(self) -> bool:
-        """Whether managers of release 0.2.0 can no longer read the log either."""
+        """Whether the swarm has used a scheduling setting, so release 0.2 cannot read its log."""
         return self._state.format >= SCHEDULING_FORMAT
 
     @property
     def has_used_allowlists(self) -> bool:
-        """Whether managers of release 0.3.0 can no longer read the log either."""
+        """Whether the swarm has used an allowlist, so release 0.3 cannot read its log."""
         return self._state.format >= ALLOWLISTS_FORMAT
 
     def last_port(self, protocol: str) -> int:
-        """Return the last port that was allocated in order for ``tcp``, ``udp`` or ``sctp``, or 0."""
+        """Return the last sequentially allocated ``tcp``, ``udp`` or ``sctp`` port, or 0."""
         return self._state.last_ports.get(protocol, 0)
 
     def pools(self, network_id: str) -> tuple[AddressPool, ...]:
-        """Return a network's address pools, one per subnet; none before they are allocated."""
+        """Return a network's address pools, one per allocated subnet."""
         return self._state.pools.get(network_id, ())
 
     def holder(self, key: UniqueKey) -> str | None:
-        """Return the id of the object that has a unique key, or None."""
+        """Return the ID of the object that owns a name, VNI or port, or None if it is free."""
         return self._state.holder(key)
 
     def check(self, item: StoreObject) -> None:
-        """See :meth:`manager.store.state.StoreState.check`."""
+        """Raise ConflictError if another object owns a name, VNI, port or subnet of ``item``."""
         self._state.check(item)
 
 
 @dataclass(slots=True)
 class TransactionBatch:
-    """What the transactions of one log entry share while they are built.
+    """The state shared by the transactions of one log entry while they are built.
 
     Each of them sees the changes of the earlier ones. All changes are undone before the entry is
     committed.
     """
 
     version: Version
-    """Of the objects they write, until the real one is known."""
+    """The provisional version of the written objects, used until the entry is committed."""
     undo: UndoLog = field(default_factory=UndoLog)
     written: dict[tuple[TableId, str], int] = field(default_factory=dict)
-    """Objects written so far, and by which transaction (the first is 1)."""
+    """Maps each object written so far to the 1-based number of the transaction that wrote it."""
     transactions: list[store_pb2.StoreTransaction] = field(default_factory=list)
-    """Encoded, in order."""
+    """The batch's encoded transactions, in order."""
     format: int = FORMAT
     growth: int = 0
-    """Bytes that they add to the state."""
+    """Number of bytes that the batch adds to the state."""
 
 
 class _Draft(NamedTuple):
@@ -134,15 +137,15 @@ class _Draft(NamedTuple):
 
 
 class Transaction(View):
-    """A view that can also be changed. Nobody else sees the changes until they are committed.
+    """A writable view of the store, whose changes stay private until they are committed.
 
     Every change is checked at once against the committed state and the earlier transactions of the
     batch. To update an object, write a :func:`dataclasses.replace` of what this transaction read.
 
     Attributes:
         now: the time of this transaction, in nanoseconds since the epoch.
-        fresh: the ``meta`` of objects that this transaction creates. Creating objects with it saves a
-            copy of each.
+        fresh: the ``meta`` of objects that this transaction creates. Creating objects with it saves
+            a copy of each.
     """
 
     def __init__(self, state: StoreState, batch: TransactionBatch, now: int) -> None:
@@ -155,7 +158,7 @@ class Transaction(View):
         self._number = len(batch.transactions) + 1
         self._drafts: list[_Draft] = []
         self._items: list[StoreObject] = []
-        """The object of each draft; of a deletion, the old one."""
+        """The object affected by each pending change. For a deletion, this is the old object."""
         self._leases: list[tuple[AddressPool, int]] = []
         self._open = True
         self._format = FORMAT
@@ -203,11 +206,11 @@ class Transaction(View):
         return stored
 
     def delete(self, target: StoreObject | str, *, expect: Version | None = None) -> None:
-        """Delete an object, given itself or its id.
+        """Delete an object. ``target`` is the object or its ID.
 
         Raises:
             NotFoundError: there is no such object.
-            StaleError: it has another version than expected.
+            StaleError: its version differs from ``expect``.
             PreconditionError: it is a network, and its addresses are in use.
         """
         if isinstance(target, str):
@@ -230,7 +233,7 @@ class Transaction(View):
             in_order: it was allocated automatically, so the next allocation continues after it.
 
         Raises:
-            ConflictError: it is held.
+            ConflictError: the address is in use.
         """
         self._check_open()
         holder = pool.holders.get(number)
@@ -240,14 +243,18 @@ class Transaction(View):
         self._leases.append((pool, number))
 
     def use_features(self, *, scheduling: bool = False, allowlists: bool = False) -> None:
-        """Make the log unreadable, from now on, for managers that would ignore a setting of this transaction."""
+        """Raise the log's format number because this transaction uses a newer setting.
+
+        Compatibility with 0.3 and earlier: managers that would ignore the setting can no longer
+        read the log.
+        """
         self._format = max(self._format, SCHEDULING_FORMAT if scheduling else FEATURES_FORMAT)
         if allowlists:
             self._format = max(self._format, ALLOWLISTS_FORMAT)
 
     @contextmanager
     def part(self) -> Iterator[None]:
-        """If the block raises, undo what it did, but nothing before it."""
+        """Create a savepoint: if the block raises, only the block's own changes are undone."""
         steps, drafts, leases = len(self._undo), len(self._drafts), len(self._leases)
         try:
             yield
@@ -258,16 +265,16 @@ class Transaction(View):
 
     @property
     def empty(self) -> bool:
-        """Whether nothing was changed."""
+        """Whether the transaction contains no changes."""
         return not self._drafts
 
     @property
     def size(self) -> int:
-        """Number of changes."""
+        """The number of changes in the transaction."""
         return len(self._drafts)
 
     def describe(self, limit: int) -> list[str]:
-        """Return the first changes as texts for people, such as ``update service web``."""
+        """Describe the first ``limit`` changes with strings such as ``update service web``."""
         return [
             f"{draft.action.name.lower()} {draft.table.noun} {name_of(item) or item.id}"
             for draft, item in zip(self._drafts[:limit], self._items, strict=False)
