@@ -243,9 +243,11 @@ def read_entry(data: bytes) -> tuple[int, tuple[StoreTransaction, ...]]:
     for transaction in entry.transactions:
         if len(transaction.changes) > MAX_CHANGES:
             raise WireError(f"a transaction holds {len(transaction.changes)} changes")
-    transactions = tuple([codec.decode(StoreTransaction, each) for each in entry.transactions])
-    for each in transactions:
-        _check(each)
+    transactions = tuple(
+        [codec.decode(StoreTransaction, message) for message in entry.transactions]
+    )
+    for decoded in transactions:
+        _check(decoded)
     return entry.format, transactions
 
 
@@ -256,8 +258,8 @@ def check_format(number: int) -> None:
     """
     if number > ALLOWLISTS_FORMAT:
         raise InvariantError(
-            f"a newer release has written the managers' log (format {number}), which Overswarm {version()} cannot"
-            " read: install the other managers' release on this node"
+            f"a newer release has written the managers' log (format {number}), which Overswarm "
+            f"{version()} cannot read: install the other managers' release on this node"
         )
 
 
@@ -271,9 +273,9 @@ def _check(transaction: StoreTransaction) -> None:
             raise WireError("a change has no usable object id")
         if not change.action or not change.table:
             raise WireError("a change has no action or no table")
-        if any(place >= len(sizes) for place in change.parts):
+        if any(position >= len(sizes) for position in change.parts):
             raise WireError("a change refers to a part that is not there")
-        total += sum([sizes[place] for place in change.parts])
+        total += sum([sizes[position] for position in change.parts])
     if total > MAX_OBJECT_BYTES:
         raise WireError(f"the objects of a transaction exceed {MAX_OBJECT_BYTES} bytes")
 
@@ -331,7 +333,9 @@ class TransactionWriter:
         new: StoreObject | None,
     ) -> None:
         """Append a change that replaces ``old`` with ``new``. See :class:`StoreChange`."""
-        data, parts, fields = b"", tuple[int, ...](), tuple[int, ...]()
+        data = b""
+        parts: tuple[int, ...] = ()
+        fields: tuple[int, ...] = ()
         if isinstance(old, Node) and isinstance(new, Node):
             same = {
                 name for name in _NODE_FIELDS if _is_same(getattr(old, name), getattr(new, name))
@@ -394,9 +398,10 @@ class TransactionWriter:
         if known is None:
             part = objects_pb2.Task(**{name: codec.encode(value)})
             data = part.SerializeToString(deterministic=True)
-            place = self._parts.setdefault(data, len(self._parts))
-            known = self._known[name, id(value)] = value, place
-        return known[1]
+            position = self._parts.setdefault(data, len(self._parts))
+            known = self._known[name, id(value)] = value, position
+        _, position = known
+        return position
 
 
 def _is_same(one: object, other: object) -> bool:
@@ -479,8 +484,8 @@ def _read_task(data: bytes, parts: tuple[bytes, ...], meta: Meta, network_of: Ne
         if task.HasField(name):
             part = objects_pb2.Task(**{name: getattr(task, name)})
             parts += (part.SerializeToString(deterministic=True),)
-    for each in parts:
-        shared.update(_read_part(each))
+    for encoded_part in parts:
+        shared.update(_read_part(encoded_part))
     networks = _read_attachments(task.networks, network_of)
     return codec.decode(Task, task, meta=meta, networks=networks, **shared)
 

@@ -114,11 +114,11 @@ class StoreMachine:
 
     def find_repeated(self, request_id: str) -> RepeatedError | None:
         """Return a RepeatedError if this request was already applied, otherwise None."""
-        found = self._by_request.get(request_id) if request_id else None
-        if found is None:
+        outcome = self._by_request.get(request_id) if request_id else None
+        if outcome is None:
             return None
-        created = tuple((each.table.noun, each.id) for each in found.created)
-        return RepeatedError(request_id, found.index, created)
+        created = tuple((reference.table.noun, reference.id) for reference in outcome.created)
+        return RepeatedError(request_id, outcome.index, created)
 
     def apply(self, index: int, data: bytes) -> EntryResult:
         """Apply an entry. Each transaction succeeds or is rejected as a whole.
@@ -156,7 +156,7 @@ class StoreMachine:
         start = len(entry.changes)
         try:
             for change in transaction.changes:
-                parts = tuple([transaction.parts[place] for place in change.parts])
+                parts = tuple([transaction.parts[position] for position in change.parts])
                 entry.changes += self._change(entry, transaction.time, change, parts, undo)
                 undo.put(entry.written, (change.table, change.id), number)
         except SwarmError as error:
@@ -262,28 +262,14 @@ class StoreMachine:
         The function may run in another thread, even after later changes.
         """
         state = self.state
-        objects = [
-            (table.id, self._encoded[table.id, item.id], item.meta)
-            for table in state.tables.values()
-            for item in table.all()
-        ]
-        pools = tuple(
-            StorePool(
-                network_id=network_id,
-                subnet=str(pool.subnet),
-                cursor=None if pool.cursor is None else _pack(pool.cursor),
-                resting=tuple(
-                    StoreRest(address=_pack(number), freed_at=freed_at)
-                    for freed_at, number in pool.resting
-                ),
-            )
-            for network_id, pools in sorted(state.pools.items())
-            for pool in pools
-            if pool.cursor is not None or pool.resting
-        )
+        objects = []
+        for table in state.tables.values():
+            objects += [
+                (table.id, self._encoded[table.id, item.id], item.meta) for item in table.all()
+            ]
         snapshot = StoreSnapshot(
             records=(),
-            pools=pools,
+            pools=tuple(self._capture_pools()),
             last_vni=state.last_vni,
             outcomes=tuple(self._outcomes),
             last_ports=tuple(
@@ -307,10 +293,25 @@ class StoreMachine:
             # Encode record by record, because one large call would block the Raft thread.
             # Concatenated protobuf messages parse as one.
             empty = StoreSnapshot(records=(), pools=(), last_vni=0, outcomes=(), last_ports=())
-            encoded = [codec.dumps(replace(empty, records=(each,))) for each in records]
+            encoded = [codec.dumps(replace(empty, records=(record,))) for record in records]
             return b"".join([*encoded, codec.dumps(snapshot)])
 
         return encode
+
+    def _capture_pools(self) -> Iterator[StorePool]:
+        """Yield the allocation state of each address pool that has any."""
+        for network_id, pools in sorted(self.state.pools.items()):
+            for pool in pools:
+                if pool.cursor is None and not pool.resting:
+                    continue
+                cursor = None if pool.cursor is None else _pack(pool.cursor)
+                resting = tuple(
+                    StoreRest(address=_pack(number), freed_at=freed_at)
+                    for freed_at, number in pool.resting
+                )
+                yield StorePool(
+                    network_id=network_id, subnet=str(pool.subnet), cursor=cursor, resting=resting
+                )
 
     def restore(self, index: int, data: bytes) -> None:
         """Replace the state by a snapshot that was taken at ``index``.
@@ -322,10 +323,11 @@ class StoreMachine:
         snapshot = codec.loads(StoreSnapshot, data)
         check_format(snapshot.format)
         new = StoreMachine()
-        new.index, new.state.format = index, snapshot.format
+        new.index = index
+        new.state.format = snapshot.format
         try:
             # Networks first, because the others have addresses on them.
-            for record in sorted(snapshot.records, key=lambda each: each.table != TableId.NETWORK):
+            for record in sorted(snapshot.records, key=lambda item: item.table != TableId.NETWORK):
                 new._restore_record(record)
         except SwarmError as error:
             raise WireError(f"the snapshot is inconsistent: {error}") from error
@@ -337,7 +339,7 @@ class StoreMachine:
                         [(rest.freed_at, _unpack(rest.address)) for rest in saved.resting],
                     )
         new.state.last_vni = snapshot.last_vni
-        new.state.last_ports = {each.protocol: each.port for each in snapshot.last_ports}
+        new.state.last_ports = {last.protocol: last.port for last in snapshot.last_ports}
         for outcome in snapshot.outcomes:
             new._keep_outcome(outcome)
         vars(self).update(vars(new))

@@ -116,7 +116,8 @@ class StoreState:
         """
         item = new or old
         assert item is not None  # noqa: S101  # one of the two exists
-        before, after = claims_of(old), claims_of(new)
+        before = claims_of(old)
+        after = claims_of(new)
         self._check_addresses(before, after)
         if not isinstance(item, Task):  # tasks claim only addresses
             self._check_keys(after, item)
@@ -136,9 +137,9 @@ class StoreState:
         if before.addresses != after.addresses:
             self._change_addresses(before, after, item, now, undo)
         if isinstance(new, Network):
-            self._note_vnis(new, after.keys - before.keys, undo)
+            self._advance_vni_cursor(new, after.keys - before.keys, undo)
         elif isinstance(new, Service):
-            self._note_ports(new, after.keys - before.keys, undo)
+            self._advance_port_cursors(new, after.keys - before.keys, undo)
         table = self.table_of(item)
         table.replace(old, new)
         undo.add(table.replace, new, old)
@@ -152,7 +153,8 @@ class StoreState:
             ConflictError: another object has one of them.
             InvalidArgumentError: malformed.
         """
-        before, after = claims_of(self.table_of(item).get(item.id)), claims_of(item)
+        before = claims_of(self.table_of(item).get(item.id))
+        after = claims_of(item)
         self._check_keys(after, item)
         self._check_subnets(before, after, item)
 
@@ -226,13 +228,13 @@ class StoreState:
         assert item is not None  # noqa: S101  # one of the two exists
         current = self.pools.get(item.id, ())
         kept = list(zip(_subnet_configs(old), current, strict=True))
-        pools = tuple(
-            next((pool for known, pool in kept if known == config), None) or AddressPool(config)
-            for config in _subnet_configs(new)
-        )
+        pools = []
+        for config in _subnet_configs(new):
+            matching = (pool for old_config, pool in kept if old_config == config)
+            pools.append(next(matching, None) or AddressPool(config))
         if any(pool.in_use for pool in current if pool not in pools):
             raise PreconditionError(f"network {item.id} is in use")
-        undo.put(self.pools, item.id, pools or None)
+        undo.put(self.pools, item.id, tuple(pools) or None)
 
     def _update_attachments(self, network: Network, undo: UndoLog) -> None:
         """Update the copies of a network that are embedded in nodes and tasks.
@@ -260,7 +262,9 @@ class StoreState:
                 number, holder, undo, in_order=(version, number) not in after.requested
             )
 
-    def _note_vnis(self, network: Network, added: frozenset[UniqueKey], undo: UndoLog) -> None:
+    def _advance_vni_cursor(
+        self, network: Network, added: frozenset[UniqueKey], undo: UndoLog
+    ) -> None:
         config = network.spec.driver_config
         requested = bool(config and config.options.get(VNI_OPTION))
         vnis = vnis_of(network.driver_state)
@@ -268,9 +272,12 @@ class StoreState:
             undo.add(setattr, self, "last_vni", self.last_vni)
             self.last_vni = vnis[-1]
 
-    def _note_ports(self, service: Service, added: frozenset[UniqueKey], undo: UndoLog) -> None:
+    def _advance_port_cursors(
+        self, service: Service, added: frozenset[UniqueKey], undo: UndoLog
+    ) -> None:
         spec = service.spec.endpoint
-        requested = {(each.protocol, each.published_port) for each in (spec.ports if spec else ())}
+        spec_ports = spec.ports if spec else ()
+        requested = {(port.protocol, port.published_port) for port in spec_ports}
         for port in service.endpoint.ports if service.endpoint else ():
             name = port.protocol.name.lower()
             allocated = (port.protocol, port.published_port) not in requested
@@ -286,7 +293,10 @@ def _subnet_configs(item: StoreObject | None) -> tuple[IPAMConfig, ...]:
 def _with_network(
     attachments: Iterable[NetworkAttachment], network: Network
 ) -> tuple[NetworkAttachment, ...]:
-    return tuple(
-        replace(each, network=network) if each.network.id == network.id else each
-        for each in attachments
-    )
+    updated = []
+    for attachment in attachments:
+        if attachment.network.id == network.id:
+            updated.append(replace(attachment, network=network))
+        else:
+            updated.append(attachment)
+    return tuple(updated)

@@ -39,7 +39,8 @@ IndexKey: TypeAlias = tuple[Hashable, ...]
 _LAST = "\U0010ffff"
 """The highest Unicode character, used as the upper bound in prefix searches."""
 
-_ASSIGNED, _RUNNING = TaskState.ASSIGNED, TaskState.RUNNING
+_ASSIGNED = TaskState.ASSIGNED
+_RUNNING = TaskState.RUNNING
 _FAILURES = frozenset({TaskState.FAILED, TaskState.REJECTED})
 _UNFINISHED = frozenset({UpdateState.UPDATING, UpdateState.PAUSED})
 
@@ -93,10 +94,10 @@ class ObjectTable(Generic[T]):
         Raises:
             NotFoundError: there is none.
         """
-        found = self._objects.get(object_id)
-        if found is None:
+        item = self._objects.get(object_id)
+        if item is None:
             raise NotFoundError(f"{self.id.noun} {object_id} not found")
-        return found
+        return item
 
     def all(self) -> tuple[T, ...]:
         """Return every object."""
@@ -104,29 +105,37 @@ class ObjectTable(Generic[T]):
 
     def find(self, name: str) -> T | None:
         """Return the network or service with this name, ignoring case, or None."""
-        found = self._select(("name", name.lower()))
-        return found[0] if found else None
+        matches = self._select(("name", name.lower()))
+        return matches[0] if matches else None
 
     def named(self, names: Collection[str]) -> tuple[T, ...]:
         """Return the objects with any of these case-sensitive names.
 
         Unlike :meth:`find`, this includes objects that are retired or pending deletion.
         """
-        # The first string after a name is that name with a NUL.
-        return self._in_order({it for name in names for it in self._between(name, f"{name}\0")})
+        ids: set[str] = set()
+        for name in names:
+            # Appending NUL gives the next string in sort order.
+            ids.update(self._between(name, f"{name}\0"))
+        return self._in_order(ids)
 
     def with_name_prefix(self, prefixes: Collection[str]) -> tuple[T, ...]:
         """Return the objects whose names start with any of ``prefixes``."""
         if "" in prefixes:
             return self.all()
-        return self._in_order({it for text in prefixes for it in self._between(text, text + _LAST)})
+        ids: set[str] = set()
+        for prefix in prefixes:
+            ids.update(self._between(prefix, prefix + _LAST))
+        return self._in_order(ids)
 
     def with_id_prefix(self, prefixes: Collection[str]) -> tuple[T, ...]:
         """Return the objects whose IDs start with any of ``prefixes``."""
-        ids, found = self._ids, set()
-        for text in prefixes:
-            found.update(ids[bisect_left(ids, text) : bisect_left(ids, text + _LAST)])
-        return self._in_order(found)
+        ids: set[str] = set()
+        for prefix in prefixes:
+            start = bisect_left(self._ids, prefix)
+            stop = bisect_left(self._ids, prefix + _LAST)
+            ids.update(self._ids[start:stop])
+        return self._in_order(ids)
 
     def in_stack(self, stack: str) -> tuple[T, ...]:
         """Return the objects that are labelled as part of ``stack``."""
@@ -143,11 +152,11 @@ class ObjectTable(Generic[T]):
         """
         if not argument:
             raise NotFoundError(f"{self.id.noun} name or id is empty")
-        found = self.get(argument) or self.find(argument)
-        if found is not None:
-            return found
+        exact = self.get(argument) or self.find(argument)
+        if exact is not None:
+            return exact
         matches = self.with_id_prefix([argument])
-        match = lookup(self.id.noun, argument, matches, lambda each: (each.id, ""))
+        match = lookup(self.id.noun, argument, matches, lambda item: (item.id, ""))
         return match or self.require(argument)
 
     def replace(self, old: T | None, new: T | None) -> None:
@@ -157,21 +166,24 @@ class ObjectTable(Generic[T]):
         """
         item = new or old
         assert item is not None  # noqa: S101  # one of the two exists
-        index, item_id = self._index, item.id
+        index = self._index
+        item_id = item.id
         if new is None:
             del self._objects[item_id], self._ids[bisect_left(self._ids, item_id)]
         else:
             self._objects[item_id] = new
         if old is None:
             insort(self._ids, item_id)
-        old_name, new_name = name_of(old) if old else "", name_of(new) if new else ""
+        old_name = name_of(old) if old else ""
+        new_name = name_of(new) if new else ""
         if old_name and old_name != new_name:
             del self._names[bisect_left(self._names, (old_name, item_id))]
         if new_name and old_name != new_name:
             insort(self._names, (new_name, item_id))
         before = set(self._keys(old)) if old is not None else set()
         for key in self._keys(new) if new is not None else ():
-            if (ids := index.get(key)) is None:
+            ids = index.get(key)
+            if ids is None:
                 index[key] = {item_id}
             else:
                 ids.add(item_id)
@@ -195,15 +207,19 @@ class ObjectTable(Generic[T]):
 
     def _select(self, *keys: IndexKey) -> tuple[T, ...]:
         """Return the objects that are indexed under any of ``keys``."""
-        return self._in_order({object_id for key in keys for object_id in self._index.get(key, ())})
+        ids: set[str] = set()
+        for key in keys:
+            ids.update(self._index.get(key, ()))
+        return self._in_order(ids)
 
     def _between(self, first: str, end: str) -> list[str]:
         """Return the IDs of the objects for which ``first <= name < end``."""
-        names = self._names
-        return [it for _, it in names[bisect_left(names, (first,)) : bisect_left(names, (end,))]]
+        start = bisect_left(self._names, (first,))
+        stop = bisect_left(self._names, (end,))
+        return [object_id for _, object_id in self._names[start:stop]]
 
     def _in_order(self, ids: Collection[str]) -> tuple[T, ...]:
-        return tuple([self._objects[each] for each in sorted(ids)])
+        return tuple([self._objects[object_id] for object_id in sorted(ids)])
 
 
 class ClusterTable(ObjectTable[Cluster]):
@@ -254,8 +270,8 @@ class NetworkTable(ObjectTable[Network]):
 
     def ingress(self) -> Network | None:
         """Return the ingress network, or None."""
-        found = self._select(("ingress",))
-        return found[0] if found else None
+        networks = self._select(("ingress",))
+        return networks[0] if networks else None
 
     def attachable(self) -> tuple[Network, ...]:
         """Return the visible networks that standalone containers may join."""
@@ -263,14 +279,14 @@ class NetworkTable(ObjectTable[Network]):
 
     def visible(self) -> tuple[Network, ...]:
         """Return all networks except those that are pending deletion."""
-        return tuple([each for each in self.all() if not each.pending_delete])
+        return tuple([network for network in self.all() if not network.pending_delete])
 
     def resolve(self, argument: str) -> Network:
         """Look up a network like :meth:`ObjectTable.resolve`, unless it is pending deletion."""
-        found = super().resolve(argument)
-        if found.pending_delete:
+        network = super().resolve(argument)
+        if network.pending_delete:
             raise NotFoundError(f"network {argument} not found")
-        return found
+        return network
 
     def _keys(self, item: Network) -> Iterator[IndexKey]:
         if item.pending_delete:
@@ -327,7 +343,10 @@ class ServiceTable(ObjectTable[Service]):
         if is_sticky(item.spec):
             yield ("sticky",)
         is_unfinished = item.update_status is not None and item.update_status.state in _UNFINISHED
-        for spec in filter(None, (item.spec, item.previous_spec if is_unfinished else None)):
+        specs = [item.spec]
+        if is_unfinished and item.previous_spec is not None:
+            specs.append(item.previous_spec)
+        for spec in specs:
             for address, _ in addressing.parse_lenient(spec.annotations.labels).fixed():
                 yield "fixed", address.version, int(address)
         for config in (*item.spec.task.networks, *item.spec.networks):
@@ -433,7 +452,7 @@ class TaskTable(ObjectTable[Task]):
 
 
 def _stack_keys(*labels: Mapping[str, str]) -> list[IndexKey]:
-    return [("stack", each[STACK_LABEL]) for each in labels if STACK_LABEL in each]
+    return [("stack", label_set[STACK_LABEL]) for label_set in labels if STACK_LABEL in label_set]
 
 
 @bytes_cache(maxsize=4096)
@@ -443,11 +462,12 @@ def _container_keys(container: bytes | None) -> tuple[IndexKey, ...]:
         spec = container_of(TaskSpec(container=container))
     except WireError:  # a committed entry must still be applied
         return ()
-    return (
-        *(("file", each.secret_id) for each in spec.secrets),
-        *(("file", each.config_id) for each in spec.configs),
-        *(("writes", each.source) for each in spec.mounts if each.source and not each.read_only),
-    )
+    keys: list[IndexKey] = [("file", secret.secret_id) for secret in spec.secrets]
+    keys += [("file", config.config_id) for config in spec.configs]
+    keys += [
+        ("writes", mount.source) for mount in spec.mounts if mount.source and not mount.read_only
+    ]
+    return tuple(keys)
 
 
 def name_of(item: StoreObject) -> str:

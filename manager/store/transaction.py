@@ -217,7 +217,8 @@ class Transaction(View):
             tables = [table for table in self._state.tables.values() if target in table]
             if not tables:
                 raise NotFoundError(f"object {target} not found")
-            table, old = tables[0], tables[0].require(target)
+            table = tables[0]
+            old = table.require(target)
         else:
             table = self._state.table_of(target)
             old = table.require(target.id)
@@ -255,12 +256,16 @@ class Transaction(View):
     @contextmanager
     def part(self) -> Iterator[None]:
         """Create a savepoint: if the block raises, only the block's own changes are undone."""
-        steps, drafts, leases = len(self._undo), len(self._drafts), len(self._leases)
+        undo_count = len(self._undo)
+        draft_count = len(self._drafts)
+        lease_count = len(self._leases)
         try:
             yield
         except BaseException:
-            self._undo.undo(steps)
-            del self._drafts[drafts:], self._items[drafts:], self._leases[leases:]
+            self._undo.undo(undo_count)
+            del self._drafts[draft_count:]
+            del self._items[draft_count:]
+            del self._leases[lease_count:]
             raise
 
     @property
