@@ -129,11 +129,11 @@ class Diagnostics:
                 del pending[answer]
                 yield answer.result()
             if not done:
-                silent = {}
+                silent = []
                 for answer, node_id in pending.items():
                     if not has_absent_agent or node_id not in self._agents:
-                        silent[answer] = node_id
-                for answer, node_id in silent.items():
+                        silent.append((answer, node_id))
+                for answer, node_id in silent:
                     del pending[answer]
                     yield pb.AskResponse(node_id=node_id, error=SILENT)
 

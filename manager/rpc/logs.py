@@ -28,7 +28,7 @@ from swarm.errors import (
     SwarmError,
 )
 from swarm.identity.ids import new_id
-from swarm.model import NodeState, TaskState
+from swarm.model import NodeState, Task, TaskState
 
 MAX_SUBSCRIPTIONS: Final = 256
 MAX_UNREAD: Final = 16
@@ -287,9 +287,9 @@ def _unavailable(view: View, node_id: str) -> str:
 
 def _nodes(selector: pb.LogSelector, view: View) -> set[str]:
     """Return the IDs of the existing nodes on which the selected tasks have started."""
-    tasks = []
+    tasks: list[Task] = []
     for service_id in selector.service_ids:
-        tasks += list(view.tasks.by_service(service_id))
+        tasks.extend(view.tasks.by_service(service_id))
     tasks += filter(None, map(view.tasks.get, selector.task_ids))
     return {
         task.node_id

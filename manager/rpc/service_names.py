@@ -9,8 +9,8 @@ from collections.abc import AsyncGenerator, Iterable, Mapping
 
 from manager.rpc.access import Caller
 from manager.rpc.requests import StoreClient
-from swarm.api.overswarm.v1 import networks_pb2 as pb
 from manager.store import View
+from swarm.api.overswarm.v1 import networks_pb2 as pb
 from swarm.errors import StaleError, UnavailableError
 from swarm.model import Network, Service
 
