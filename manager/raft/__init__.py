@@ -1,14 +1,15 @@
-"""Raft: replicates the store's commands to all managers, in the same order.
+"""The Raft consensus protocol, which replicates the store's commands to all managers in order.
 
 Implements :class:`manager.replication.Log`. A command is committed once a majority of the
 managers has it on disk; then every manager applies it. Source: Ongaro's dissertation, "Consensus:
 Bridging Theory and Practice" (2014). Why this is our own implementation: ``docs/decisions``.
 
-- ``core`` is the algorithm, without I/O. ``leader``, ``log``, ``membership``, ``progress``,
+- Start with ``core``, the algorithm without I/O. ``leader``, ``log``, ``membership``, ``progress``,
   ``snapshots`` and ``validation`` are its parts.
-- ``messages``, ``ready``, ``events`` and ``config`` contain its data types and limits, and ``errors`` its exceptions.
-- ``node`` runs the core, with ``storage`` and ``keys`` (the disk), ``transport``, ``codec`` and ``streams``
-  (the network).
+- ``messages``, ``ready``, ``events`` and ``config`` contain its data types and limits, and
+  ``errors`` its exceptions.
+- ``node`` runs the core, with ``storage`` and ``keys`` (the disk), ``transport``, ``codec`` and
+  ``streams`` (the network).
 - ``thread`` runs the node in its own thread.
 
 How to use it::
@@ -30,8 +31,8 @@ How to drive a core, in ``node`` and in tests::
         if ready.batch: write it to disk in one transaction, then call core.advance()
 
 Membership changes affect one member at a time. A new member starts as a learner (``add_member``),
-gets its vote when it has caught up (``promote``), and leaves with ``remove``. A raft id is never used
-twice: a manager that has lost its disk joins with a new one.
+gets its vote when it has caught up (``promote``), and leaves with ``remove``. A raft id is never
+used twice: a manager that has lost its disk joins with a new one.
 """
 
 from manager.raft.config import MAX_TEXT_BYTES, MAX_VOTERS, RaftNodeConfig

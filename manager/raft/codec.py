@@ -1,4 +1,4 @@
-"""Converts messages to and from ``overswarm.v1.RaftMessage``. No other module sees the generated classes.
+"""Converts Raft messages to and from their protobuf form, ``overswarm.v1.RaftMessage``.
 
 Messages have the same field names on both sides, so only entries and memberships need special code.
 """
@@ -31,13 +31,16 @@ _BODIES: dict[str, type[Any]] = {
     "removed": m.Removed,
     "outdated": m.Outdated,
 }
-"""The fields of the protobuf message's ``body``."""
+"""Maps each field of the protobuf ``body`` oneof to its message class."""
 
 _FIELD_OF = {kind: field for field, kind in _BODIES.items()}
 
 
 def to_wire(message: m.RaftMessage, *, reply_to: str = "") -> pb.RaftMessage:
-    """Return the protobuf form; ``reply_to`` is this member's address, for a stream's first message."""
+    """Convert a Raft message to protobuf.
+
+    ``reply_to`` is this member's address, which is sent in the first message of a stream.
+    """
     wire = pb.RaftMessage(
         cluster=message.cluster,
         sender=message.sender,
@@ -63,10 +66,10 @@ def to_wire(message: m.RaftMessage, *, reply_to: str = "") -> pb.RaftMessage:
 
 
 def from_wire_untrusted(wire: pb.RaftMessage) -> m.RaftMessage:
-    """Return the message; the core checks whether it makes sense.
+    """Convert a received protobuf message to a Raft message. The core validates its content.
 
     Raises:
-        WireError: a text is too long, or the body is missing or malformed.
+        WireError: a string is too long, or the body is missing or malformed.
     """
     if len(wire.cluster) > MAX_TEXT_BYTES or len(wire.reply_to) > MAX_TEXT_BYTES:
         raise WireError("A raft message contains a string that is too long.")

@@ -1,56 +1,59 @@
-"""The configuration of one member, and the limits of the protocol."""
+"""The configuration of a Raft member, and the limits of the protocol."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 MAX_ENTRY_BYTES = 2 * 1024 * 1024
-"""Largest data of one entry. SwarmKit's limit for a transaction is 1.5 MiB."""
+"""Maximum payload of a log entry, in bytes. SwarmKit limits a transaction to 1.5 MiB."""
 
 MAX_APPEND_BYTES = 1024 * 1024
-"""Largest total size of the entries in one append. A single entry may be larger."""
+"""Maximum total size of the entries in an Append message. A single entry may be larger."""
 
 MAX_APPEND_ENTRIES = 4096
-"""Entries in one append."""
+"""Maximum number of entries in an Append message."""
 
 MAX_INFLIGHT_APPENDS = 64
-"""Appends without a reply after which the leader waits for a follower."""
+"""Maximum number of unacknowledged Append messages per follower."""
 
 MAX_INFLIGHT_BYTES = 8 * 1024 * 1024
-"""Size of entries without a reply after which the leader waits for a follower."""
+"""Maximum size of the unacknowledged entries per follower, in bytes."""
 
 MAX_UNCOMMITTED_BYTES = 64 * 1024 * 1024
 """Size of uncommitted entries above which a leader rejects proposals."""
 
 MAX_TRAILING_BYTES = 32 * 1024 * 1024
-"""Size of the entries before a snapshot that are kept. All entries are in memory, and a worker can cause large ones."""
+"""Maximum size of the entries kept for slow followers after a snapshot, in bytes.
+
+All entries are held in memory, and a worker can cause large ones.
+"""
 
 MAX_PENDING_READS = 16384
-"""Pending reads above which a member rejects new ones."""
+"""Maximum number of pending linearizable reads per member. Further reads are rejected."""
 
 SNAPSHOT_CHUNK_BYTES = 512 * 1024
-"""Data in one snapshot chunk."""
+"""Size of the chunks in which a snapshot is sent, in bytes."""
 
 SNAPSHOT_WINDOW_BYTES = 4 * SNAPSHOT_CHUNK_BYTES
-"""Unconfirmed snapshot data after which the leader waits for a follower."""
+"""Maximum amount of unacknowledged snapshot data per follower, in bytes."""
 
 MAX_SNAPSHOT_BYTES = 512 * 1024 * 1024
-"""Largest snapshot that a follower accepts; it is collected in memory."""
+"""Maximum size of a snapshot that a follower accepts, in bytes. It is assembled in memory."""
 
 MAX_VOTERS = 7
-"""More voting managers would only slow down every write. Docker recommends the same limit."""
+"""Maximum number of voting managers, as Docker recommends. More would slow down every write."""
 
 MAX_MEMBERS = 16
-"""Voters and learners."""
+"""Maximum number of members in a Raft group, counting voters and learners."""
 
 MAX_REMOVED = 65536
-"""Removed raft ids, which are remembered forever (8 bytes each)."""
+"""Maximum number of removed Raft IDs. They are kept forever, and take 8 bytes each."""
 
 MAX_TEXT_BYTES = 512
-"""Length of node ids, addresses and the cluster id."""
+"""Maximum length of a node ID, address or cluster ID, in bytes."""
 
 CAUGHT_UP_ENTRIES = 256
-"""A learner that lacks at most this many entries may be promoted."""
+"""Maximum number of entries by which a learner may lag and still be promoted."""
 
 MAX_INDEX = 2**62
 """Highest valid index and term. Larger values would not fit into SQLite's integers."""
@@ -58,37 +61,45 @@ MAX_INDEX = 2**62
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftNodeConfig:
-    """The configuration of one member."""
+    """The configuration of one member of a Raft group."""
 
     cluster_id: str
-    """Messages of other clusters are rejected."""
+    """The ID of this member's cluster. Messages from other clusters are rejected."""
     raft_id: int
-    """This member, 1 to 2**63-1. Random, and never used again after a removal."""
+    """This member's random ID, from 1 to 2**63-1. It is never reused after a removal."""
     node_id: str
     """The node's id in the cluster, which is also in its certificate."""
     addr: str
     """host:port where the other managers reach this one."""
     bootstrap: bool = False
-    """True for the first manager: with an empty disk it creates a group of one. False for all others,
-    which wait until a leader adds them. Ignored if the disk has state."""
+    """Whether to create a single-member group if there is no state on disk.
+
+    Only the first manager does this. The others wait until a leader adds them.
+    """
     force_new_group: bool = False
-    """Disaster recovery: continue alone with the state on disk, and remove all other members."""
+    """Whether to recover from a lost quorum by removing all other members from the group."""
     tick_seconds: float = 0.1
-    """Duration of a tick."""
+    """Duration of one tick of Raft's logical clock, in seconds."""
     heartbeat_ticks: int = 1
     """Ticks between heartbeats. Frequent heartbeats repair lost messages sooner. They do not make
     elections faster; ``election_ticks`` does."""
     election_ticks: int = 10
-    """The election timeout. A follower that hears no leader campaigns after one to two timeouts
-    (random); a leader that hears no majority steps down after one. Must be much longer than a
-    heartbeat interval and a disk sync."""
+    """The election timeout, in ticks.
+
+    A follower without a leader campaigns after a random one to two timeouts. A leader without a
+    majority steps down after one. The timeout must be much longer than a heartbeat interval and a
+    disk sync.
+    """
     snapshot_entries: int = 10_000
-    """Applied entries after which a snapshot replaces them (SwarmKit's default)."""
+    """Number of applied entries that triggers a snapshot. The default is SwarmKit's."""
     snapshot_bytes: int = 1024 * 1024
-    """Size of applied entries after which a snapshot is taken even earlier, unless the last one was larger. To apply
-    a MiB takes about half a second."""
+    """Total size of applied entries that triggers a snapshot, in bytes.
+
+    If the last snapshot was larger, its size is the threshold instead. Replaying one MiB takes
+    about half a second.
+    """
     trailing_entries: int = 500
-    """Entries before a snapshot that are kept for slow followers (SwarmKit's default)."""
+    """Number of entries kept for slow followers after a snapshot. The default is SwarmKit's."""
 
     def __post_init__(self) -> None:
         if not 0 < self.raft_id < 2**63:

@@ -7,8 +7,8 @@ The driver calls ``step`` for each message and ``tick`` at regular intervals, an
 that depend on unsaved state, and ``advance`` releases them when the write batch is on disk. While
 one batch is being written, everything new collects for the next one.
 
-What only a leader needs is in ``leader``. Sources: Ongaro and Ousterhout, "In Search of an
-Understandable Consensus Algorithm" (the paper), and Ongaro's dissertation.
+The leader's logic is in ``leader``. Sources: Ongaro and Ousterhout, "In Search of an Understandable
+Consensus Algorithm" (the paper), and Ongaro's dissertation.
 """
 
 from __future__ import annotations
@@ -63,13 +63,19 @@ from manager.replication import DroppedError, LogMember, NotLeaderError
 from swarm.errors import InvariantError
 
 MAX_APPLY_ENTRIES = 1024
-"""Entries returned for applying at once, so that the driver can run other tasks in between."""
+"""Maximum number of entries applied per round, so that other tasks can run in between."""
 
 MAX_APPLY_BYTES = 32 * 1024
-"""The same for their size; the store needs up to a millisecond per KiB. A single entry may be larger."""
+"""Maximum size of the entries applied per round, in bytes.
+
+A single entry may be larger. The store needs up to a millisecond per KiB.
+"""
 
 STAGGER_TICKS = 2
-"""Delay between the campaigns of two members that lost the same leader; enough for an election."""
+"""Ticks between the campaigns of followers that lost the same leader.
+
+This is long enough for one election.
+"""
 
 PREVIOUS_ROLES = {
     RaftRole.FOLLOWER: frozenset(RaftRole),
@@ -83,7 +89,7 @@ CANDIDATES = frozenset({RaftRole.PRE_CANDIDATE, RaftRole.CANDIDATE})
 
 
 class RaftCore:
-    """One member of a Raft group."""
+    """The protocol state machine of one member of a Raft group."""
 
     def __init__(self, config: RaftNodeConfig, stored: StoredState, rng: random.Random) -> None:
         self.config = config
@@ -98,39 +104,39 @@ class RaftCore:
         self.leader_id: int | None = None
         """The leader of ``term``, once it is known."""
         self.leader: RaftLeader | None = None
-        """Set exactly while this member is the leader."""
+        """The leader-only state, or None while this member is not the leader."""
         self.removed = False
-        """This member was removed from the group; it never campaigns again."""
+        """Whether this member was removed from the group. If so, it never campaigns again."""
         self._known_removals = self.log.committed_membership.removed
         self.events: list[RaftEvent] = []
         self.incarnation = stored.incarnation
         self.incarnations: dict[int, int] = {}
-        """Highest incarnation seen of each member. Messages from earlier ones are rejected."""
+        """The highest start count seen from each member. Messages with lower ones are rejected."""
         # Elections.
         self.ticks = 0
         self.elapsed = 0
         """Ticks since the leader was heard from, a vote was given or a campaign began."""
         self.timeout = 0
-        """Value of ``elapsed`` at which this member campaigns; random."""
+        """The randomized election timeout, in ticks."""
         self.leader_suspected = False
-        """The leader's connection ended and nothing was heard from it since."""
+        """Whether the leader's connection has closed and no message has arrived from it since."""
         self._votes: dict[int, bool] = {}
-        # Reads requested by this member: context to the tick of the request.
+        # Maps the ID (context) of each pending read to the tick at which it was requested.
         self._reads: dict[int, int] = {}
         self._read_results: list[ReadResult] = []
         self._last_context = self.incarnation << 32  # never reuses the context of an earlier start
         # Persistence.
         self._durable = (self.term, self.vote)
-        """(term, vote) on disk."""
+        """The (term, vote) pair that is currently on disk."""
         self._messages: list[RaftMessage] = []
-        """May be sent."""
+        """Outgoing messages that are ready to be sent."""
         self._held: list[RaftMessage] = []
-        """Depend on the next write batch."""
+        """Outgoing messages held back until the next write batch is on disk."""
         self._syncing: list[RaftMessage] = []
-        """Depend on the batch that is being written."""
+        """Outgoing messages held back until the current write batch is on disk."""
         self._writing: WriteBatch | None = None
         self._snapshot_unsaved: RaftSnapshot | None = None
-        """Goes into the next write batch."""
+        """A snapshot to include in the next write batch."""
         self._receiver: SnapshotReceiver | None = None
         self._restore_unsaved: RaftSnapshot | None = None
         """A snapshot from the leader that is not on disk yet; nothing is applied meanwhile."""
@@ -174,7 +180,7 @@ class RaftCore:
         self._report_rejection(message, reason)
 
     def tick(self) -> None:
-        """Let one tick pass."""
+        """Advance the logical clock by one tick, which may trigger heartbeats or an election."""
         self.ticks += 1
         self._check_reads()
         if self.leader is not None:
@@ -217,7 +223,7 @@ class RaftCore:
         return ready
 
     def advance(self) -> None:
-        """The last batch is on disk: release the messages that depend on it."""
+        """Record that the last write batch is on disk, and release the messages that need it."""
         batch, self._writing = self._writing, None
         if batch is None:
             raise InvariantError("advance() was called, but no batch is being written.")
@@ -246,14 +252,14 @@ class RaftCore:
 
         Raises:
             NotLeaderError: this member is not the leader.
-            ConfChangeRejectedError: not possible, or not now; see its reason.
+            ConfChangeRejectedError: the change is invalid or currently unsafe. See its ``reason``.
         """
         index = self._require_leader().change_membership(change)
         self._report_membership()
         return index, self.term
 
     def transfer_leadership(self, to: int | None = None) -> int:
-        """Start to transfer leadership and return the target.
+        """Start a leadership transfer and return the Raft ID of its target.
 
         Args:
             to: a voter; by default the one with the most complete log.
@@ -293,11 +299,11 @@ class RaftCore:
             )
 
     def report_disconnected(self, raft_id: int) -> None:
-        """A member's connection to this one has ended. If it was the leader's, it may be dead.
+        """Handle the loss of a member's connection, which may mean that the leader has died.
 
-        The followers then wait for a fraction of the election timeout only. This is safe: a leader
-        that lives is heard from again before that, and if others still hear it, they reject the
-        pre-vote. All followers notice at the same moment, so they campaign one after the other.
+        The followers then wait for only a fraction of the election timeout. This is safe: a live
+        leader is heard from again before that, and members that still hear it reject the pre-vote.
+        All followers notice at the same moment, so their campaigns are staggered.
         """
         following = self.role is RaftRole.FOLLOWER and raft_id == self.leader_id
         if following and not self.leader_suspected:
@@ -307,7 +313,7 @@ class RaftCore:
             self.timeout = min(self.timeout, self.elapsed + wait + STAGGER_TICKS * rank)
 
     def report_unreachable(self, raft_id: int) -> None:
-        """A message to this member could not be delivered."""
+        """Record that a message to member ``raft_id`` could not be delivered."""
         if self.leader is not None:
             self.leader.note_unreachable(raft_id)
 
@@ -315,8 +321,8 @@ class RaftCore:
     def electable(self) -> bool:
         """Whether this member may campaign.
 
-        A voter may do so until its removal is committed. The others may not have that entry yet, and
-        then they cannot elect a leader without this member (dissertation 4.2.2).
+        A voter may do so until its removal is committed. The others may not have that entry yet,
+        and then they cannot elect a leader without this member (dissertation 4.2.2).
         """
         voters = self.log.membership.voters | self.log.committed_membership.voters
         return self.id in voters and not self.removed
@@ -341,12 +347,12 @@ class RaftCore:
     def _send(
         self, to: int, body: Body, *, term: int | None = None, after_sync: bool = False
     ) -> None:
-        """Send a message as soon as everything that it claims is on disk.
+        """Send a message as soon as the state on which it depends is on disk.
 
         Args:
             to: the recipient; may be this member.
             body: the content.
-            term: if not the current term (pre-votes).
+            term: overrides the current term, for pre-votes.
             after_sync: the message claims entries or a snapshot that are not on disk yet. Unsaved
                 terms and votes need no flag.
         """
@@ -371,7 +377,7 @@ class RaftCore:
                 self._messages.append(message)
 
     def _next_batch(self) -> WriteBatch | None:
-        """Return everything that is not on disk yet, unless a batch is still being written."""
+        """Return the unsaved state as a batch, or None if there is none or a write is pending."""
         if self._writing is not None:
             return None
         entries = self.log.unsaved()
@@ -428,9 +434,10 @@ class RaftCore:
             self._send_read_requests(self._reads)
 
     def _check_removal(self) -> None:
-        """React to removals that are now committed. A leader steps down after its own.
+        """Handle newly committed member removals. A leader that was removed steps down.
 
-        The leader tells the others: they no longer get the log, and may no longer be allowed to ask.
+        The leader notifies the removed members, because they no longer receive the log and may no
+        longer be allowed to connect.
         """
         removed = self.log.committed_membership.removed
         if self.leader is not None and len(removed) > len(self._known_removals):
@@ -472,7 +479,7 @@ class RaftCore:
             )
 
     def _check_sender(self, message: RaftMessage) -> RaftRejectReason | None:
-        """Reject messages that are not for this member, and senders that do not belong here."""
+        """Return why a message has an invalid sender, recipient or content, or None if valid."""
         sender, body = message.sender, message.body
         if message.cluster != self.config.cluster_id:
             return RaftRejectReason.OTHER_CLUSTER
@@ -506,7 +513,7 @@ class RaftCore:
         """Handle a message, or return why it is rejected."""
         sender, body = message.sender, message.body
         if isinstance(body, Removed):
-            return self._handle_removed(sender)  # final, whatever the term
+            return self._handle_removed(sender)  # A removal is final, regardless of the term.
         if message.term < self.term:
             self._answer_older_term(sender, body)
             return RaftRejectReason.OLDER_TERM
@@ -537,7 +544,7 @@ class RaftCore:
         return RaftRejectReason.UNEXPECTED
 
     def _answer_older_term(self, sender: int, body: Body) -> None:
-        """Tell the sender about the current term if it could not learn about it otherwise.
+        """Reply with the current term to a stale sender that could not otherwise discover it.
 
         Consider a member that campaigned while it was cut off, and so has a higher term than the
         group. It rejects the leader, and because of pre-vote its own campaigns do not spread its
@@ -558,18 +565,21 @@ class RaftCore:
             self._become(RaftRole.FOLLOWER, self.term)
         return None
 
-    # Elections (paper 5.2 and 5.4.1; pre-vote: dissertation 9.6) ------------------------------------
+    # Elections (paper 5.2 and 5.4.1; pre-vote: dissertation 9.6)
 
     @property
     def _has_leader_lease(self) -> bool:
-        """Whether a leader was heard from so recently that no other may be elected (4.2.3)."""
+        """Whether a leader was active so recently that vote requests must be rejected.
+
+        See section 4.2.3 of the dissertation.
+        """
         if self.leader is not None:
             return True
         recently = self.elapsed < self.config.election_ticks and not self.leader_suspected
         return self.leader_id is not None and recently
 
     def _campaign_pre_vote(self) -> None:
-        """Ask whether an election can be won, so that a hopeless one does not disturb the group."""
+        """Start a pre-vote, which tests whether an election can be won without raising the term."""
         self._become(RaftRole.PRE_CANDIDATE, self.term)
         self._votes[self.id] = True
         if self.log.membership.vote_result(self._votes):
@@ -580,7 +590,7 @@ class RaftCore:
             self._send(voter, body, term=self.term + 1)
 
     def _campaign(self, *, transfer: bool = False) -> None:
-        """Request votes in a new term. The own vote counts once it is on disk."""
+        """Start an election in a new term. This member's vote counts once it is on disk."""
         self._become(RaftRole.CANDIDATE, self.term + 1)
         self.vote = self.id
         voters = self.log.membership.voters
@@ -644,13 +654,13 @@ class RaftCore:
         self._send_read_requests(self._reads)
 
     def _handle_timeout_now(self, sender: int) -> RaftRejectReason | None:
-        """The leader transfers leadership to this member."""
+        """Start an immediate election because the leader is transferring leadership here."""
         if not self.electable or self.leader_id not in {None, sender}:
             return RaftRejectReason.UNEXPECTED
         self._campaign(transfer=True)
         return None
 
-    # Replication (paper 5.3 and 7) ------------------------------------------------------------------
+    # Replication (paper 5.3 and 7)
 
     def _handle_from_leader(
         self, sender: int, body: Append | Heartbeat | SnapshotChunk
@@ -742,10 +752,10 @@ class RaftCore:
         self._confirm(sender, snapshot.index)
         return None
 
-    # Linearisable reads requested by this member ----------------------------------------------------
+    # Linearizable reads requested by this member
 
     def _send_read_requests(self, contexts: Iterable[int]) -> None:
-        """Ask the leader, if there is one, for read indexes."""
+        """Request read indexes from the leader, if one is known."""
         if self.leader_id is None:
             return
         for context in contexts:
@@ -755,7 +765,7 @@ class RaftCore:
                 self._send(self.leader_id, ReadRequest(context=context))
 
     def _check_reads(self) -> None:
-        """Give up on old reads, and repeat the others in case a message was lost."""
+        """Fail the reads that have timed out, and resend the others in case a message was lost."""
         oldest = self.ticks - 2 * self.config.election_ticks
         for context in [each for each, started in self._reads.items() if started < oldest]:
             self._finish_read(context, None)

@@ -1,4 +1,4 @@
-"""Errors specific to Raft. The errors of every replicated log are in ``manager.replication``."""
+"""Raft-specific errors. Those common to all log backends are in ``manager.replication``."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class ConfChangeRejection(enum.Enum):
 
 
 class ConfChangeRejectedError(PreconditionError):
-    """The membership change is not possible now; ``reason`` says why."""
+    """A membership change was rejected. ``reason`` identifies the cause."""
 
     def __init__(self, reason: ConfChangeRejection, raft_id: int) -> None:
         super().__init__(f"Cannot change manager {raft_id:x}: {reason.value}.")
@@ -40,7 +40,7 @@ class StateLostError(HostError):
 
 
 class StorageError(HostError):
-    """The Raft state cannot be read or written; the text names the file and what to do."""
+    """The Raft state cannot be read or written. The message names the file and a remedy."""
 
 
 class CorruptStateError(StorageError):
@@ -48,7 +48,7 @@ class CorruptStateError(StorageError):
 
 
 def remedy(path: Path) -> str:
-    """Say what to do about a damaged file of the Raft state."""
+    """Return instructions for recovering from a damaged Raft state file."""
     return (
         f"If other managers are running, delete {path.parent}, and this one joins them again. "
         "If it is the only one, run 'swarm leave --force' and then 'swarm restore' with a backup."

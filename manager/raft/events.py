@@ -1,4 +1,4 @@
-"""What a core did or rejected, as data: the driver logs it and tests assert on it."""
+"""Events that the Raft core emits for logging and for assertions in tests."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class RaftRejectReason(enum.Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MessageRejected:
-    """A message was rejected."""
+    """An incoming Raft message was rejected."""
 
     reason: RaftRejectReason
     message: str
@@ -61,7 +61,7 @@ class RoleChanged:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaderChanged:
-    """The member follows another leader, or none."""
+    """This member has a new leader, or has lost its leader."""
 
     leader: int | None
     term: int
@@ -85,7 +85,7 @@ class LogTruncated:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotSent:
-    """The leader sends a snapshot, because the log no longer has the entries that a follower needs."""
+    """The leader began sending a snapshot to a follower that needs compacted entries."""
 
     to: int
     index: int
@@ -108,14 +108,14 @@ class QuorumLost:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransferStarted:
-    """The leader transfers leadership to another member."""
+    """The leader began transferring leadership to another member."""
 
     to: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransferAborted:
-    """The member did not become leader within an election timeout."""
+    """The target of a leadership transfer did not take over within an election timeout."""
 
     to: int
 
@@ -129,7 +129,7 @@ class MemberRemoved:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateLost:
-    """The leader knows that this member once had ``confirmed`` on disk, but its log is shorter."""
+    """This member's log ends before ``confirmed``, an index that it once acknowledged."""
 
     confirmed: int
     last_index: int
@@ -137,7 +137,7 @@ class StateLost:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateOutdated:
-    """Other members have seen a later start of this member: its disk is an old copy."""
+    """Other members have seen a higher start count for this one, so its disk is an old copy."""
 
     incarnation: int
     seen: int

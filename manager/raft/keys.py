@@ -1,8 +1,8 @@
-"""The key file, which contains the data keys that seal the Raft state.
+"""Reads and writes the file with the data keys that encrypt the Raft state.
 
-With autolock off, it contains them in plaintext and only its owner may read it. With autolock on, they
-are encrypted with the operator's unlock key. While the state is re-sealed from an old to a new data
-key, the file contains both.
+With autolock off, it contains them in plaintext and only its owner may read it. With autolock on,
+they are encrypted with the operator's unlock key. While the state is re-sealed from an old to a new
+data key, the file contains both.
 """
 
 from __future__ import annotations
@@ -28,27 +28,27 @@ _AAD = b"overswarm raft data key 1"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataKeys:
-    """Data keys by number. The highest number seals; all can unseal."""
+    """The numbered encryption keys of the Raft state. The newest encrypts, and all decrypt."""
 
     keys: dict[int, bytes]
 
     @classmethod
     def generate(cls) -> DataKeys:
-        """Return the first key of a new state."""
+        """Generate the first data key for a new Raft state."""
         return cls(keys={1: secrets.token_bytes(KEY_BYTES)})
 
     @property
     def current(self) -> int:
-        """Number of the key that seals."""
+        """The number of the newest key, which encrypts new records."""
         return max(self.keys)
 
     def with_next(self) -> DataKeys:
-        """Return the current key and a new one."""
+        """Return a key set with the current key and a newly generated successor."""
         new = {self.current + 1: secrets.token_bytes(KEY_BYTES)}
         return DataKeys(keys={**self.only_current().keys, **new})
 
     def only_current(self) -> DataKeys:
-        """Return only the current key."""
+        """Return a key set without the older keys."""
         return DataKeys(keys={self.current: self.keys[self.current]})
 
 
@@ -57,8 +57,8 @@ def save_keys(path: Path, keys: DataKeys, unlock_key: bytes | None) -> None:
 
     Args:
         path: the file.
-        keys: what to write.
-        unlock_key: 32 bytes, or None to store the keys in clear.
+        keys: the data keys to store.
+        unlock_key: 32 bytes, or None to store the keys unencrypted.
 
     Raises:
         HostError: the file cannot be written.
@@ -72,7 +72,7 @@ def save_keys(path: Path, keys: DataKeys, unlock_key: bytes | None) -> None:
 
 
 def load_keys(path: Path, unlock_key: bytes | None) -> DataKeys:
-    """Read the key file.
+    """Read the data keys from the key file, decrypting them if autolock is on.
 
     Raises:
         RaftLockedError: autolock is on, and the unlock key is missing or wrong.
@@ -96,7 +96,7 @@ def load_keys(path: Path, unlock_key: bytes | None) -> DataKeys:
 
 
 def is_locked(path: Path) -> bool:
-    """Return whether autolock is on.
+    """Return whether the key file is encrypted with an unlock key.
 
     Raises:
         CorruptStateError: the file is missing or damaged.
@@ -105,7 +105,7 @@ def is_locked(path: Path) -> bool:
 
 
 def rewrap(path: Path, old: bytes | None, new: bytes | None) -> None:
-    """Set, change or (with ``new`` None) remove the unlock key.
+    """Re-encrypt the key file with the unlock key ``new``, or decrypt it if that is None.
 
     Raises:
         RaftLockedError: ``old`` is not the unlock key.

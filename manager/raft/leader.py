@@ -50,7 +50,7 @@ from manager.replication import DroppedError, NotLeaderError
 from swarm.errors import InvalidArgumentError
 
 ReadId: TypeAlias = tuple[int, int]
-"""A pending read: (raft id of the member that asked, its context)."""
+"""Identifies a pending read by the requester's Raft ID and its request number (context)."""
 
 
 @dataclass(slots=True)
@@ -59,9 +59,9 @@ class Transfer:
 
     to: int
     started: int
-    """The leader's tick."""
+    """The leader's tick count when the transfer began."""
     told: bool = False
-    """The target has the complete log and was told to campaign."""
+    """Whether the target has caught up and was sent TimeoutNow to start its election."""
 
 
 class RaftLeader:
@@ -82,14 +82,14 @@ class RaftLeader:
         send: Callable[[int, Body], None],
         report: Callable[[RaftEvent], None],
     ) -> None:
-        """Start to lead.
+        """Initialize the leader's state and append the no-op entry that starts its term.
 
         Args:
-            config: this member's.
+            config: this member's configuration.
             log: shared with the core.
             term: the term in which this member leads.
             send: sends a message to a member, which may be this one.
-            report: takes events.
+            report: called with each event.
         """
         self._config = config
         self._log = log
@@ -103,10 +103,10 @@ class RaftLeader:
         self._new_reads: dict[ReadId, None] = {}
         """Reads that no heartbeat round covers yet, in order of arrival."""
         self._confirming_reads: deque[tuple[int, int, ReadId]] = deque()
-        """(heartbeat round, commit index at its start, read), ascending."""
+        """Reads that await confirmation, as (heartbeat round, read index, read), oldest first."""
         self._read_round = 0
         self._track_members()
-        # Committing an entry of the own term also commits all entries before it.
+        # Committing an entry of the current term also commits all entries before it.
         self.append(EntryKind.NOOP, b"")
 
     def _track_members(self) -> None:
@@ -185,7 +185,7 @@ class RaftLeader:
     # Time -------------------------------------------------------------------------------------
 
     def tick(self) -> bool:
-        """Let one tick pass. Return False if the leader has lost its quorum and must step down."""
+        """Advance the clock by one tick. Return False if the leader has lost its quorum."""
         self._ticks += 1
         timeout = self._config.election_ticks
         if self._ticks % timeout == 0:
@@ -224,7 +224,7 @@ class RaftLeader:
     # Replication ------------------------------------------------------------------------------
 
     def send_pending(self) -> None:
-        """Send everything that is new since the last call, as far as the windows allow."""
+        """Send pending entries and snapshot chunks to the followers, within flow-control limits."""
         self._maybe_finish_transfer()
         self._start_read_round()
         for raft_id, progress in self.progress.items():
@@ -265,8 +265,8 @@ class RaftLeader:
     def maybe_commit(self) -> None:
         """Commit the entries that a majority has on disk.
 
-        Only entries of the own term are counted. An older entry may still be replaced although a
-        majority has it (paper, figure 8), until an entry of this term after it is committed.
+        Only entries of the current term are counted. An older entry may be replaced even if a
+        majority has it (paper, figure 8), until a later entry of this term is committed.
         """
         log = self._log
         matches = {raft_id: progress.match for raft_id, progress in self.progress.items()}
@@ -276,7 +276,7 @@ class RaftLeader:
             log.commit_to(index)
 
     def note_unreachable(self, raft_id: int) -> None:
-        """A message was not delivered: stop sending ahead until the member replies."""
+        """Stop pipelining entries to a member after a failed delivery, until it replies."""
         progress = self.progress.get(raft_id)
         if progress is not None and progress.state is ProgressState.REPLICATE:
             progress.become_probe()
@@ -359,7 +359,7 @@ class RaftLeader:
     # numbers, and confirming one also confirms all earlier ones, so a lost heartbeat does no harm.
 
     def request_read(self, read: ReadId) -> None:
-        """Answer a read with a ReadReply as soon as its read index is confirmed."""
+        """Queue a read, which gets a ReadReply once a majority has confirmed its read index."""
         self._new_reads[read] = None
 
     def _start_read_round(self) -> None:
@@ -402,7 +402,7 @@ class RaftLeader:
         return target
 
     def _maybe_finish_transfer(self) -> None:
-        """Tell the target to campaign once it has the complete log."""
+        """Send TimeoutNow to the target of a leadership transfer once it has the complete log."""
         transfer = self.transfer
         if transfer is None or transfer.told:
             return
@@ -416,7 +416,7 @@ class RaftLeader:
         return max(candidates, key=lambda i: (self.progress[i].match, -i), default=None)
 
     def resign(self) -> None:
-        """Send what is pending and let the best successor campaign immediately."""
+        """Flush pending entries and make the most up-to-date voter campaign immediately."""
         self.transfer = None
         self.send_pending()
         successor = self._best_successor()

@@ -1,7 +1,7 @@
-"""Records how to undo changes.
+"""An undo log for rolling back changes to the store's state.
 
-Transactions are built directly on the committed state and undone before anybody else sees it. Trying
-out a change and applying a committed one therefore use the same code.
+Transactions are built directly on the committed state and undone before anybody else sees it.
+Trying out a change and applying a committed one therefore use the same code.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ V = TypeVar("V")
 
 
 class UndoLog:
-    """The steps that undo a series of changes. Its length marks a point to go back to."""
+    """A stack of calls that undo a series of changes. Its length serves as a savepoint."""
 
     def __init__(self) -> None:
         self._steps: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
@@ -27,12 +27,12 @@ class UndoLog:
         self._steps.append((step, args))
 
     def put(self, items: dict[K, V], key: K, value: V | None) -> None:
-        """Change an item of a dictionary, or delete it if the value is None."""
+        """Set a dictionary item and record how to undo that. A value of None deletes the item."""
         self.add(_put, items, key, items.get(key))
         _put(items, key, value)
 
     def undo(self, length: int = 0) -> None:
-        """Undo the changes after the first ``length``, the latest first."""
+        """Undo changes in reverse order until only the first ``length`` remain."""
         while len(self._steps) > length:
             step, args = self._steps.pop()
             step(*args)

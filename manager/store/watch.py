@@ -1,7 +1,8 @@
-"""Commits as a stream.
+"""Streams the store's commits to watchers.
 
-The store keeps a limited history. A watcher is only a position in it, so a slow one costs nothing. If
-the history has moved past its position, it gets StaleError, reads the store again and restarts the watch.
+The store keeps a limited history. A watcher is only a position in it, so a slow one costs nothing.
+If the history has moved past its position, it gets StaleError, reads the store again and restarts
+the watch.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from swarm.errors import StaleError
 
 HISTORY_COMMITS = 4096
 HISTORY_CHANGES = 65536
-"""Changes in all kept commits together. The last commit is kept whatever its size."""
+"""Maximum total number of changes in the commit history. The latest commit is always kept."""
 HISTORY_BYTES = 64 * 1024 * 1024
-"""Size of their log entries together."""
+"""Maximum total size of the log entries in the commit history, in bytes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,13 +49,13 @@ class Commit:
     index: int
     changes: tuple[Change, ...]
     time: int = 0
-    """The proposer's clock at its last transaction, in nanoseconds since the epoch."""
+    """The time of the commit's latest transaction, in nanoseconds since the epoch."""
     size: int = 0
-    """Bytes of the log entry."""
+    """Size of the commit's log entry, in bytes."""
 
 
 class CommitHistory:
-    """The latest commits.
+    """A bounded history of the store's most recent commits.
 
     Attributes:
         end: number of commits ever recorded, which is the position after the last one.
@@ -67,12 +68,12 @@ class CommitHistory:
         self._dropped = 0
         """Index of the last commit that is no longer kept."""
         self._recorded = asyncio.Event()
-        """Set for a moment when something is recorded."""
+        """An event that is briefly set to wake the watchers after each commit."""
         self._listeners: set[asyncio.Event] = set()
 
     @property
     def start(self) -> int:
-        """Position of the oldest kept commit."""
+        """Position of the oldest commit in the history."""
         return self.end - len(self._commits)
 
     def record(self, commit: Commit) -> None:
@@ -93,11 +94,11 @@ class CommitHistory:
         self._wake()
 
     def reset(self, index: int) -> None:
-        """Drop everything up to ``index``, because a snapshot replaced the state."""
+        """Clear the history after a snapshot at ``index`` has replaced the state."""
         self._commits.clear()
         self._changes = self._bytes = 0
         self._dropped = index
-        self.end += 1  # so that all present watchers notice that they missed something
+        self.end += 1  # Make all existing watchers stale.
         self._wake()
 
     def _wake(self) -> None:
@@ -129,12 +130,12 @@ class CommitHistory:
         return self._commits[position - self.start] if position < self.end else None
 
     async def wait(self) -> None:
-        """Wait until something is recorded."""
+        """Wait until a commit is recorded or the history is reset."""
         await self._recorded.wait()
 
     @contextmanager
     def waking(self, listener: asyncio.Event) -> Iterator[None]:
-        """Set an event whenever something is recorded, while the block runs."""
+        """Set ``listener`` on every commit or reset for the duration of the context."""
         self._listeners.add(listener)
         try:
             yield
@@ -143,7 +144,7 @@ class CommitHistory:
 
 
 class Watch:
-    """The commits from one position on: ``async for commit in watch``. Ends when cancelled.
+    """An endless asynchronous iterator over the store's commits, starting at a given position.
 
     Raises (from iteration):
         StaleError: commits were dropped before they were read, or a snapshot replaced the state.
@@ -173,7 +174,7 @@ class Watch:
         return commit
 
     def waking(self, listener: asyncio.Event) -> AbstractContextManager[None]:
-        """Set an event whenever there may be a new commit, while the block runs.
+        """Set ``listener`` whenever there may be a new commit, for the duration of the context.
 
         This is for callers that also wait for other things.
         """
