@@ -16,7 +16,8 @@ How to use it::
 
     storage = RaftStorage.create(directory, LogIdentity(...))     # or .open(directory)
     transport = RaftTransport(raft_id=..., addr=..., connect=open_stream)
-    node = RaftThread(store, lambda machine: RaftNode(machine=machine, storage=storage, transport=transport, ...))
+    create_node = partial(RaftNode, storage=storage, transport=transport, ...)
+    node = RaftThread(store, lambda machine: create_node(machine=machine))
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(node.run())                # until cancelled
         await node.ready()

@@ -8,35 +8,35 @@ from __future__ import annotations
 from dataclasses import fields
 from typing import Any
 
-from manager.raft import messages as m
+from manager.raft import messages
 from manager.raft.config import MAX_TEXT_BYTES
 from manager.raft.membership import RaftMembership
 from swarm.api.overswarm.v1 import raft_pb2 as pb
 from swarm.errors import WireError
 
 _BODIES: dict[str, type[Any]] = {
-    "pre_vote": m.PreVote,
-    "pre_vote_reply": m.PreVoteReply,
-    "vote": m.Vote,
-    "vote_reply": m.VoteReply,
-    "append": m.Append,
-    "append_reply": m.AppendReply,
-    "heartbeat": m.Heartbeat,
-    "heartbeat_reply": m.HeartbeatReply,
-    "snapshot_chunk": m.SnapshotChunk,
-    "snapshot_reply": m.SnapshotReply,
-    "read_request": m.ReadRequest,
-    "read_reply": m.ReadReply,
-    "timeout_now": m.TimeoutNow,
-    "removed": m.Removed,
-    "outdated": m.Outdated,
+    "pre_vote": messages.PreVote,
+    "pre_vote_reply": messages.PreVoteReply,
+    "vote": messages.Vote,
+    "vote_reply": messages.VoteReply,
+    "append": messages.Append,
+    "append_reply": messages.AppendReply,
+    "heartbeat": messages.Heartbeat,
+    "heartbeat_reply": messages.HeartbeatReply,
+    "snapshot_chunk": messages.SnapshotChunk,
+    "snapshot_reply": messages.SnapshotReply,
+    "read_request": messages.ReadRequest,
+    "read_reply": messages.ReadReply,
+    "timeout_now": messages.TimeoutNow,
+    "removed": messages.Removed,
+    "outdated": messages.Outdated,
 }
 """Maps each field of the protobuf ``body`` oneof to its message class."""
 
 _FIELD_OF = {kind: field for field, kind in _BODIES.items()}
 
 
-def to_wire(message: m.RaftMessage, *, reply_to: str = "") -> pb.RaftMessage:
+def to_wire(message: messages.RaftMessage, *, reply_to: str = "") -> pb.RaftMessage:
     """Convert a Raft message to protobuf.
 
     ``reply_to`` is this member's address, which is sent in the first message of a stream.
@@ -65,7 +65,7 @@ def to_wire(message: m.RaftMessage, *, reply_to: str = "") -> pb.RaftMessage:
     return wire
 
 
-def from_wire_untrusted(wire: pb.RaftMessage) -> m.RaftMessage:
+def from_wire_untrusted(wire: pb.RaftMessage) -> messages.RaftMessage:
     """Convert a received protobuf message to a Raft message. The core validates its content.
 
     Raises:
@@ -82,7 +82,7 @@ def from_wire_untrusted(wire: pb.RaftMessage) -> m.RaftMessage:
         values["entries"] = tuple(map(_entry_untrusted, body.entries))
     if "membership" in values:
         values["membership"] = RaftMembership.decode_untrusted(body.membership)
-    return m.RaftMessage(
+    return messages.RaftMessage(
         cluster=wire.cluster,
         sender=wire.sender,
         to=wire.to,
@@ -92,9 +92,9 @@ def from_wire_untrusted(wire: pb.RaftMessage) -> m.RaftMessage:
     )
 
 
-def _entry_untrusted(wire: pb.RaftEntry) -> m.RaftEntry:
+def _entry_untrusted(wire: pb.RaftEntry) -> messages.RaftEntry:
     try:
-        kind = m.EntryKind(wire.kind)
+        kind = messages.EntryKind(wire.kind)
     except ValueError as cause:
         raise WireError(f"A raft entry has the unknown kind {wire.kind}.") from cause
-    return m.RaftEntry(index=wire.index, term=wire.term, kind=kind, data=wire.data)
+    return messages.RaftEntry(index=wire.index, term=wire.term, kind=kind, data=wire.data)

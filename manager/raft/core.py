@@ -161,7 +161,8 @@ class RaftCore:
             self._report_membership()
 
     def _append_membership(self, membership: RaftMembership) -> None:
-        index, data = self.log.last_index + 1, membership.encode()
+        index = self.log.last_index + 1
+        data = membership.encode()
         self.log.append(
             RaftEntry(index=index, term=self.term, kind=EntryKind.MEMBERSHIP, data=data)
         )
@@ -412,7 +413,8 @@ class RaftCore:
             for context in list(self._reads):
                 self._finish_read(context, None)
         if term != self.term:
-            self.term, self.vote = term, None
+            self.term = term
+            self.vote = None
             # The next write batch may not contain what these messages claim: the new leader can
             # replace entries before they are written.
             self._held.clear()
@@ -480,7 +482,8 @@ class RaftCore:
 
     def _check_sender(self, message: RaftMessage) -> RaftRejectReason | None:
         """Return why a message has an invalid sender, recipient or content, or None if valid."""
-        sender, body = message.sender, message.body
+        sender = message.sender
+        body = message.body
         if message.cluster != self.config.cluster_id:
             return RaftRejectReason.OTHER_CLUSTER
         if message.to != self.id or sender == self.id:
@@ -491,7 +494,8 @@ class RaftCore:
             if not isinstance(body, Outdated):
                 self._send(sender, Outdated(incarnation=message.incarnation, seen=seen))
             return RaftRejectReason.STALE_INCARNATION
-        if (fault := find_fault(message)) is not None:
+        fault = find_fault(message)
+        if fault is not None:
             return fault
         removed = self.log.membership.removed & self.log.committed_membership.removed
         # A leader that has removed itself still sends the commit index.
@@ -504,14 +508,15 @@ class RaftCore:
 
     def _handle_outdated(self, sender: int, body: Outdated) -> RaftRejectReason | None:
         known = sender in self.log.membership.members
-        if not known or not body.incarnation == self.incarnation < body.seen:
+        if not known or body.incarnation != self.incarnation or body.seen <= self.incarnation:
             return RaftRejectReason.STALE_REPLY
         self.events.append(StateOutdated(incarnation=body.incarnation, seen=body.seen))
         return None
 
     def _handle(self, message: RaftMessage) -> RaftRejectReason | None:
         """Handle a message, or return why it is rejected."""
-        sender, body = message.sender, message.body
+        sender = message.sender
+        body = message.body
         if isinstance(body, Removed):
             return self._handle_removed(sender)  # A removal is final, regardless of the term.
         if message.term < self.term:
@@ -721,7 +726,8 @@ class RaftCore:
         return None
 
     def _handle_snapshot_chunk(self, sender: int, chunk: SnapshotChunk) -> RaftRejectReason | None:
-        log, receiver = self.log, self._receiver
+        log = self.log
+        receiver = self._receiver
         if chunk.index <= log.commit or log.term_of(chunk.index) == chunk.snapshot_term:
             # The log already has these entries.
             log.commit_to(chunk.index)
@@ -767,8 +773,9 @@ class RaftCore:
     def _check_reads(self) -> None:
         """Fail the reads that have timed out, and resend the others in case a message was lost."""
         oldest = self.ticks - 2 * self.config.election_ticks
-        for context in [each for each, started in self._reads.items() if started < oldest]:
-            self._finish_read(context, None)
+        for context, started in list(self._reads.items()):
+            if started < oldest:
+                self._finish_read(context, None)
         if self.leader is None and self.ticks % self.config.heartbeat_ticks == 0:
             self._send_read_requests(self._reads)
 

@@ -139,7 +139,8 @@ def _wrap(key: bytes, unlock_key: bytes | None) -> str:
 
 def _unwrap(wrapped: bytes, unlock_key: bytes | None) -> bytes:
     if unlock_key is not None:
-        nonce, sealed = wrapped[:NONCE_BYTES], wrapped[NONCE_BYTES:]
+        nonce = wrapped[:NONCE_BYTES]
+        sealed = wrapped[NONCE_BYTES:]
         try:
             wrapped = AESGCM(unlock_key).decrypt(nonce, sealed, _AAD)
         except InvalidTag as cause:

@@ -209,11 +209,11 @@ class RaftLeader:
     def active_members(self) -> set[int]:
         """Return the members heard from within an election timeout, and this one."""
         oldest = self._ticks - self._config.election_ticks
-        return {self._config.raft_id} | {
-            raft_id
-            for raft_id, progress in self.progress.items()
-            if progress.last_heard is not None and progress.last_heard >= oldest
-        }
+        active = {self._config.raft_id}
+        for raft_id, progress in self.progress.items():
+            if progress.last_heard is not None and progress.last_heard >= oldest:
+                active.add(raft_id)
+        return active
 
     def _broadcast_heartbeat(self) -> None:
         for raft_id, progress in self.progress.items():
@@ -317,8 +317,8 @@ class RaftLeader:
         updated = progress.maybe_update(reply.index)
         snapshot = progress.snapshot
         installed = snapshot is not None and reply.index >= snapshot.snapshot.index
-        found = progress.state is ProgressState.PROBE and reply.index == progress.match
-        if installed or found:
+        probe_matched = progress.state is ProgressState.PROBE and reply.index == progress.match
+        if installed or probe_matched:
             progress.become_replicate()
         if updated:
             self.maybe_commit()
@@ -387,7 +387,8 @@ class RaftLeader:
 
     def start_transfer(self, to: int | None) -> int:
         """Start a transfer; see :meth:`manager.raft.core.RaftCore.transfer_leadership`."""
-        own_id, membership = self._config.raft_id, self._log.membership
+        own_id = self._config.raft_id
+        membership = self._log.membership
         if self.transfer is not None:
             raise ConfChangeRejectedError(ConfChangeRejection.TRANSFERRING, self.transfer.to)
         target = self._best_successor() if to is None else to
@@ -412,8 +413,9 @@ class RaftLeader:
 
     def _best_successor(self) -> int | None:
         """Return the active voter with the most complete log, other than this member."""
-        candidates = self.active_members() & self._log.membership.voters - {self._config.raft_id}
-        return max(candidates, key=lambda i: (self.progress[i].match, -i), default=None)
+        other_voters = self._log.membership.voters - {self._config.raft_id}
+        candidates = sorted(self.active_members() & other_voters)  # The lowest ID wins a tie.
+        return max(candidates, key=lambda raft_id: self.progress[raft_id].match, default=None)
 
     def resign(self) -> None:
         """Flush pending entries and make the most up-to-date voter campaign immediately."""

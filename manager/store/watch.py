@@ -37,9 +37,9 @@ class Change:
     @property
     def item(self) -> StoreObject:
         """The new object, or the old one if it was deleted."""
-        found = self.new or self.old
-        assert found is not None  # noqa: S101  # one of the two exists
-        return found
+        item = self.new or self.old
+        assert item is not None  # noqa: S101  # one of the two exists
+        return item
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,9 +115,10 @@ class CommitHistory:
         """
         if index < self._dropped:
             raise StaleError(
-                f"changes after version {index} are kept only from {self._dropped} on; read the state again"
+                f"changes after version {index} are kept only from {self._dropped} on; "
+                "read the state again"
             )
-        return self.start + bisect_right(self._commits, index, key=lambda each: each.index)
+        return self.start + bisect_right(self._commits, index, key=lambda commit: commit.index)
 
     def at(self, position: int) -> Commit | None:
         """Return the commit at a position, or None if there is none yet.
