@@ -1,7 +1,7 @@
-"""The log in memory: a snapshot, the entries after it, and the progress of each entry.
+"""The in-memory Raft log: a snapshot, later entries, and how far they are saved and applied.
 
-The core never reads the disk, because all stored entries are also in memory. These invariants always
-hold::
+The core never reads the disk, because all stored entries are also in memory. These invariants
+always hold::
 
     first_index - 1 <= snapshot.index         some older entries are kept for slow followers
     applied <= commit <= last_index
@@ -18,7 +18,7 @@ from swarm.errors import InvariantError
 
 
 class RaftLog:
-    """Stores entries, and knows nothing about leaders and followers."""
+    """The in-memory Raft log of one member, independent of its role."""
 
     def __init__(self, stored: StoredState) -> None:
         self.snapshot = stored.snapshot
@@ -65,21 +65,21 @@ class RaftLog:
         return self.membership_at(self.commit)
 
     def membership_at(self, index: int) -> RaftMembership:
-        """Return the membership after ``index``, which is not before the snapshot."""
+        """Return the membership in effect at ``index``, which must not precede the snapshot."""
         return next(
             (membership for at, membership in reversed(self._memberships) if at <= index),
             self.snapshot.membership,
         )
 
     def term_of(self, index: int) -> int | None:
-        """Return an entry's term, or None if the log no longer or not yet has the entry."""
+        """Return the term of the entry at ``index``, or None if the log does not contain it."""
         position = index - self.first_index
         if 0 <= position < len(self._entries):
             return self._entries[position].term
         return self.prev_term if position == -1 else None
 
     def slice(self, start: int, *, max_bytes: int, max_entries: int) -> tuple[RaftEntry, ...]:
-        """Return entries from ``start`` on within the limits, but at least one if there is one."""
+        """Return entries starting at ``start``. Only the first may exceed ``max_bytes``."""
         position = start - self.first_index
         stop, size = position, 0
         limit = min(len(self._entries), position + max_entries)
@@ -89,7 +89,7 @@ class RaftLog:
         return tuple(self._entries[position:stop])
 
     def unsaved(self) -> tuple[RaftEntry, ...]:
-        """Return the entries that were not in any write batch yet."""
+        """Return the entries that have not yet been included in a write batch."""
         return tuple(self._entries[self.saving + 1 - self.first_index :])
 
     def size_between(self, after: int, upto: int) -> int:
@@ -107,7 +107,9 @@ class RaftLog:
             self._memberships.append((entry.index, membership))
 
     def merge(self, entries: tuple[RaftEntry, ...]) -> int | None:
-        """Add a leader's entries, and return the index from which others had to be deleted, if any.
+        """Append a leader's entries, replacing any that conflict with them.
+
+        Return the index of the first replaced entry, or None if there was no conflict.
 
         Entries that the log already has stay untouched, because the message may be an old one. The
         first of ``entries`` follows an entry of this log.
@@ -129,10 +131,10 @@ class RaftLog:
         return conflict
 
     def last_match(self, index: int, term: int) -> tuple[int, int]:
-        """Return (index, term) of the last entry that is not beyond the given index and term.
+        """Return (index, term) of the last entry whose index and term are at most those given.
 
-        Another log that has ``term`` at ``index`` can match this one at most up to there. This skips
-        a whole term per round trip. Source: Raft paper, end of section 5.3.
+        Another log that has ``term`` at ``index`` can match this one at most up to there. This
+        skips a whole term per round trip. Source: Raft paper, end of section 5.3.
         """
         index = min(index, self.last_index)
         while (found := self.term_of(index)) is not None and found > term:
@@ -157,7 +159,7 @@ class RaftLog:
         return entries
 
     def compact(self, index: int, data: bytes, *, trailing: int) -> RaftSnapshot:
-        """Replace old entries by a snapshot of the state machine at ``index``, which is applied.
+        """Replace old entries with a snapshot taken at the already applied ``index``.
 
         Args:
             index: the last entry in the snapshot.

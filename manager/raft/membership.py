@@ -19,7 +19,7 @@ from manager.replication import LogMember
 from swarm.errors import WireError
 
 MAX_MEMBERSHIP_BYTES = 1024 + MAX_MEMBERS * (12 * MAX_TEXT_BYTES + 64) + 20 * MAX_REMOVED
-"""Largest encoded membership."""
+"""Maximum size of an encoded membership, in bytes."""
 
 _VERSION = 1
 
@@ -49,7 +49,7 @@ class RaftMembership:
 
     members: Mapping[int, LogMember] = field(default_factory=dict)
     removed: frozenset[int] = frozenset()
-    """Raft ids that may never return."""
+    """The Raft IDs of removed members, which may never rejoin."""
     voters: frozenset[int] = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -71,7 +71,7 @@ class RaftMembership:
         return descending[self.quorum - 1] if descending else 0
 
     def vote_result(self, votes: Mapping[int, bool]) -> bool | None:
-        """Return whether a candidate has won (True) or lost (False); None while it can do either."""
+        """Return True if a candidate has won, False if it has lost, or None if undecided."""
         answers = [votes[voter] for voter in self.voters if voter in votes]
         if answers.count(True) >= self.quorum:
             return True
@@ -128,7 +128,7 @@ class RaftMembership:
 
     @classmethod
     def decode_untrusted(cls, data: bytes) -> RaftMembership:
-        """Return an encoded membership.
+        """Decode and validate a membership from its JSON form.
 
         Raises:
             WireError: malformed, of another version, or larger than the limits in ``config``.

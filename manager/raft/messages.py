@@ -9,7 +9,7 @@ from typing import TypeAlias
 from manager.raft.membership import RaftMembership
 
 ENTRY_OVERHEAD_BYTES = 32
-"""Counted for each entry in addition to its data."""
+"""Bytes added to each entry's payload size when size limits are checked."""
 
 
 class EntryKind(enum.IntEnum):
@@ -33,13 +33,13 @@ class RaftEntry:
 
     @property
     def size(self) -> int:
-        """Bytes that the entry counts towards every limit."""
+        """The entry's size in bytes, including a fixed overhead."""
         return len(self.data) + ENTRY_OVERHEAD_BYTES
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftSnapshot:
-    """The state machine after it applied ``index``. Replaces the log up to that entry."""
+    """A snapshot of the state machine at ``index``, which replaces the log up to that entry."""
 
     index: int = 0
     term: int = 0
@@ -49,7 +49,7 @@ class RaftSnapshot:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PreVote:
-    """Asks whether a candidate could win, without changing any term (dissertation 9.6).
+    """A trial vote request, which changes no member's term (dissertation 9.6).
 
     The envelope contains the term in which the sender would campaign.
     """
@@ -60,14 +60,17 @@ class PreVote:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PreVoteReply:
-    """A grant repeats the requested term; a rejection has the sender's own term."""
+    """The reply to a pre-vote request.
+
+    If granted, it carries the requested term. Otherwise, it carries the sender's term.
+    """
 
     granted: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Vote:
-    """RequestVote. With ``transfer``, voters ignore the lease of the current leader."""
+    """Raft's RequestVote message. With ``transfer``, voters ignore the current leader's lease."""
 
     last_index: int
     last_term: int
@@ -76,14 +79,14 @@ class Vote:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VoteReply:
-    """A vote, which the sender has on disk."""
+    """The reply to a vote request, sent only after the vote is on disk."""
 
     granted: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Append:
-    """AppendEntries. Without entries it only updates the commit index."""
+    """Raft's AppendEntries message. Without entries, it only updates the commit index."""
 
     prev_index: int
     prev_term: int
@@ -93,10 +96,11 @@ class Append:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AppendReply:
-    """Accepted: the sender has the leader's log up to ``index`` on disk.
+    """The reply to an Append message.
 
-    Rejected: ``index`` is the request's ``prev_index``, and the hint is the last entry at which the
-    logs may match.
+    If it is accepted, the sender has the leader's log up to ``index`` on disk. If it is rejected,
+    ``index`` is the request's ``prev_index``, and the hint is the last entry at which the logs may
+    match.
     """
 
     index: int
@@ -107,7 +111,7 @@ class AppendReply:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heartbeat:
-    """Sent by the leader. Followers return ``round``, which confirms reads (see ``leader``)."""
+    """The leader's heartbeat. Followers echo ``round`` to confirm pending reads."""
 
     commit: int
     round: int = 0
@@ -128,16 +132,16 @@ class SnapshotChunk:
     snapshot_term: int
     membership: RaftMembership
     digest: bytes
-    """SHA-256 of the complete data."""
+    """The SHA-256 digest of the whole snapshot."""
     total: int
-    """Size of the complete data."""
+    """Size of the whole snapshot, in bytes."""
     offset: int
     data: bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotReply:
-    """Requests the snapshot's data from ``offset`` on."""
+    """A follower's acknowledgement of the snapshot data before ``offset``."""
 
     index: int
     offset: int
@@ -145,14 +149,14 @@ class SnapshotReply:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadRequest:
-    """Asks the leader for a read index (dissertation 6.4)."""
+    """A request to the leader for a read index (dissertation 6.4)."""
 
     context: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadReply:
-    """A member that has applied ``index`` may serve the read."""
+    """The reply to a ReadRequest. The read may be served once ``index`` is applied."""
 
     context: int
     index: int
@@ -165,12 +169,15 @@ class TimeoutNow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Removed:
-    """The recipient was removed from the group."""
+    """A notification that the recipient was removed from the group."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outdated:
-    """The recipient sent ``incarnation``, but a later one (``seen``) is known: its disk is an old copy."""
+    """A notification that the recipient is running from an old copy of its disk.
+
+    It sent the start count ``incarnation``, but the sender has seen the higher count ``seen``.
+    """
 
     incarnation: int
     seen: int
@@ -197,7 +204,7 @@ Body: TypeAlias = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftMessage:
-    """The envelope of every message."""
+    """The envelope of a Raft message, with its sender, recipient and term."""
 
     cluster: str
     sender: int

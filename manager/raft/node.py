@@ -1,4 +1,4 @@
-"""One running Raft member: connects the core to the disk, the network, the clock and its callers."""
+"""Runs a Raft member by connecting the core to the disk, the network, a clock and callers."""
 
 from __future__ import annotations
 
@@ -43,10 +43,10 @@ T = TypeVar("T")
 log = structlog.get_logger("manager.raft")
 
 REMOVED_TICKS = 3
-"""How long a removed member keeps running, so that its last messages leave and callers get answers."""
+"""Ticks that a removed member keeps running, to send its last messages and responses."""
 
 MAX_DELAY = 0.1
-"""Seconds that a tick may be late without a warning."""
+"""Delay of a Raft tick above which a warning is logged, in seconds."""
 
 DELAY_REPORT_SECONDS = 60.0
 
@@ -61,7 +61,7 @@ _NORMAL_REJECTIONS = frozenset(
         RaftRejectReason.BEHIND,
     }
 )
-"""These also occur in a healthy group, so they are logged at debug level."""
+"""Rejection reasons that also occur in a healthy group, and are logged only at debug level."""
 
 
 NO_LEADER = (
@@ -72,10 +72,10 @@ NO_LEADER = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftStatus(LogStatus):
-    """What a member knows about itself and the group.
+    """A Raft member's view of its own role and of the group.
 
-    On the leader, ``active`` contains the members heard from within an election timeout, and itself.
-    On the others, it is empty.
+    On the leader, ``active`` contains the members heard from within an election timeout, and
+    itself. On the others, it is empty.
     """
 
     role: RaftRole
@@ -85,7 +85,7 @@ class RaftStatus(LogStatus):
 
 
 class RaftNode:
-    """One member. All other calls need ``run`` to be running."""
+    """A running Raft member. Its other methods work only while :meth:`run` is running."""
 
     def __init__(
         self,
@@ -97,7 +97,10 @@ class RaftNode:
         rng: random.Random,
         snapshot_entries: Callable[[], int] | None = None,
     ) -> None:
-        """``snapshot_entries`` returns the current value of the setting with this name, if that can change."""
+        """Create a Raft member that is not running yet.
+
+        ``snapshot_entries`` overrides ``config.snapshot_entries`` with a value that may change.
+        """
         self._snapshot_entries = snapshot_entries or (lambda: config.snapshot_entries)
         self._config = config
         self._storage = storage
@@ -109,21 +112,21 @@ class RaftNode:
         self._disk: ThreadPoolExecutor | None = None
         self._batches: asyncio.Queue[WriteBatch] = asyncio.Queue(1)
         self._wake = asyncio.Event()
-        """The core may have work."""
+        """An event that is set when the Raft core may have pending work."""
         self._progressed = asyncio.Event()
-        """Set for a moment after each round, to wake everybody who waits for a change."""
+        """An event that is briefly set after each processing round, to wake waiting callers."""
         self._replay_to = 0
-        """Commit index at the start."""
+        """The commit index at startup, up to which the log must be replayed."""
         self._proposals: dict[int, tuple[int, asyncio.Future[Any]]] = {}
-        """Index of each proposed entry to its term and its caller."""
+        """Maps the index of each pending proposal to its term and its caller's future."""
         self._reads: dict[int, asyncio.Future[int]] = {}
-        """Context of each read request to its caller."""
+        """Maps the ID (context) of each pending read to its caller's future."""
         self._applied_bytes = 0
         """Size of the entries applied since the last snapshot."""
         self._snapshot_due = asyncio.Event()
         self._aborted_transfers = 0
         self._longest_delay = 0.0, MAX_DELAY
-        """When a delay was last reported, and how long it was."""
+        """The time and the duration of the last tick delay that was logged."""
         self._rejections: Counter[RaftRejectReason] = Counter()
         self._callbacks: dict[Callable[[RaftStatus], None], None] = {}
         self._reported: RaftStatus | None = None
@@ -131,7 +134,7 @@ class RaftNode:
     # Running ------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Run until cancelled.
+        """Load the stored state and take part in the Raft group until cancelled.
 
         Raises:
             StorageError: the disk failed, or its data is damaged.
@@ -182,20 +185,14 @@ class RaftNode:
         return self._stopped if isinstance(self._stopped, Exception) else None
 
     def _release_callers(self) -> None:
-        """Let nobody wait for a node that has stopped."""
+        """Fail all pending proposals and reads after the node has stopped."""
         self._fail_proposals(_outcome_unknown)
         for read in self._reads.values():
             _resolve(read, error=QuorumLostError("The manager stopped before the read."))
         self._wake_waiting()
 
     async def ready(self) -> None:
-        """Wait until this member has applied everything that it knew to be committed at its start.
-
-        A group of one also has a leader then, which has applied the first entry of its term.
-
-        Raises:
-            UnavailableError: the node stopped.
-        """
+        """Wait until this member has replayed the entries that were committed at startup."""
         while self._stopped is None and not self._is_ready():
             await self._progressed.wait()
         self._running()
@@ -256,10 +253,10 @@ class RaftNode:
                 raise RemovedError("This manager was removed from the group of managers.")
 
     def _report_delay(self, now: float, seconds: float, busy: float) -> None:
-        """Warn if Raft does not run in time; repeat it if that gets worse, or after a minute.
+        """Warn about a late Raft tick, at most once a minute unless the delay grows.
 
-        ``busy`` is the CPU time that this process has used since the last tick. If it is much less, other programs had
-        the CPU.
+        ``busy`` is the CPU time that this process has used since the last tick. If it is much less
+        than the delay, other programs had the CPU.
         """
         reported, longest = self._longest_delay
         if now - reported > DELAY_REPORT_SECONDS:
@@ -275,7 +272,7 @@ class RaftNode:
     # One round ----------------------------------------------------------------------------------
 
     def _run_round(self, core: RaftCore) -> bool:
-        """Do what the core wants. Return whether entries were applied, so that there may be more."""
+        """Process the core's pending work. Return True if more may be left to apply."""
         ready = core.ready()
         if ready.batch is not None:
             self._batches.put_nowait(ready.batch)
@@ -359,13 +356,16 @@ class RaftNode:
         (log.warning if warn else log.debug)(name, **fields, count=count)
 
     def _is_snapshot_due(self, core: RaftCore) -> bool:
-        """Return whether a start would take noticeably longer to apply the log than to load a snapshot."""
+        """Return whether enough entries have been applied to justify a new snapshot.
+
+        The aim is that replaying the log at startup takes little longer than loading a snapshot.
+        """
         size = max(self._config.snapshot_bytes, len(core.log.snapshot.data))
         entries = core.log.applied - core.log.snapshot.index
         return entries >= self._snapshot_entries() or self._applied_bytes >= size
 
     async def _compact(self, core: RaftCore) -> None:
-        """Replace the log by a snapshot whenever that is due. A thread encodes it."""
+        """Compact the log whenever a snapshot is due, encoding the snapshot in another thread."""
         loop = asyncio.get_running_loop()
         while True:
             await self._snapshot_due.wait()
@@ -388,7 +388,9 @@ class RaftNode:
     # Calls --------------------------------------------------------------------------------------
 
     async def propose(self, data: bytes) -> Any:
-        """See :meth:`manager.replication.ReplicatedLog.propose`.
+        """Replicate a command and return the result of applying it.
+
+        See :meth:`manager.replication.ReplicatedLog.propose`.
 
         Raises:
             InvalidArgumentError: the command is too large.
@@ -396,7 +398,7 @@ class RaftNode:
         return await self._applied(*self._running().propose(data))
 
     async def read_barrier(self) -> int:
-        """See :meth:`manager.replication.ReplicatedLog.read_barrier`."""
+        """Wait until all previously committed entries are applied, and return the read index."""
         core = self._running()
         context = core.request_read()
         self._wake.set()
@@ -410,7 +412,7 @@ class RaftNode:
         return index
 
     async def settled(self) -> None:
-        """See :meth:`manager.replication.ReplicatedLog.settled`."""
+        """If this member leads, wait until it has applied all entries from earlier terms."""
         while (core := self._core) is not None and self._stopped is None and not _settled(core):
             await self._progressed.wait()
 
@@ -418,8 +420,8 @@ class RaftNode:
         """Add a learner, which receives the log but has no vote yet.
 
         Raises:
-            ConfChangeRejectedError: not possible, or not now; see its reason. This is also true for
-                the other membership changes.
+            ConfChangeRejectedError: the change is invalid or currently unsafe. The other membership
+                changes also raise this.
             NotLeaderError, QuorumLostError, DroppedError: as for ``propose``.
         """
         await self._change_membership(
@@ -427,7 +429,7 @@ class RaftNode:
         )
 
     async def promote(self, raft_id: int) -> None:
-        """Give a learner its vote as soon as it has caught up; use a timeout to limit the wait."""
+        """Promote a learner to a voter once it has caught up. The caller must set a timeout."""
         temporary = {
             ConfChangeRejection.NOT_CAUGHT_UP,
             ConfChangeRejection.PENDING,
@@ -476,11 +478,11 @@ class RaftNode:
         return core.leader_id
 
     async def lock(self, old: bytes | None, new: bytes | None) -> None:
-        """See :meth:`manager.replication.Log.lock`."""
+        """Change the unlock key. See :meth:`manager.replication.Log.lock`."""
         await self.between_writes(partial(self._storage.lock, old, new))
 
     async def between_writes(self, call: Callable[[], T]) -> T:
-        """Run a blocking call on the disk thread, which writes nothing meanwhile.
+        """Run a blocking function on the disk thread, between two write batches.
 
         This lets the storage's owner change it while the node runs, for example its data key.
         """
@@ -489,7 +491,7 @@ class RaftNode:
 
     @property
     def status(self) -> RaftStatus:
-        """The current status."""
+        """This member's current role, term, leader and membership."""
         core = self._running()
         return RaftStatus(
             id=core.id,
@@ -502,7 +504,7 @@ class RaftNode:
         )
 
     def on_status(self, callback: Callable[[RaftStatus], None]) -> Callable[[], None]:
-        """Call back when the status changes. Returns how to unsubscribe."""
+        """Register a callback for status changes, and return a function that unregisters it."""
         self._callbacks[callback] = None
 
         def unsubscribe() -> None:
@@ -521,7 +523,7 @@ class RaftNode:
         await self._applied(*self._running().change_membership(change))
 
     async def _applied(self, index: int, term: int) -> Any:
-        """Wait for the result of an entry that was just appended here."""
+        """Wait until a proposed entry is applied, and return its result."""
         self._wake.set()
         caller = asyncio.get_running_loop().create_future()
         self._proposals[index] = term, caller
@@ -534,7 +536,7 @@ class RaftNode:
             _resolve(self._proposals.pop(index)[1], error=error())
 
     async def _next_round(self) -> None:
-        """Wait until something may have changed; at the latest, this is after the next tick."""
+        """Wait for the next processing round, which follows the next tick at the latest."""
         self._running()
         await self._progressed.wait()
         self._running()

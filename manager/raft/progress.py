@@ -1,4 +1,4 @@
-"""What the leader knows about a follower, and how much it may send to it.
+"""The leader's record of each follower's replication progress, with flow control.
 
 ::
 
@@ -29,7 +29,10 @@ class ProgressState(enum.Enum):
 
 @dataclass(slots=True)
 class FollowerProgress:
-    """A follower's progress. ``match < next`` always holds; in REPLICATE, the entries between them are in flight."""
+    """The replication progress of one follower, as tracked by the leader.
+
+    ``match < next`` always holds. In the REPLICATE state, the entries between them are in flight.
+    """
 
     next: int
     """Index of the next entry to send."""
@@ -37,22 +40,22 @@ class FollowerProgress:
     """Highest index that the follower is known to have on disk."""
     state: ProgressState = ProgressState.PROBE
     paused: bool = False
-    """PROBE: an append is in flight; wait for its reply or for the next heartbeat reply."""
+    """Whether probing is paused until the follower replies to an append or a heartbeat."""
     last_heard: int | None = None
-    """The leader's tick at the follower's last message in this term."""
+    """The leader's tick count when it last heard from the follower in this term."""
     read_round: int = 0
     """The last heartbeat round that the follower confirmed."""
     commit_sent: int = 0
-    """The commit index in the last append."""
+    """The commit index most recently sent to the follower in an append."""
     snapshot: SnapshotSender | None = None
-    """Set only in SNAPSHOT."""
+    """The snapshot transfer in progress, or None outside the SNAPSHOT state."""
     inflight: deque[tuple[int, int]] = field(default_factory=deque)
-    """REPLICATE: last index and size of each append without a reply."""
+    """The last index and the size of each unacknowledged append in the REPLICATE state."""
     inflight_bytes: int = 0
 
     @property
     def blocked(self) -> bool:
-        """Whether no append may be sent now."""
+        """Whether flow control currently prevents sending an append to the follower."""
         if self.state is ProgressState.PROBE:
             return self.paused
         return (
@@ -62,15 +65,15 @@ class FollowerProgress:
         )
 
     def become_probe(self) -> None:
-        """Find the last entry that both logs have."""
+        """Enter the PROBE state, which searches for the last entry that both logs share."""
         self._enter(ProgressState.PROBE)
 
     def become_replicate(self) -> None:
-        """Send entries without waiting for replies, because the logs match up to ``match``."""
+        """Enter the REPLICATE state, which sends entries without waiting for replies."""
         self._enter(ProgressState.REPLICATE)
 
     def become_snapshot(self, snapshot: RaftSnapshot) -> None:
-        """Send a snapshot, because the log no longer has the entries that the follower needs."""
+        """Enter the SNAPSHOT state, because the follower needs entries that were compacted."""
         self._enter(ProgressState.SNAPSHOT)
         self.snapshot = SnapshotSender(snapshot)
         self.next = snapshot.index + 1
@@ -82,7 +85,7 @@ class FollowerProgress:
         self.inflight_bytes = 0
 
     def note_sent(self, entries: tuple[RaftEntry, ...], commit: int) -> None:
-        """Update the window after an append was sent."""
+        """Record a sent append in the flow-control window."""
         self.commit_sent = commit
         if self.state is ProgressState.PROBE:
             self.paused = True
@@ -93,7 +96,7 @@ class FollowerProgress:
             self.inflight_bytes += size
 
     def maybe_update(self, index: int) -> bool:
-        """The follower has everything up to ``index`` on disk. Return whether that is new."""
+        """Record an acknowledgement of entries up to ``index``. Return whether ``match`` grew."""
         while self.inflight and self.inflight[0][0] <= index:
             self.free_first_inflight()
         if index <= self.match:
@@ -103,11 +106,11 @@ class FollowerProgress:
         return True
 
     def free_first_inflight(self) -> None:
-        """Remove the oldest append from the window."""
+        """Remove the oldest unacknowledged append from the flow-control window."""
         self.inflight_bytes -= self.inflight.popleft()[1]
 
     def maybe_decrease(self, rejected: int, hint: int) -> bool:
-        """Go back after a rejected append. Return False if the rejection is an old one."""
+        """Lower ``next`` after a rejected append. Return False if the rejection is stale."""
         if self.state is ProgressState.REPLICATE:
             if rejected <= self.match:
                 return False

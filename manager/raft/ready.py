@@ -1,4 +1,4 @@
-"""The contract between the core and its driver: what a member starts from, and what ``ready`` returns."""
+"""The data exchanged between the Raft core and the driver that performs its I/O."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from manager.raft.messages import RaftEntry, RaftMessage, RaftSnapshot
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HardState:
-    """What a member must have on disk besides its log."""
+    """The term, vote and commit index, which a member persists alongside its log."""
 
     term: int = 0
     """Highest term seen; never decreases."""
     vote: int | None = None
     """The candidate that received this member's vote in ``term``."""
     commit: int = 0
-    """May be out of date; a recent value only makes a restart faster."""
+    """The last saved commit index. It may lag, because it only speeds up a restart."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredState:
-    """Everything that a member has on disk when it starts."""
+    """The persistent state that a Raft member loads at startup."""
 
     state: HardState = field(default_factory=HardState)
     snapshot: RaftSnapshot = field(default_factory=RaftSnapshot)
@@ -35,7 +35,7 @@ class StoredState:
 
     @property
     def empty(self) -> bool:
-        """Whether nothing was ever written."""
+        """Whether this is the state of a new member that has never saved anything."""
         return not self.entries and self.state == HardState() and self.snapshot.index == 0
 
 
@@ -49,13 +49,13 @@ class WriteBatch:
     state: HardState
     entries: tuple[RaftEntry, ...] = ()
     first_index: int = 1
-    """Entries before this one are deleted; the snapshot contains them."""
+    """Index of the first entry to keep. Earlier ones are covered by the snapshot."""
     prev_term: int = 0
     """Term of the entry before ``first_index``."""
     keep_to: int = 0
-    """Older entries after this one are deleted, because a new leader's log replaces them."""
+    """Index of the last stored entry to keep. A new leader's entries replace later ones."""
     snapshot: RaftSnapshot | None = None
-    """Replaces the stored snapshot."""
+    """A new snapshot that replaces the stored one, if any."""
 
     @property
     def last_index(self) -> int:
@@ -65,7 +65,7 @@ class WriteBatch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadResult:
-    """The answer to ``request_read``. ``index`` is None if no majority confirmed the read in time."""
+    """The result of ``request_read``. ``index`` is None if no majority confirmed it in time."""
 
     context: int
     index: int | None
@@ -73,22 +73,22 @@ class ReadResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ready:
-    """Work for the driver."""
+    """The I/O and state machine work that the Raft core hands to its driver."""
 
     messages: tuple[RaftMessage, ...] = ()
-    """Send them now. Everything they claim is on disk."""
+    """Messages to send now. The state on which they depend is already on disk."""
     batch: WriteBatch | None = None
-    """Write it to disk, then call ``advance``. There is at most one unfinished batch."""
+    """Changes to write to disk before calling ``advance``. Only one batch is pending at a time."""
     restore: RaftSnapshot | None = None
-    """Load it into the state machine before applying ``committed``."""
+    """A snapshot to load into the state machine before applying ``committed``."""
     committed: tuple[RaftEntry, ...] = ()
-    """Apply these entries in order. They are committed, and on this member's disk."""
+    """Entries to apply in order. They are committed and on this member's disk."""
     reads: tuple[ReadResult, ...] = ()
-    """Answer each one when the state machine has applied its index."""
+    """Completed read requests. Each may be served once its index has been applied."""
     events: tuple[RaftEvent, ...] = ()
-    """What happened, for logging and tests."""
+    """The events since the last call to ``ready``, for logging and tests."""
 
     @property
     def idle(self) -> bool:
-        """Whether there is nothing to do."""
+        """Whether the driver has no work to do."""
         return self == Ready()

@@ -1,4 +1,4 @@
-"""Transfers a snapshot from the leader to a follower in chunks, with a window of unacknowledged ones."""
+"""Transfers a snapshot from the leader to a follower in chunks, with flow control."""
 
 from __future__ import annotations
 
@@ -11,14 +11,17 @@ from manager.raft.messages import RaftSnapshot, SnapshotChunk
 
 @dataclass(slots=True)
 class SnapshotSender:
-    """The leader's side. Always ``confirmed <= sent <= len(snapshot.data)``."""
+    """Sends a snapshot to one follower in chunks.
+
+    ``confirmed <= sent <= len(snapshot.data)`` always holds.
+    """
 
     snapshot: RaftSnapshot
     digest: bytes = field(init=False)
     confirmed: int = 0
     sent: int = 0
     started: bool = False
-    """An empty snapshot also needs one chunk."""
+    """Whether a chunk has been sent in this attempt. Even an empty snapshot needs one."""
     idle_ticks: int = 0
     """Ticks since the follower last confirmed new data."""
 
@@ -44,20 +47,26 @@ class SnapshotSender:
         )
 
     def confirm(self, offset: int) -> None:
-        """The follower has everything before ``offset``; less than before if it had to start again."""
+        """Record that the follower has received the data before ``offset``.
+
+        The offset decreases if the follower had to start over.
+        """
         if offset > self.confirmed:
             self.idle_ticks = 0
         self.sent = offset if offset < self.confirmed else max(self.sent, offset)
         self.confirmed = offset
 
     def retry(self) -> None:
-        """Send everything unconfirmed again."""
+        """Rewind the transfer, so that all unacknowledged chunks are sent again."""
         self.sent, self.started, self.idle_ticks = self.confirmed, False, 0
 
 
 @dataclass(slots=True)
 class SnapshotReceiver:
-    """The follower's side. If the leader changes, the new one can continue an identical snapshot."""
+    """Reassembles a snapshot from its chunks on a follower.
+
+    A new leader can resume the transfer if it has an identical snapshot.
+    """
 
     first: SnapshotChunk
     leader_term: int

@@ -1,9 +1,9 @@
-"""The Raft state on disk: an SQLite database whose records are sealed with AES-256-GCM.
+"""Stores the Raft state in an SQLite database, with each record encrypted by AES-256-GCM.
 
-Each write batch is one synced transaction, so term, vote, entries and snapshot always belong
-together. A record's seal covers what it is and where it belongs, so records cannot be read,
-modified or swapped. A state record, written with every batch, says where the log begins and ends,
-so missing entries are noticed.
+Each write batch is one synced transaction, so the term, vote, entries and snapshot are always
+consistent. A record's type and position are authenticated with it, so records cannot be read,
+modified or swapped. Every batch also writes a state record with the log's first and last index, so
+missing entries are detected.
 
 The journal mode is TRUNCATE, not WAL. WAL is faster (0.5 ms per batch instead of 0.9 ms on the same
 disk), but SQLite treats a damaged byte in a WAL as its end, and silently drops all later
@@ -41,7 +41,7 @@ from swarm.util.files import sync_directory
 DATABASE = "raft.db"
 KEY_FILE = "raft.key"
 CHUNK_BYTES = 1024 * 1024
-"""Snapshot data per row."""
+"""Size of the snapshot chunk stored in one database row, in bytes."""
 
 _FORMAT = b"1"
 _STATE = struct.Struct(">9Q")
@@ -59,7 +59,7 @@ _SCHEMA = (
 
 
 class _StateRecord(NamedTuple):
-    """Written with every batch. A vote of 0 is none."""
+    """The term, vote and log bounds that are saved with every batch. A vote of 0 means none."""
 
     term: int = 0
     vote: int = 0
@@ -73,7 +73,7 @@ class _StateRecord(NamedTuple):
 
 
 class RaftStorage:
-    """One member's state. Use :meth:`create` or :meth:`open` to get one."""
+    """The on-disk state of one Raft member. Use :meth:`create` or :meth:`open` to get one."""
 
     def __init__(
         self,
@@ -171,7 +171,7 @@ class RaftStorage:
     # Reading and writing --------------------------------------------------------------------------
 
     def load(self) -> StoredState:
-        """Check and return everything stored, and count a new start (``incarnation``) on disk.
+        """Verify and return the stored state, and increment the start count on disk.
 
         Raises:
             CorruptStateError: something is damaged or missing.
@@ -237,7 +237,7 @@ class RaftStorage:
             self._put_sealed("state", _STATE.pack(*state))
 
     def lock(self, old: bytes | None, new: bytes | None) -> None:
-        """See :meth:`manager.replication.Log.lock`."""
+        """Change the unlock key. See :meth:`manager.replication.Log.lock`."""
         key_file = self.directory / KEY_FILE
         current = old if is_locked(key_file) else None
         if new is not None and current is None:
@@ -247,10 +247,10 @@ class RaftStorage:
             rewrap(key_file, current, new)
 
     def rotate_data_key(self, unlock_key: bytes | None) -> None:
-        """Seal everything with a new data key, and store that under ``unlock_key``.
+        """Re-encrypt all records with a new data key, which ``unlock_key`` protects.
 
-        This is needed when autolock is turned on, because the old key was on the disk in clear. If a
-        crash interrupts it, the next :meth:`open` finishes it.
+        This is needed when autolock is turned on, because the old key was stored unencrypted. If a
+        crash interrupts the rotation, the next :meth:`open` finishes it.
         """
         with _translate_errors(self._path):
             self._keys = self._keys.with_next()
@@ -258,7 +258,7 @@ class RaftStorage:
             self._reseal(unlock_key)
 
     def _reseal(self, unlock_key: bytes | None) -> None:
-        """Seal every record with the current key, then delete the older keys."""
+        """Re-encrypt every record with the current key, then delete the older keys."""
         with _transaction(self._connection):
             execute = self._connection.execute
             for name in ("state", "incarnation"):
@@ -365,7 +365,10 @@ class RaftStorage:
     # Sealing --------------------------------------------------------------------------------------
 
     def _seal(self, place: bytes, data: bytes) -> bytes:
-        """Return key number, nonce and encrypted data of the record that belongs at ``place``."""
+        """Encrypt a record, and return the key number, the nonce and the ciphertext.
+
+        The record's location and this member's identity are authenticated with it.
+        """
         number = self._keys.current
         nonce = secrets.token_bytes(NONCE_BYTES)
         sealed = AESGCM(self._keys.keys[number]).encrypt(nonce, data, place + self._owner)
@@ -391,7 +394,7 @@ def _entry_place(index: int, term: int, kind: int) -> bytes:
 
 
 def _chunk_place(seq: int, index: int, term: int) -> bytes:
-    """Return the place of a part of the snapshot at (index, term)."""
+    """Return the associated data that binds a chunk to its position in a snapshot."""
     return b"snapshot\0" + struct.pack(">QQQ", seq, index, term)
 
 

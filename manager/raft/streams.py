@@ -17,7 +17,7 @@ _SIZE_BYTES: Final = 4
 
 
 def frame(message: raft_pb2.RaftMessage) -> bytes:
-    """Return a message as it is sent."""
+    """Serialize a Raft message with its length prefix."""
     data = message.SerializeToString()
     return len(data).to_bytes(_SIZE_BYTES) + data
 

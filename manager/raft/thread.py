@@ -1,8 +1,9 @@
-"""Runs a Raft node in a thread with its own event loop, so that no other work of the manager delays a heartbeat.
+"""Runs a Raft node in its own thread, so that the manager's other work delays no heartbeat.
 
-The state machine and all callers stay in the main loop. The thread sends entries, changes of status and the results of
-calls to it through one queue, ``call_soon_threadsafe``. They therefore arrive in order: when a call returns, the state
-machine has applied everything that the node had applied by then.
+The state machine and all callers stay in the main loop. The thread sends entries, changes of status
+and the results of calls to it through one queue, ``call_soon_threadsafe``. They therefore arrive in
+order: when a call returns, the state machine has applied everything that the node had applied by
+then.
 """
 
 from __future__ import annotations
@@ -27,16 +28,19 @@ from swarm.errors import InvariantError, SwarmError, UnavailableError
 T = TypeVar("T")
 
 STUCK_SECONDS: Final = 5.0
-"""How often the main loop is checked, and how long it may take to answer."""
+"""Interval and timeout of the Raft thread's check that the main loop responds, in seconds."""
 
 PRIORITY: Final = -10
-"""The thread's nice value. It needs little CPU time, but must get it at once, also on a busy machine."""
+"""The nice value of the Raft thread.
+
+It needs little CPU time, but must be scheduled promptly even on a busy machine.
+"""
 
 log = structlog.get_logger("manager.raft")
 
 
 async def call_in(loop: asyncio.AbstractEventLoop, call: Callable[[], Awaitable[T]]) -> T:
-    """Make a call in the event loop of another thread. It is cancelled with its caller."""
+    """Await ``call`` in another thread's event loop. Cancelling the caller cancels the call."""
 
     async def run() -> T:
         return await call()
@@ -45,10 +49,10 @@ async def call_in(loop: asyncio.AbstractEventLoop, call: Callable[[], Awaitable[
 
 
 class RaftThread:
-    """Implements :class:`manager.replication.Log` for the main loop. :class:`RaftNode` describes the calls.
+    """A :class:`manager.replication.Log` that runs a :class:`RaftNode` in a separate thread.
 
     Args:
-        machine: is only used in the main loop.
+        machine: the state machine, which is only called from the main loop.
         create_node: returns the node that drives a state machine.
     """
 
@@ -66,7 +70,7 @@ class RaftThread:
         self._callbacks: dict[Callable[[RaftStatus], None], None] = {}
 
     async def run(self) -> None:
-        """Run until cancelled. When this ends, so has the thread."""
+        """Run the Raft thread until cancelled, then wait for it to exit."""
         loop = self._loop = uvloop.new_event_loop()
         stop = asyncio.Event()
         with ThreadPoolExecutor(1, thread_name_prefix="raft") as thread:
@@ -85,10 +89,10 @@ class RaftThread:
                     raise failure
 
     async def call(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Make a call in the thread.
+        """Await ``call`` in the Raft thread's event loop.
 
         Raises:
-            UnavailableError: the thread does not run, or has ended during the call.
+            UnavailableError: the thread is not running, or has exited during the call.
         """
         if self._loop is None:
             raise _not_running()
@@ -183,7 +187,7 @@ class RaftThread:
                 task.cancel()
 
     async def _watch_main_loop(self) -> None:
-        """Pause Raft while the main loop is stuck, so that the others replace a leader that answers nobody."""
+        """Pause Raft while the main loop is stuck, so that an unresponsive leader is replaced."""
         while True:
             answered = threading.Event()
             self._main.call_soon_threadsafe(answered.set)
@@ -193,7 +197,7 @@ class RaftThread:
                 answered.wait()
 
     async def _propose(self, data: bytes, seen: RaftStatus) -> Any:
-        """Propose a command, unless this manager has become the leader since the caller read the state."""
+        """Propose a command, unless this manager became the leader after the caller's read."""
         status = self._node.status
         if status.role is RaftRole.LEADER and (seen.role, seen.term) != (status.role, status.term):
             raise DroppedError("This manager has just become the leader; try again.")
@@ -201,7 +205,7 @@ class RaftThread:
 
 
 class _MachineProxy:
-    """The state machine as the thread sees it. Calls return at once, and the main loop carries them out.
+    """A proxy through which the Raft thread queues state machine calls for the main loop.
 
     Attributes:
         failure: why the state machine cannot go on. All later calls fail with it.
@@ -216,7 +220,7 @@ class _MachineProxy:
         self._failed.set_running_or_notify_cancel()  # so that it cannot be cancelled
 
     async def watch(self) -> None:
-        """Wait for a failure, and raise it."""
+        """Wait until the state machine fails, and raise its error."""
         await asyncio.wrap_future(self._failed)
 
     def apply(self, index: int, data: bytes) -> Future[Any]:
@@ -230,7 +234,11 @@ class _MachineProxy:
         return lambda: captured.result()()  # noqa: PLW0108  # it must wait later, not now
 
     def send(self, call: Callable[[], T], *, may_refuse: bool = False) -> Future[T]:
-        """Have the main loop make a call. With ``may_refuse``, a SwarmError only concerns the caller."""
+        """Queue a call for the main loop, and return a future for its result.
+
+        An exception is fatal to Raft, unless ``may_refuse`` is set and it is an ordinary
+        SwarmError.
+        """
         result: Future[T] = Future()
 
         def run() -> None:
@@ -252,7 +260,10 @@ class _MachineProxy:
         return result
 
     def _flush(self) -> None:
-        """Send the calls of one round together. This runs before the result of any task can follow them."""
+        """Send the queued calls to the main loop as one batch.
+
+        This runs before any task result that depends on them can reach the main loop.
+        """
         calls, self._calls = self._calls, []
 
         def run() -> None:
@@ -265,13 +276,13 @@ class _MachineProxy:
 def _run_loop(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
     """Run an event loop until ``stop`` is set; then cancel its tasks and wait for them."""
     with contextlib.suppress(PermissionError):
-        os.nice(PRIORITY)  # on Linux, of this thread only
+        os.nice(PRIORITY)  # On Linux, this affects only the calling thread.
     with asyncio.Runner(loop_factory=lambda: loop) as runner:
         runner.run(stop.wait())
 
 
 def _essence(status: RaftStatus) -> object:
-    """Return the parts of a status that callbacks are told about."""
+    """Return the status fields whose changes trigger the status callbacks."""
     return status.role, status.term, status.leader_id, status.members
 
 
