@@ -33,11 +33,10 @@ class RaftLog:
     def _load_memberships(self) -> None:
         # (index, membership), ascending. The first one belongs to the snapshot.
         self._memberships = [(self.snapshot.index, self.snapshot.membership)]
-        self._memberships += [
-            (entry.index, RaftMembership.decode_untrusted(entry.data))
-            for entry in self._entries
-            if entry.kind is EntryKind.MEMBERSHIP and entry.index > self.snapshot.index
-        ]
+        for entry in self._entries:
+            if entry.kind is EntryKind.MEMBERSHIP and entry.index > self.snapshot.index:
+                membership = RaftMembership.decode_untrusted(entry.data)
+                self._memberships.append((entry.index, membership))
 
     @property
     def last_index(self) -> int:
@@ -52,12 +51,14 @@ class RaftLog:
     @property
     def membership(self) -> RaftMembership:
         """The membership in force: the latest one in the log, committed or not."""
-        return self._memberships[-1][1]
+        _, membership = self._memberships[-1]
+        return membership
 
     @property
     def membership_index(self) -> int:
         """Index of the entry that contains the membership in force."""
-        return self._memberships[-1][0]
+        index, _ = self._memberships[-1]
+        return index
 
     @property
     def committed_membership(self) -> RaftMembership:
@@ -66,10 +67,10 @@ class RaftLog:
 
     def membership_at(self, index: int) -> RaftMembership:
         """Return the membership in effect at ``index``, which must not precede the snapshot."""
-        return next(
-            (membership for at, membership in reversed(self._memberships) if at <= index),
-            self.snapshot.membership,
-        )
+        for entry_index, membership in reversed(self._memberships):
+            if entry_index <= index:
+                return membership
+        return self.snapshot.membership
 
     def term_of(self, index: int) -> int | None:
         """Return the term of the entry at ``index``, or None if the log does not contain it."""
@@ -81,7 +82,8 @@ class RaftLog:
     def slice(self, start: int, *, max_bytes: int, max_entries: int) -> tuple[RaftEntry, ...]:
         """Return entries starting at ``start``. Only the first may exceed ``max_bytes``."""
         position = start - self.first_index
-        stop, size = position, 0
+        stop = position
+        size = 0
         limit = min(len(self._entries), position + max_entries)
         while stop < limit and (stop == position or size + self._entries[stop].size <= max_bytes):
             size += self._entries[stop].size
@@ -114,15 +116,18 @@ class RaftLog:
         Entries that the log already has stay untouched, because the message may be an old one. The
         first of ``entries`` follows an entry of this log.
         """
-        start = next((e.index for e in entries if self.term_of(e.index) != e.term), None)
-        if start is None:
+        for entry in entries:
+            if self.term_of(entry.index) != entry.term:
+                start = entry.index
+                break
+        else:
             return None
         if start <= self.commit:
             raise InvariantError(f"Entry {start} would replace a committed one ({self.commit}).")
         conflict = start if start <= self.last_index else None
         if conflict is not None:
             del self._entries[start - self.first_index :]
-            while self._memberships[-1][0] >= start:
+            while self.membership_index >= start:
                 self._memberships.pop()
             self.saved = min(self.saved, start - 1)
             self.saving = min(self.saving, start - 1)
@@ -137,9 +142,11 @@ class RaftLog:
         skips a whole term per round trip. Source: Raft paper, end of section 5.3.
         """
         index = min(index, self.last_index)
-        while (found := self.term_of(index)) is not None and found > term:
+        entry_term = self.term_of(index)
+        while entry_term is not None and entry_term > term:
             index -= 1
-        return index, found or 0
+            entry_term = self.term_of(index)
+        return index, entry_term or 0
 
     def commit_to(self, index: int) -> None:
         """Advance the commit index; a lower index changes nothing."""
@@ -172,7 +179,8 @@ class RaftLog:
         self.snapshot = RaftSnapshot(
             index=index, term=term, membership=self.membership_at(index), data=data
         )
-        first, size = index + 1, 0
+        first = index + 1
+        size = 0
         while first > max(self.first_index, index - trailing + 1):
             size += self._entries[first - 1 - self.first_index].size
             if size > MAX_TRAILING_BYTES:
@@ -187,7 +195,8 @@ class RaftLog:
     def restore(self, snapshot: RaftSnapshot) -> None:
         """Replace the whole log by a leader's snapshot."""
         self.snapshot = snapshot
-        self.first_index, self.prev_term = snapshot.index + 1, snapshot.term
+        self.first_index = snapshot.index + 1
+        self.prev_term = snapshot.term
         self._entries.clear()
         self._load_memberships()
         self.commit = self.saved = self.saving = snapshot.index

@@ -53,7 +53,9 @@ class RaftMembership:
     voters: frozenset[int] = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
-        voters = frozenset(i for i, member in self.members.items() if not member.learner)
+        voters = frozenset(
+            raft_id for raft_id, member in self.members.items() if not member.learner
+        )
         object.__setattr__(self, "members", MappingProxyType(dict(sorted(self.members.items()))))
         object.__setattr__(self, "voters", voters)
 
@@ -109,7 +111,8 @@ class RaftMembership:
             return self._with(replace(member, learner=False))
         if self.voters == {raft_id}:
             raise ConfChangeRejectedError(ConfChangeRejection.LAST_VOTER, raft_id)
-        rest = {i: other for i, other in self.members.items() if i != raft_id}
+        rest = dict(self.members)
+        del rest[raft_id]
         return RaftMembership(members=rest, removed=self.removed | {raft_id})
 
     def reduced_to(self, member: LogMember) -> RaftMembership:
@@ -122,7 +125,10 @@ class RaftMembership:
 
     def encode(self) -> bytes:
         """Return the membership as JSON; equal memberships give equal bytes."""
-        members = [[m.raft_id, m.node_id, m.addr, m.learner] for m in self.members.values()]
+        members = [
+            [member.raft_id, member.node_id, member.addr, member.learner]
+            for member in self.members.values()
+        ]
         value = [_VERSION, members, sorted(self.removed)]
         return json.dumps(value, separators=(",", ":")).encode()
 

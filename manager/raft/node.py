@@ -192,7 +192,13 @@ class RaftNode:
         self._wake_waiting()
 
     async def ready(self) -> None:
-        """Wait until this member has replayed the entries that were committed at startup."""
+        """Wait until this member has replayed the entries that were committed at startup.
+
+        A sole voter also waits until it leads and has applied the first entry of its term.
+
+        Raises:
+            UnavailableError: the node stopped.
+        """
         while self._stopped is None and not self._is_ready():
             await self._progressed.wait()
         self._running()
@@ -248,7 +254,8 @@ class RaftNode:
                 continue
             core.tick()
             self._wake.set()
-            remaining -= core.removed
+            if core.removed:
+                remaining -= 1
             if remaining == 0:
                 raise RemovedError("This manager was removed from the group of managers.")
 
@@ -339,10 +346,10 @@ class RaftNode:
             )
 
     def _log_event(self, event: RaftEvent) -> None:
-        fields = {
-            name: value.value if isinstance(value, RaftRole | RaftRejectReason) else value
-            for name, value in asdict(event).items()
-        }
+        fields = asdict(event)
+        for key, value in fields.items():
+            if isinstance(value, RaftRole | RaftRejectReason):
+                fields[key] = value.value
         # RoleChanged is logged as "role.changed", and so on.
         name = re.sub(r"\B([A-Z])", r".\1", type(event).__name__).lower()
         if not isinstance(event, MessageRejected):
@@ -353,7 +360,8 @@ class RaftNode:
         # Warn about the 1st, 10th, 100th and so on.
         warn = event.reason not in _NORMAL_REJECTIONS and str(count).strip("0") == "1"
         fields["sender"] = f"{event.sender:x}"
-        (log.warning if warn else log.debug)(name, **fields, count=count)
+        report = log.warning if warn else log.debug
+        report(name, **fields, count=count)
 
     def _is_snapshot_due(self, core: RaftCore) -> bool:
         """Return whether enough entries have been applied to justify a new snapshot.
@@ -369,7 +377,8 @@ class RaftNode:
         loop = asyncio.get_running_loop()
         while True:
             await self._snapshot_due.wait()
-            index, encode = core.log.applied, self._machine.capture()
+            index = core.log.applied
+            encode = self._machine.capture()
             self._applied_bytes = 0
             core.compact(index, await loop.run_in_executor(None, encode))
             self._snapshot_due.clear()
@@ -395,7 +404,8 @@ class RaftNode:
         Raises:
             InvalidArgumentError: the command is too large.
         """
-        return await self._applied(*self._running().propose(data))
+        index, term = self._running().propose(data)
+        return await self._applied(index, term)
 
     async def read_barrier(self) -> int:
         """Wait until all previously committed entries are applied, and return the read index."""
@@ -520,7 +530,8 @@ class RaftNode:
         return self._core
 
     async def _change_membership(self, change: ConfChange) -> None:
-        await self._applied(*self._running().change_membership(change))
+        index, term = self._running().change_membership(change)
+        await self._applied(index, term)
 
     async def _applied(self, index: int, term: int) -> Any:
         """Wait until a proposed entry is applied, and return its result."""
@@ -532,8 +543,10 @@ class RaftNode:
     def _fail_proposals(
         self, error: Callable[[], SwarmError], *, first: int = 1, last: int = MAX_INDEX
     ) -> None:
-        for index in [each for each in self._proposals if first <= each <= last]:
-            _resolve(self._proposals.pop(index)[1], error=error())
+        for index in list(self._proposals):
+            if first <= index <= last:
+                _, caller = self._proposals.pop(index)
+                _resolve(caller, error=error())
 
     async def _next_round(self) -> None:
         """Wait for the next processing round, which follows the next tick at the latest."""

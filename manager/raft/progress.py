@@ -79,7 +79,9 @@ class FollowerProgress:
         self.next = snapshot.index + 1
 
     def _enter(self, state: ProgressState) -> None:
-        self.state, self.paused, self.snapshot = state, False, None
+        self.state = state
+        self.paused = False
+        self.snapshot = None
         self.next = self.match + 1
         self.inflight.clear()
         self.inflight_bytes = 0
@@ -107,7 +109,8 @@ class FollowerProgress:
 
     def free_first_inflight(self) -> None:
         """Remove the oldest unacknowledged append from the flow-control window."""
-        self.inflight_bytes -= self.inflight.popleft()[1]
+        _, size = self.inflight.popleft()
+        self.inflight_bytes -= size
 
     def maybe_decrease(self, rejected: int, hint: int) -> bool:
         """Lower ``next`` after a rejected append. Return False if the rejection is stale."""

@@ -30,11 +30,13 @@ class SnapshotSender:
 
     def next_chunk(self) -> SnapshotChunk | None:
         """Return the next chunk to send, or None if the window is full or everything is sent."""
-        snapshot, total = self.snapshot, len(self.snapshot.data)
+        snapshot = self.snapshot
+        total = len(snapshot.data)
         window_is_full = self.sent - self.confirmed >= SNAPSHOT_WINDOW_BYTES
         if self.started and (self.sent >= total or window_is_full):
             return None
-        offset, self.started = self.sent, True
+        offset = self.sent
+        self.started = True
         self.sent = min(total, offset + SNAPSHOT_CHUNK_BYTES)
         return SnapshotChunk(
             index=snapshot.index,
@@ -58,7 +60,9 @@ class SnapshotSender:
 
     def retry(self) -> None:
         """Rewind the transfer, so that all unacknowledged chunks are sent again."""
-        self.sent, self.started, self.idle_ticks = self.confirmed, False, 0
+        self.sent = self.confirmed
+        self.started = False
+        self.idle_ticks = 0
 
 
 @dataclass(slots=True)
@@ -76,8 +80,11 @@ class SnapshotReceiver:
     def accepts(self, chunk: SnapshotChunk) -> bool:
         """Return whether the chunk belongs to this snapshot."""
         first = self.first
-        return (chunk.index, chunk.snapshot_term, chunk.digest, chunk.total) == (
-            (first.index, first.snapshot_term, first.digest, first.total)
+        return (
+            chunk.index == first.index
+            and chunk.snapshot_term == first.snapshot_term
+            and chunk.digest == first.digest
+            and chunk.total == first.total
         )
 
     def add(self, chunk: SnapshotChunk) -> bool:
@@ -89,7 +96,8 @@ class SnapshotReceiver:
 
     def finish(self) -> RaftSnapshot | None:
         """Return the snapshot, or None if its digest is wrong."""
-        data, first = bytes(self.data), self.first
+        data = bytes(self.data)
+        first = self.first
         if hashlib.sha256(data).digest() != first.digest:
             return None
         return RaftSnapshot(

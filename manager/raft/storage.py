@@ -130,8 +130,16 @@ class RaftStorage:
                 state = _StateRecord()
                 if snapshot is not None:
                     storage._put_snapshot(snapshot)
-                    index, term = snapshot.index, snapshot.term
-                    state = _StateRecord(term, 0, index, index + 1, term, index, term, index, term)
+                    state = _StateRecord(
+                        term=snapshot.term,
+                        commit=snapshot.index,
+                        first_index=snapshot.index + 1,
+                        prev_term=snapshot.term,
+                        last_index=snapshot.index,
+                        last_term=snapshot.term,
+                        snapshot_index=snapshot.index,
+                        snapshot_term=snapshot.term,
+                    )
                 storage._put_sealed("state", _STATE.pack(*state))
                 storage._put_sealed("incarnation", bytes(8))
             connection.close()
@@ -177,17 +185,19 @@ class RaftStorage:
             CorruptStateError: something is damaged or missing.
         """
         with _translate_errors(self._path):
-            found = self._connection.execute("PRAGMA quick_check(1)").fetchone()[0]
-            if found != "ok":
-                raise self._corrupt(found)
+            integrity = self._connection.execute("PRAGMA quick_check(1)").fetchone()[0]
+            if integrity != "ok":
+                raise self._corrupt(integrity)
             incarnation = int.from_bytes(self._get_sealed("incarnation"), "big") + 1
             with _transaction(self._connection):
                 self._put_sealed("incarnation", incarnation.to_bytes(8, "big"))
             state = self._get_state()
             entries = self._get_entries(state)
             snapshot = self._get_snapshot()
-            if (snapshot.index, snapshot.term) != state[-2:] or (
-                snapshot.index < state.first_index - 1
+            if (
+                snapshot.index != state.snapshot_index
+                or snapshot.term != state.snapshot_term
+                or snapshot.index < state.first_index - 1
             ):
                 raise self._corrupt("the snapshot does not belong to the log")
         return StoredState(
@@ -205,34 +215,34 @@ class RaftStorage:
         Raises:
             StorageError: the disk failed; nothing of the batch was written.
         """
-        rows = [
-            (
-                e.index,
-                e.term,
-                e.kind.value,
-                self._seal(_entry_place(e.index, e.term, e.kind), e.data),
-            )
-            for e in batch.entries
-        ]
+        rows = []
+        for entry in batch.entries:
+            location = _entry_location(entry.index, entry.term, entry.kind)
+            sealed = self._seal(location, entry.data)
+            rows.append((entry.index, entry.term, entry.kind.value, sealed))
         with _translate_errors(self._path), _transaction(self._connection):
             execute = self._connection.execute
             execute("DELETE FROM log WHERE idx < ? OR idx > ?", (batch.first_index, batch.keep_to))
             self._connection.executemany("INSERT INTO log VALUES (?, ?, ?, ?)", rows)
             if batch.snapshot is not None:
                 self._put_snapshot(batch.snapshot)
-                snapshot_at = batch.snapshot.index, batch.snapshot.term
+                snapshot_index = batch.snapshot.index
+                snapshot_term = batch.snapshot.term
             else:
-                snapshot_at = self._get_state()[-2:]
+                previous = self._get_state()
+                snapshot_index = previous.snapshot_index
+                snapshot_term = previous.snapshot_term
             last = execute("SELECT term FROM log ORDER BY idx DESC LIMIT 1").fetchone()
             state = _StateRecord(
-                batch.state.term,
-                batch.state.vote or 0,
-                batch.state.commit,
-                batch.first_index,
-                batch.prev_term,
-                batch.last_index,
-                last[0] if last else batch.prev_term,
-                *snapshot_at,
+                term=batch.state.term,
+                vote=batch.state.vote or 0,
+                commit=batch.state.commit,
+                first_index=batch.first_index,
+                prev_term=batch.prev_term,
+                last_index=batch.last_index,
+                last_term=last[0] if last else batch.prev_term,
+                snapshot_index=snapshot_index,
+                snapshot_term=snapshot_term,
             )
             self._put_sealed("state", _STATE.pack(*state))
 
@@ -264,8 +274,8 @@ class RaftStorage:
             for name in ("state", "incarnation"):
                 self._put_sealed(name, self._get_sealed(name))
             for index, term, kind, sealed in execute("SELECT * FROM log").fetchall():
-                place = _entry_place(index, term, kind)
-                value = self._seal(place, self._unseal(place, sealed))
+                location = _entry_location(index, term, kind)
+                value = self._seal(location, self._unseal(location, sealed))
                 execute("UPDATE log SET sealed = ? WHERE idx = ?", (value, index))
             snapshot = self._get_snapshot()
             if snapshot.index:
@@ -322,7 +332,7 @@ class RaftStorage:
                 raise self._corrupt(f"entry {expected} is missing (found {index})")
             if kind not in _ENTRY_KINDS:
                 raise self._corrupt(f"entry {index} has an unknown kind")
-            data = self._unseal(_entry_place(index, term, kind), sealed)
+            data = self._unseal(_entry_location(index, term, kind), sealed)
             entries.append(RaftEntry(index=index, term=term, kind=EntryKind(kind), data=data))
         last = state.first_index + len(entries) - 1
         last_term = entries[-1].term if entries else state.prev_term
@@ -331,15 +341,16 @@ class RaftStorage:
         return tuple(entries)
 
     def _put_snapshot(self, snapshot: RaftSnapshot) -> None:
-        data, membership = snapshot.data, snapshot.membership.encode()
+        data = snapshot.data
+        membership = snapshot.membership.encode()
         digest = hashlib.sha256(data).digest()
         header = _SNAPSHOT_HEADER.pack(
             snapshot.index, snapshot.term, len(data), len(membership), digest
         )
-        rows = [(0, self._seal(_chunk_place(0, 0, 0), header + membership))]
+        rows = [(0, self._seal(_chunk_location(0, 0, 0), header + membership))]
         for seq, offset in enumerate(range(0, len(data), CHUNK_BYTES), start=1):
-            place = _chunk_place(seq, snapshot.index, snapshot.term)
-            rows.append((seq, self._seal(place, data[offset : offset + CHUNK_BYTES])))
+            location = _chunk_location(seq, snapshot.index, snapshot.term)
+            rows.append((seq, self._seal(location, data[offset : offset + CHUNK_BYTES])))
         self._connection.execute("DELETE FROM snapshot")
         self._connection.executemany("INSERT INTO snapshot VALUES (?, ?)", rows)
 
@@ -349,10 +360,10 @@ class RaftStorage:
             return RaftSnapshot()
         if [seq for seq, _ in rows] != list(range(len(rows))):
             raise self._corrupt("a part of the snapshot is missing")
-        header = self._unseal(_chunk_place(0, 0, 0), rows[0][1])
+        header = self._unseal(_chunk_location(0, 0, 0), rows[0][1])
         index, term, total, _, digest = _SNAPSHOT_HEADER.unpack_from(header)
         data = b"".join(
-            self._unseal(_chunk_place(seq, index, term), chunk) for seq, chunk in rows[1:]
+            self._unseal(_chunk_location(seq, index, term), chunk) for seq, chunk in rows[1:]
         )
         if len(data) != total or hashlib.sha256(data).digest() != digest:
             raise self._corrupt("a part of the snapshot is missing")
@@ -364,17 +375,17 @@ class RaftStorage:
 
     # Sealing --------------------------------------------------------------------------------------
 
-    def _seal(self, place: bytes, data: bytes) -> bytes:
+    def _seal(self, location: bytes, data: bytes) -> bytes:
         """Encrypt a record, and return the key number, the nonce and the ciphertext.
 
         The record's location and this member's identity are authenticated with it.
         """
         number = self._keys.current
         nonce = secrets.token_bytes(NONCE_BYTES)
-        sealed = AESGCM(self._keys.keys[number]).encrypt(nonce, data, place + self._owner)
+        sealed = AESGCM(self._keys.keys[number]).encrypt(nonce, data, location + self._owner)
         return number.to_bytes(_KEY_NUMBER_BYTES, "big") + nonce + sealed
 
-    def _unseal(self, place: bytes, sealed: bytes) -> bytes:
+    def _unseal(self, location: bytes, sealed: bytes) -> bytes:
         if len(sealed) < _KEY_NUMBER_BYTES + NONCE_BYTES:
             raise self._corrupt("a record is too short")
         key = self._keys.keys.get(int.from_bytes(sealed[:_KEY_NUMBER_BYTES], "big"))
@@ -383,17 +394,17 @@ class RaftStorage:
         nonce = sealed[_KEY_NUMBER_BYTES : _KEY_NUMBER_BYTES + NONCE_BYTES]
         data = sealed[_KEY_NUMBER_BYTES + NONCE_BYTES :]
         try:
-            return AESGCM(key).decrypt(nonce, data, place + self._owner)
+            return AESGCM(key).decrypt(nonce, data, location + self._owner)
         except InvalidTag as cause:
-            what = place.split(b"\0")[0].decode()
+            what = location.split(b"\0")[0].decode()
             raise self._corrupt(f"the seal of a record ({what}) is broken") from cause
 
 
-def _entry_place(index: int, term: int, kind: int) -> bytes:
+def _entry_location(index: int, term: int, kind: int) -> bytes:
     return b"entry\0" + struct.pack(">QQB", index, term, kind)
 
 
-def _chunk_place(seq: int, index: int, term: int) -> bytes:
+def _chunk_location(seq: int, index: int, term: int) -> bytes:
     """Return the associated data that binds a chunk to its position in a snapshot."""
     return b"snapshot\0" + struct.pack(">QQQ", seq, index, term)
 
@@ -441,7 +452,8 @@ def _translate_errors(path: Path) -> Iterator[None]:
         if getattr(cause, "sqlite_errorcode", None) in {None, sqlite3.SQLITE_ERROR}:
             raise _corrupt(path, str(cause)) from cause
         raise StorageError(
-            f"Cannot read or write {path}: {cause}. Check the free space and the health of its disk."
+            f"Cannot read or write {path}: {cause}. "
+            "Check the free space and the health of its disk."
         ) from cause
     except (sqlite3.DatabaseError, sqlite3.ProgrammingError, struct.error) as cause:
         raise _corrupt(path, str(cause)) from cause

@@ -85,7 +85,8 @@ class RaftThread:
                     with contextlib.suppress(asyncio.CancelledError):
                         await asyncio.wait([ended])
                 # A caller may notice a failure first, and have this task cancelled.
-                if failure := self._machine.failure or self._node.failure:
+                failure = self._machine.failure or self._node.failure
+                if failure:
                     raise failure
 
     async def call(self, call: Callable[[], Awaitable[T]]) -> T:
@@ -99,7 +100,8 @@ class RaftThread:
         try:
             result = await call_in(self._loop, call)
         except asyncio.CancelledError:
-            if (task := asyncio.current_task()) is not None and task.cancelling():
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
                 raise
             raise QuorumLostError("The manager stopped during the call.") from None
         if self._machine.failure is not None:
@@ -164,7 +166,9 @@ class RaftThread:
 
     def _set_status(self, new: RaftStatus) -> None:
         old, self._status = self._status, new
-        if self._loop is not None and (old is None or _essence(old) != _essence(new)):
+        if self._loop is not None and (
+            old is None or _notified_fields(old) != _notified_fields(new)
+        ):
             for callback in tuple(self._callbacks):
                 callback(new)
 
@@ -176,8 +180,9 @@ class RaftThread:
     async def _run_node(self) -> None:
         """Run the node until it or the state machine fails."""
         tasks = [
-            asyncio.create_task(each)
-            for each in (self._node.run(), self._machine.watch(), self._watch_main_loop())
+            asyncio.create_task(self._node.run()),
+            asyncio.create_task(self._machine.watch()),
+            asyncio.create_task(self._watch_main_loop()),
         ]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -281,7 +286,7 @@ def _run_loop(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
         runner.run(stop.wait())
 
 
-def _essence(status: RaftStatus) -> object:
+def _notified_fields(status: RaftStatus) -> object:
     """Return the status fields whose changes trigger the status callbacks."""
     return status.role, status.term, status.leader_id, status.members
 
