@@ -1,11 +1,13 @@
-"""Etcd as the managers' log, for organisations that already run it.
+"""Keeps the managers' replicated log in etcd, for organisations that already run it.
 
-Implements :class:`manager.replication.Log`. Managers keep only their identity and etcd credentials; the
-store is the same as with Raft. Everything in etcd is sealed with a key that only managers have.
+Implements :class:`manager.replication.Log`. Managers keep only their identity and etcd credentials;
+the store is the same as with Raft. Everything in etcd is sealed with a key that only managers have.
 
-- ``log`` is the log, made of ``replica`` (entries and snapshots) and ``group`` (members, leases, leader).
+- Start with ``log``, which combines ``replica`` (entries and snapshots) and ``group`` (members,
+  leases, leader).
 - ``layout`` has the keys and the transactions that change them.
-- ``client`` speaks etcd's protocol, ``access`` holds the address and credentials, and ``sealing`` encrypts.
+- ``client`` speaks etcd's protocol, ``access`` holds the address and credentials, and ``sealing``
+  encrypts.
 
 How to use it::
 

@@ -1,6 +1,6 @@
-"""What a manager needs to use a log in etcd: the address, the certificate and the log's key.
+"""The settings for using a log in etcd: its address, TLS credentials and encryption key.
 
-A manager keeps it in a file. Other managers receive it when they join.
+Each manager stores them in a file. New managers receive them when they join.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ _PLACE: Final = b"overswarm etcd state 1"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EtcdAddress:
-    """Where the log is: ``etcd://HOST:PORT,HOST:PORT/PREFIX``."""
+    """The location of a log in etcd, written as ``etcd://HOST:PORT,HOST:PORT/PREFIX``."""
 
     endpoints: tuple[str, ...]
     """``host:port`` of etcd's members."""
     prefix: str = DEFAULT_PREFIX
-    """Of all keys. Several swarms can have the same one."""
+    """The prefix of all the log's keys in etcd. Several swarms can share one prefix."""
 
     @classmethod
     def parse(cls, text: str) -> EtcdAddress:
-        """Parse an address.
+        """Parse an ``etcd://`` URL.
 
         Raises:
             InvalidArgumentError: it is not valid.
@@ -70,22 +70,26 @@ class EtcdAddress:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EtcdAccess:
-    """Access to a log in etcd, the same for all managers."""
+    """The connection settings and encryption key of a log in etcd, shared by all managers."""
 
     address: str
-    """An :class:`EtcdAddress`."""
+    """The log's ``etcd://`` URL. See :class:`EtcdAddress`."""
     ca: str = ""
-    """PEM, as the certificate and its key. All three are empty if etcd does not use TLS."""
+    """The PEM certificate of etcd's CA.
+
+    Like ``certificate`` and ``private_key``, it is empty if etcd does not use TLS.
+    """
     certificate: str = ""
     private_key: str = field(default="", repr=False)
     log_key: str = field(repr=False)
-    """The key that seals the log, in base64. Etcd never gets it."""
+    """The log's encryption key, in base64. It is never sent to etcd."""
 
     @classmethod
     def create(cls, address: str, certificates: Sequence[str] = ()) -> EtcdAccess:
-        """Return the access for a new log, with a new key.
+        """Return the settings for a new log, with a newly generated encryption key.
 
-        ``certificates`` are the contents of :data:`swarm.contract.ETCD_CERTIFICATES`, if etcd uses TLS.
+        ``certificates`` are the contents of :data:`swarm.contract.ETCD_CERTIFICATES`, if etcd uses
+        TLS.
 
         Raises:
             InvalidArgumentError: the address or a certificate is invalid.
@@ -95,7 +99,7 @@ class EtcdAccess:
         return access.with_certificates(certificates) if certificates else access
 
     def with_certificates(self, certificates: Sequence[str]) -> EtcdAccess:
-        """Return the access with other certificates. Raises as :meth:`create`."""
+        """Return a copy with new TLS credentials, or raise InvalidArgumentError if not PEM."""
         if len(certificates) != len(ETCD_CERTIFICATES) or any(
             "-----BEGIN" not in text or len(text) > MAX_PEM for text in certificates
         ):
@@ -105,21 +109,21 @@ class EtcdAccess:
 
     @property
     def key(self) -> bytes:
-        """The key that seals the log."""
+        """The log's encryption key, as bytes."""
         return base64.b64decode(self.log_key)
 
     @property
     def log_id(self) -> str:
-        """Distinguishes the logs of one swarm, which has a new one after each move."""
+        """An ID derived from the log's key. A swarm gets a new one whenever its log moves."""
         return hashlib.sha256(self.key).hexdigest()[:16]
 
     def encode(self) -> bytes:
-        """Return the access for another manager."""
+        """Serialize these settings for transfer to another manager."""
         return json.dumps(asdict(self)).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> EtcdAccess:
-        """Read what another manager of the swarm has sent.
+        """Parse the etcd settings received from another manager.
 
         Raises:
             InvalidArgumentError: it is malformed.
@@ -134,13 +138,13 @@ class EtcdAccess:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EtcdState:
-    """What a manager stores on disk: its identity and its credentials for the log."""
+    """A manager's identity and etcd settings, as stored on its disk."""
 
     identity: LogIdentity
     access: EtcdAccess
 
     def save(self, directory: Path, unlock_key: bytes | None) -> None:
-        """Write the state, encrypted if there is an unlock key.
+        """Write the etcd state file, encrypted if there is an unlock key.
 
         Raises:
             HostError: the file cannot be written.
@@ -153,7 +157,7 @@ class EtcdState:
 
     @classmethod
     def load(cls, directory: Path, unlock_key: bytes | None) -> EtcdState:
-        """Read the state.
+        """Read the etcd state file, decrypting it if necessary.
 
         Raises:
             LockedError: it is encrypted, and the unlock key is missing or wrong.
@@ -179,7 +183,7 @@ class EtcdState:
 
 
 def is_locked(directory: Path) -> bool:
-    """Return whether the state is encrypted."""
+    """Return whether the etcd state file in ``directory`` is encrypted with an unlock key."""
     return "locked" in (read_json(directory / ETCD_STATE) or {})
 
 

@@ -1,4 +1,4 @@
-"""Calls to an etcd cluster over gRPC."""
+"""A gRPC client for an etcd cluster."""
 
 from __future__ import annotations
 
@@ -17,24 +17,27 @@ from swarm.errors import PreconditionError, SwarmError, UnavailableError
 from swarm.net import grpc_options
 
 MIN_VERSION: Final = (3, 4, 21)
-"""Earlier versions can lose acknowledged writes."""
+"""Oldest supported etcd version. Earlier ones can lose acknowledged writes."""
 
 INCONSISTENT: Final = ((3, 5, 0), (3, 5, 4))
-"""The first and last of the versions whose members can disagree after a crash.
+"""The inclusive range of etcd versions whose members can diverge after a crash.
 
 Source: etcd ``CHANGELOG/CHANGELOG-3.5.md``, and its postmortem on data inconsistency.
 """
 
 FIRST_ATTEMPT: Final = 0.4
-"""Seconds to wait for the first member. One that has just lost its leader would answer after 7."""
+"""Initial timeout of a call to an etcd member, in seconds.
+
+It is short because a member that has just lost its leader takes 7 seconds to respond.
+"""
 
 MAX_ATTEMPT: Final = 5.0
-"""Seconds to wait for a member at most; a slow etcd needs more than the first attempt."""
+"""Maximum timeout of a call to an etcd member, in seconds. Retries double it up to this."""
 
 PAUSE: Final = 0.05
 
 _METADATA: Final = (("hasleader", "true"),)
-"""Members without a leader then say so, instead of being silent."""
+"""Call metadata that makes an etcd member without a leader fail the call instead of hanging."""
 
 _OPTIONS: Final = (
     # A few large entries exceed the default limit.
@@ -77,7 +80,7 @@ class EtcdRefusedError(PreconditionError):
 
 @dataclass(frozen=True, slots=True)
 class _Member:
-    """One member of etcd."""
+    """The gRPC connection to one member of the etcd cluster."""
 
     endpoint: str
     channel: grpc.aio.Channel
@@ -86,9 +89,10 @@ class _Member:
 
 
 class EtcdClient:
-    """Tries each member in turn until one responds.
+    """An etcd client that tries each member in turn until one responds.
 
-    A call may therefore reach etcd several times; callers only make calls for which this is harmless.
+    A call may therefore reach etcd several times; callers only make calls for which this is
+    harmless.
     """
 
     def __init__(self, access: EtcdAccess) -> None:
@@ -100,7 +104,7 @@ class EtcdClient:
         ]
 
     def _connect(self, endpoint: str) -> _Member:
-        # One channel for each: gRPC would check all their certificates against one name.
+        # Use one channel per member, because gRPC checks a channel's certificates against one name.
         channel = (
             grpc.aio.secure_channel(endpoint, self._credentials, options=_OPTIONS)
             if self._credentials
@@ -121,7 +125,8 @@ class EtcdClient:
             try:
                 return str((await stub.Status(pb.StatusRequest(), timeout=seconds)).version)
             except grpc.aio.AioRpcError as error:
-                # Some releases answer only the root role. All of them are newer than the unsafe ones.
+                # Some releases answer only the root role. All of them are newer than the unsafe
+                # ones.
                 if _DENIED in (error.details() or ""):
                     return None
                 raise
@@ -130,10 +135,10 @@ class EtcdClient:
             refuse_unsafe(version)
 
     async def transact(self, request: pb.TxnRequest, within: float) -> pb.TxnResponse:
-        """Carry out a transaction.
+        """Execute an etcd transaction, retrying for up to ``within`` seconds.
 
         Raises:
-            EtcdUnavailableError: no member answered in so many seconds.
+            EtcdUnavailableError: no member responded in time.
             EtcdRefusedError: etcd refused it.
         """
         return await self._call(
@@ -142,7 +147,10 @@ class EtcdClient:
         )
 
     async def grant(self, seconds: int, within: float) -> tuple[int, float]:
-        """Return the id of a new lease, and for how many seconds it is valid. Raises as transact."""
+        """Create an etcd lease, and return its ID and its TTL in seconds.
+
+        The errors are those of :meth:`transact`.
+        """
         request = pb.LeaseGrantRequest(TTL=seconds)
         response = await self._call(
             lambda member, timeout: member.lease.LeaseGrant(
@@ -153,7 +161,10 @@ class EtcdClient:
         return response.ID, response.TTL
 
     async def renew(self, lease: int, within: float) -> float:
-        """Renew a lease; return for how many seconds, or 0 if it has expired. Raises as transact."""
+        """Renew an etcd lease, and return its TTL in seconds, or 0 if it has expired.
+
+        The errors are those of :meth:`transact`.
+        """
 
         async def renew(member: _Member, seconds: float) -> float:
             call = member.lease.LeaseKeepAlive(timeout=seconds, metadata=_METADATA)
@@ -169,7 +180,10 @@ class EtcdClient:
         return await self._call(renew, within)
 
     async def revoke(self, lease: int, within: float) -> None:
-        """End a lease unless it has ended, and delete its keys. Raises as transact."""
+        """Revoke an etcd lease if it still exists, which deletes its keys.
+
+        The errors are those of :meth:`transact`.
+        """
 
         async def revoke(member: _Member, seconds: float) -> None:
             try:
@@ -181,7 +195,7 @@ class EtcdClient:
         await self._call(revoke, within)
 
     async def watch(self, prefix: bytes, revision: int) -> AsyncIterator[pb.WatchResponse]:
-        """Yield the changes of all keys with a prefix from a revision on, until the watch ends."""
+        """Yield changes to the keys under ``prefix``, from ``revision`` until the watch ends."""
         stub: Any = rpc_pb2_grpc.WatchStub(self._members[0].channel)
         call = stub.Watch(metadata=_METADATA)
         request = pb.WatchCreateRequest(
@@ -241,7 +255,7 @@ def refuse_unsafe(version: str) -> None:
 
 
 def end_of(prefix: bytes) -> bytes:
-    """Return the first key after all keys with a prefix, which must not end with 0xff."""
+    """Return the exclusive end of the key range under ``prefix``, which must not end in 0xff."""
     return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
@@ -260,7 +274,7 @@ def _refused(error: grpc.aio.AioRpcError, *, first: bool) -> SwarmError:
 
 
 def _reason(error: grpc.aio.AioRpcError) -> str:
-    """Say in a few words why a member did not answer."""
+    """Return a short description of why a call to an etcd member failed."""
     text = error.details() or ""
     for known, words in (
         ("Connection refused", "connection refused"),

@@ -1,8 +1,8 @@
-"""The managers of a swarm whose log is in etcd: who is a member, who is reachable, and who leads.
+"""Membership, liveness and leader election for managers whose log is in etcd.
 
-Every manager holds a lease. The leader's key is bound to its lease, so it disappears with it. This does not
-keep two managers from believing that they lead; but every write names the term, and etcd accepts only
-those of the last one.
+Every manager holds a lease. The leader key is bound to the leader's lease and expires with it. Two
+managers can still briefly both act as the leader. That is safe, because every write carries a term,
+and etcd accepts only the latest.
 """
 
 from __future__ import annotations
@@ -21,20 +21,21 @@ from swarm.api.overswarm.etcd import rpc_pb2 as pb
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
 
 LEASE_SECONDS: Final = 2
-"""The shortest lease that etcd grants with its default settings."""
+"""TTL of a manager's etcd lease, in seconds. This is etcd's minimum with default settings."""
 
 RENEW_SECONDS: Final = 0.5
 CALL_SECONDS: Final = 1.0
-"""How long to try before the outage is noted; the next attempt follows at once."""
+"""Seconds to retry a call to etcd before an outage is recorded. Attempts continue after that."""
 
 SILENCE_SECONDS: Final = 4.0
-"""Without an answer for so long, this manager no longer claims to lead or to know who does.
+"""Seconds without a response from etcd after which this manager reports having no leader.
 
-A new leader among etcd's members needs up to 2.5 s. If the manager gave up at the end of its lease, every
-such change would also interrupt the sessions of all nodes."""
+A new leader among etcd's members needs up to 2.5 s. If the manager gave up at the end of its lease,
+every such change would also interrupt the sessions of all nodes.
+"""
 
 REMOVED_SECONDS: Final = 0.3
-"""How long a removed manager keeps running, so that callers get answers."""
+"""Seconds that a removed manager keeps running, so that pending calls get responses."""
 
 GUARD_SECONDS: Final = 0.5
 
@@ -51,13 +52,14 @@ class Group:
         layout: the swarm's key layout.
         raft_id: this manager's raft id.
         catch_up: applies everything that was committed; called before this manager leads.
-        has_ended: watches the manager at an address. Returns whether its process ended after it had answered.
+        has_ended: watches the manager at an address. Returns whether its process ended after it had
+            answered.
         changed: called when the status has changed.
 
     Attributes:
         control: the control keys as last read from etcd.
         term: the term in which this manager leads, or None.
-        trouble: why etcd cannot be used now; empty if it can.
+        trouble: why etcd is currently unavailable, or empty if it is available.
     """
 
     def __init__(
@@ -81,14 +83,14 @@ class Group:
         self._changed = changed
         self._lease: int | None = None
         self._heard = 0.0
-        """When the last answered call was sent."""
+        """The event loop time at which the last successful call to etcd was sent."""
         self._wanted = asyncio.Event()
         self._gone: int | None = None
         """Term of a leader whose process has ended."""
         self._guard: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
-        """Run until cancelled, or until this manager is removed (RemovedError)."""
+        """Hold a lease and track the leader until cancelled or removed (RemovedError)."""
         self._heard = asyncio.get_running_loop().time()
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -98,7 +100,7 @@ class Group:
             self.term = None
 
     async def leave(self) -> None:
-        """Give the lease back, so that another manager can lead at once."""
+        """Revoke this manager's lease, so that another manager can take over immediately."""
         if self._lease is not None:
             try:
                 await self._client.revoke(self._lease, CALL_SECONDS)
@@ -106,7 +108,7 @@ class Group:
                 log.info("lease.not_returned", detail=str(error))
 
     def refresh(self) -> None:
-        """Have the keys read again soon."""
+        """Schedule a reread of the leader and membership keys in etcd."""
         self._wanted.set()
 
     @property
@@ -141,11 +143,11 @@ class Group:
                 self._note(error)
             else:
                 self._heard = sent
-            self.refresh()  # etcd can forget to announce that a key was deleted (etcd#18089)
+            self.refresh()  # Poll, because etcd's watches can miss deletions (etcd#18089).
             await asyncio.sleep(RENEW_SECONDS)
 
     def _note(self, error: SwarmError) -> None:
-        """Note that etcd cannot be used."""
+        """Record that etcd is unavailable, and step down if the outage has lasted too long."""
         if not self.trouble:
             log.warning("etcd.unavailable", detail=str(error))
         self.trouble = str(error)
@@ -156,7 +158,7 @@ class Group:
     # The leader
 
     async def _observe(self, tasks: asyncio.TaskGroup) -> None:
-        """Read all keys whenever they may have changed, and lead if nobody does."""
+        """Reread the leader and membership keys on demand, and take over if there is no leader."""
         while True:
             await self._wanted.wait()
             self._wanted.clear()
@@ -221,7 +223,7 @@ class Group:
     def _guard_leader(
         self, leader: Leadership | None, control: Control, tasks: asyncio.TaskGroup
     ) -> None:
-        """Notice when the leader's process ends, which is much earlier than the end of its lease."""
+        """Monitor the leader's process, to detect its exit long before its lease expires."""
         if self._guard is not None:
             self._guard.cancel()
             self._guard = None
@@ -247,7 +249,7 @@ class Group:
         return self.term
 
     async def change(self, change: pb.RequestOp) -> None:
-        """Change a member."""
+        """Apply a membership change in etcd, or raise NotLeaderError."""
         request = self._layout.as_leader(self.require_term(), change)
         if not (await self._client.transact(request, SILENCE_SECONDS)).succeeded:
             raise NotLeaderError
@@ -266,7 +268,7 @@ class Group:
                 succeeded = (await self._client.transact(request, CALL_SECONDS)).succeeded
             except EtcdRefusedError:  # its lease has just ended
                 continue
-            if not succeeded:  # perhaps because an earlier attempt did
+            if not succeeded:  # An earlier attempt of this request may have succeeded.
                 leader = (await self._read()).leader
                 if leader is None or leader.raft_id != raft_id:
                     raise NotLeaderError

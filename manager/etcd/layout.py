@@ -14,8 +14,9 @@ All keys begin with ``<prefix>/<cluster id>/<log id>/``:
 ``ctl/alive/<id>``       deleted when the manager's lease ends
 =======================  ================================================================================
 
-Every entry is sealed together with the tag of the one before it. A manager can therefore only read the
-entries that follow what it has applied, even if etcd was restored from a backup and uses indexes again.
+Every entry is sealed together with the tag of the one before it. A manager can therefore only read
+the entries that follow what it has applied, even if etcd was restored from a backup and uses
+indexes again.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from swarm.api.overswarm.etcd import rpc_pb2 as pb
 from swarm.errors import WireError
 
 PAGE_ENTRIES: Final = 64
-"""Entries in one answer; each may have more than a megabyte."""
+"""Maximum number of log entries per etcd response. Each may exceed a megabyte."""
 
 LOG: Final = b"log/"
 CONTROL: Final = b"ctl/"
@@ -40,36 +41,36 @@ CONTROL: Final = b"ctl/"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Position:
-    """How far a manager has applied the log."""
+    """A position in the etcd log, identified by an entry's index and authentication tag."""
 
     index: int = 0
     tag: bytes = b""
-    """Of the entry at the index; empty before the first."""
+    """The authentication tag of the entry at ``index``, or empty before the first entry."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Leadership:
-    """The key of the leader."""
+    """The current leader, as recorded in etcd's leader key."""
 
     raft_id: int
     term: int
-    """Revision at which it became the leader."""
+    """The etcd revision at which this manager became the leader, used as its term."""
     lease: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Control:
-    """Everything under ``ctl/``."""
+    """The leader, members and leases that are stored under ``ctl/`` in etcd."""
 
     revision: int = 0
     leader: Leadership | None = None
     members: Mapping[int, LogMember] = field(default_factory=dict)
     leases: Mapping[int, int] = field(default_factory=dict)
-    """Of the managers that are reachable."""
+    """The etcd lease ID of each live manager, keyed by Raft ID."""
 
 
 class Layout:
-    """Keys and transactions of one log; ``root`` is the beginning of all keys."""
+    """Builds the etcd keys and transactions for one log. ``root`` is the prefix of its keys."""
 
     def __init__(self, root: str) -> None:
         self.root = root.encode()
@@ -85,7 +86,7 @@ class Layout:
         return self.root + LOG + b"%016x" % index
 
     def index_of(self, key: bytes) -> int:
-        """Return the index of an entry."""
+        """Return the log index encoded in an entry's etcd key."""
         try:
             return int(key.removeprefix(self.root + LOG), 16)
         except ValueError as error:
@@ -104,7 +105,10 @@ class Layout:
     # The log
 
     def append(self, term: int, position: Position, sealed: bytes) -> pb.TxnRequest:
-        """Append an entry if the caller still leads and knows the last one; else return what follows."""
+        """Build a transaction that appends an entry after ``position``.
+
+        If the term has ended or the log has grown, it reads the entries after ``position`` instead.
+        """
         return pb.TxnRequest(
             compare=[self._leads(term), self._is_last(position)],
             success=[
@@ -115,7 +119,10 @@ class Layout:
         )
 
     def read(self, position: Position) -> pb.TxnRequest:
-        """Return the entries after a position, unless it is the end of the log."""
+        """Build a transaction that reads the entries after ``position``.
+
+        It reports success, without entries, if ``position`` is the end of the log.
+        """
         return pb.TxnRequest(
             compare=[self._is_last(position)],
             failure=[self._entries_after(position), _get(self._head)],
@@ -138,12 +145,15 @@ class Layout:
     # Snapshots
 
     def put_part(self, term: int, index: int, number: int, sealed: bytes) -> pb.TxnRequest:
-        """Write a part as the leader of a term; in term 0, for a log that is not created yet."""
+        """Build a transaction that writes one part of a snapshot as the leader of ``term``.
+
+        Term 0 is for a log that has not been created yet.
+        """
         change = _put(self.part(index, number), sealed)
         return self.as_leader(term, change) if term else self._if_new(change)
 
     def begin_snapshot(self, term: int, position: Position) -> pb.TxnRequest:
-        """Announce a snapshot at a position, which must be the end of the log."""
+        """Build a transaction that starts a snapshot, if ``position`` is the end of the log."""
         return pb.TxnRequest(
             compare=[self._leads(term), self._is_last(position)],
             success=[_put(self._writing, position.tag)],
@@ -152,7 +162,9 @@ class Layout:
     def put_snapshot(
         self, term: int, position: Position, trailing: int, sealed: bytes
     ) -> pb.TxnRequest:
-        """Make an announced snapshot valid, and delete what it replaces, except some entries.
+        """Build a transaction that commits a snapshot and deletes the data it supersedes.
+
+        The last ``trailing`` entries are kept.
 
         This fails if etcd was restored from a backup that does not contain the position.
         """
@@ -168,7 +180,7 @@ class Layout:
 
     @property
     def snapshot(self) -> bytes:
-        """The key that describes the snapshot."""
+        """The etcd key of the current snapshot's manifest."""
         return self._snapshot
 
     def get(self, key: bytes) -> pb.TxnRequest:
@@ -177,7 +189,7 @@ class Layout:
     # Managers
 
     def control(self) -> pb.TxnRequest:
-        """Return everything that :meth:`parse_control` reads."""
+        """Build a transaction that reads the leader, the members and their leases."""
         return pb.TxnRequest(
             success=[
                 _get(self._leader),
@@ -187,7 +199,7 @@ class Layout:
         )
 
     def parse_control(self, response: pb.TxnResponse) -> Control:
-        """Read the answer to :meth:`control`.
+        """Parse the leader, members and leases from the response to :meth:`control`.
 
         Raises:
             WireError: another program has changed the keys.
@@ -213,7 +225,10 @@ class Layout:
             ) from error
 
     def lead(self, raft_id: int, lease: int, previous: int) -> pb.TxnRequest:
-        """Make a manager the leader if there is none, or still the one of the previous term."""
+        """Build a transaction that makes a manager the leader if the term is still ``previous``.
+
+        A previous term of 0 means that there is no leader.
+        """
         return pb.TxnRequest(
             compare=[self._leads(previous), _exists(self.member(raft_id))],
             success=[_put(self._leader, b"%x" % raft_id, lease)],
@@ -225,14 +240,14 @@ class Layout:
     def create(
         self, members: Iterable[LogMember], position: Position, snapshot: bytes, nonce: bytes = b""
     ) -> pb.TxnRequest:
-        """Create the log with its managers; it begins after a snapshot if there is one."""
+        """Build a transaction that creates the log with its members and an optional snapshot."""
         changes = [_put(self._created, nonce), *map(self.put_member, members)]
         if snapshot:
             changes += [_put(self._snapshot, snapshot), _put(self._head, position.tag)]
         return self._if_new(*changes)
 
     def is_created_with(self, nonce: bytes) -> pb.TxnRequest:
-        """Succeed if the request that created the log had this nonce."""
+        """Build a transaction that succeeds if the log was created with ``nonce``."""
         same = pb.Compare(target=pb.Compare.VALUE, key=self._created, value=nonce)
         return pb.TxnRequest(compare=[same])
 
@@ -241,7 +256,7 @@ class Layout:
         return pb.TxnRequest(compare=[is_new], success=changes)
 
     def found_anew(self, only: LogMember) -> pb.TxnRequest:
-        """Forget the leader and all managers but one."""
+        """Build a transaction that clears the leader and makes ``only`` the sole member."""
         members, own = self.root + b"ctl/managers/", self.member(only.raft_id)
         return pb.TxnRequest(
             success=[
@@ -260,7 +275,7 @@ class Layout:
         return _delete(self.member(raft_id))
 
     def as_leader(self, term: int, *changes: pb.RequestOp) -> pb.TxnRequest:
-        """Change keys if the leader is still the one of a term."""
+        """Build a transaction that applies ``changes`` only if ``term`` is still current."""
         return pb.TxnRequest(compare=[self._leads(term)], success=changes)
 
     def _leads(self, term: int) -> pb.Compare:

@@ -28,7 +28,7 @@ from manager.replication import (
 from swarm.errors import InvariantError, PreconditionError, SwarmError, UnavailableError
 
 CREATE_SECONDS: Final = 8.0
-"""How long to try to reach etcd when a swarm is created."""
+"""Seconds to keep trying to reach etcd when a log is checked or created."""
 
 RETRY_SECONDS: Final = 0.1
 
@@ -36,7 +36,7 @@ log = structlog.get_logger(__name__)
 
 
 class EtcdLog:
-    """Implements :class:`manager.replication.Log`.
+    """A :class:`manager.replication.Log` that stores its entries in etcd.
 
     Args:
         state: identity and access; :meth:`lock` writes it to ``directory``.
@@ -44,7 +44,8 @@ class EtcdLog:
         addr: ``host:port`` of this manager.
         machine: applies the entries.
         has_ended: see :class:`manager.etcd.group.Group`.
-        snapshot_entries: applied entries after which a snapshot replaces them; a function if that can change.
+        snapshot_entries: applied entries after which a snapshot replaces them; a function if that
+            can change.
         force_new_group: disaster recovery: continue without the other managers.
     """
 
@@ -91,7 +92,7 @@ class EtcdLog:
     # Running
 
     async def run(self) -> None:
-        """See :meth:`manager.replication.Log.run`."""
+        """Follow the log in etcd and take part in leader elections until cancelled."""
         try:
             if self._force_new_group:
                 await self._client.transact(self._layout.found_anew(self._member), CREATE_SECONDS)
@@ -114,13 +115,13 @@ class EtcdLog:
             await self._client.close()
 
     async def ready(self) -> None:
-        """See :meth:`manager.replication.Log.ready`."""
+        """Wait until this manager has caught up and, if it is the only one, is the leader."""
         await self._ready.wait()
         if self._stopped is not None:
             raise UnavailableError("The log is no longer open.") from self._stopped
 
     async def stop_gracefully(self) -> None:
-        """See :meth:`manager.replication.Log.stop_gracefully`."""
+        """Transfer leadership before stopping, if this manager leads and another one is alive."""
         if self._group.term is not None and len(self._group.control.leases) > 1:
             try:
                 await self.transfer_leadership()
@@ -128,14 +129,14 @@ class EtcdLog:
                 log.info("leader.not_transferred", detail=str(error))
 
     async def _watch(self) -> None:
-        """Apply entries as soon as etcd announces them."""
+        """Watch etcd and apply new log entries as they arrive."""
         while True:
             try:
                 response = await self._client.transact(self._layout.control(), SILENCE_SECONDS)
-            except (EtcdUnavailableError, EtcdRefusedError):  # the group notes it, too
+            except (EtcdUnavailableError, EtcdRefusedError):  # Group reports the outage.
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
-            # What happened before the watch begins is read.
+            # Catch up on the changes that precede the watch.
             self._read_wanted.set()
             self._group.refresh()
             async for changes in self._client.watch(
@@ -171,7 +172,10 @@ class EtcdLog:
     # Reading and writing
 
     async def propose(self, data: bytes) -> Any:
-        """See :meth:`manager.replication.ReplicatedLog.propose`."""
+        """Append a command to the log and return the result of applying it.
+
+        See :meth:`manager.replication.ReplicatedLog.propose`.
+        """
         async with self._appending:
             term = self._group.require_term()
             try:
@@ -184,7 +188,7 @@ class EtcdLog:
                 self._check_snapshot()
 
     async def read_barrier(self) -> int:
-        """See :meth:`manager.replication.ReplicatedLog.read_barrier`."""
+        """Wait until all previously committed entries are applied, and return the last index."""
         try:
             return await self._read()
         except (EtcdUnavailableError, EtcdRefusedError) as error:
@@ -198,10 +202,10 @@ class EtcdLog:
         return await reader
 
     async def settled(self) -> None:
-        """See :meth:`manager.replication.ReplicatedLog.settled`. A leader has always caught up."""
+        """Return immediately, because with etcd a manager catches up before it starts to lead."""
 
     async def _serve_reads(self) -> None:
-        """Answer all waiting readers with one request to etcd."""
+        """Serve read barriers, batching all pending ones into one request to etcd."""
         while True:
             await self._read_wanted.wait()
             self._read_wanted.clear()
@@ -221,7 +225,7 @@ class EtcdLog:
 
     @property
     def status(self) -> LogStatus:
-        """See :attr:`manager.replication.Log.status`."""
+        """This manager's current view of the leader and the members."""
         group = self._group
         reason = group.trouble or "an election is in progress"
         return LogStatus(
@@ -234,7 +238,7 @@ class EtcdLog:
         )
 
     def on_status(self, callback: Callable[[LogStatus], None]) -> Callable[[], None]:
-        """See :meth:`manager.replication.Log.on_status`."""
+        """Register a callback for status changes, and return a function that unregisters it."""
         self._callbacks[callback] = None
 
         def unsubscribe() -> None:
@@ -252,36 +256,36 @@ class EtcdLog:
                 callback(status)
 
     async def add_member(self, *, raft_id: int, node_id: str, addr: str) -> None:
-        """See :meth:`manager.replication.Log.add_member`."""
+        """Add a manager to the group. Only the leader can change the membership."""
         member = LogMember(raft_id=raft_id, node_id=node_id, addr=addr)
         await self._group.change(self._layout.put_member(member))
 
     async def update_member(self, *, raft_id: int, addr: str) -> None:
-        """See :meth:`manager.replication.Log.update_member`."""
+        """Change a manager's address."""
         member = self._group.control.members[raft_id]
         await self.add_member(raft_id=raft_id, node_id=member.node_id, addr=addr)
 
     async def remove(self, raft_id: int) -> None:
-        """See :meth:`manager.replication.Log.remove`."""
+        """Remove a manager from the group."""
         await self._group.change(self._layout.delete_member(raft_id))
 
     async def transfer_leadership(self) -> int:
-        """See :meth:`manager.replication.Log.transfer_leadership`."""
+        """Transfer leadership to another live manager, and return its Raft ID."""
         return await self._group.transfer()
 
     def quorum(self, managers: int) -> int:  # noqa: ARG002  # etcd has the majority, not the managers
-        """See :meth:`manager.replication.Log.quorum`."""
+        """Return 1, because only etcd needs a majority. One manager is enough for writes."""
         return 1
 
     # This manager
 
     @property
     def access(self) -> bytes:
-        """See :attr:`manager.replication.Log.access`."""
+        """The encoded etcd settings that another manager needs to use this log."""
         return self._state.access.encode()
 
     async def lock(self, old: bytes | None, new: bytes | None) -> None:
-        """See :meth:`manager.replication.Log.lock`."""
+        """Change the unlock key. See :meth:`manager.replication.Log.lock`."""
         if (old if is_locked(self._directory) else None) != new:
             await asyncio.to_thread(self._state.save, self._directory, new)
 
@@ -309,7 +313,10 @@ async def check_etcd(access: EtcdAccess) -> None:
 
 
 async def log_exists(state: EtcdState) -> bool:
-    """Return whether the log of this swarm exists. Raises as :func:`check_etcd`."""
+    """Return whether this swarm's log exists in etcd.
+
+    The errors are those of :func:`check_etcd`.
+    """
     client, layout = EtcdClient(state.access), layout_of(state.access, state.identity)
     try:
         response = await client.transact(layout.control(), CREATE_SECONDS)
@@ -321,9 +328,9 @@ async def log_exists(state: EtcdState) -> bool:
 async def create_log(
     state: EtcdState, members: Iterable[LogMember], saved: SavedState | None = None
 ) -> None:
-    """Create a log with its managers, and with the state of an existing cluster if there is one.
+    """Create a log in etcd with the given members, optionally starting from a saved state.
 
-    Raises as :func:`check_etcd`.
+    The errors of :func:`check_etcd` also apply.
 
     Raises:
         PreconditionError: it exists already.
@@ -349,7 +356,7 @@ async def create_log(
 
 
 def layout_of(access: EtcdAccess, identity: LogIdentity) -> Layout:
-    """Return the keys of a swarm."""
+    """Return the etcd key layout of a swarm's log."""
     prefix = EtcdAddress.parse(access.address).prefix
     return Layout(f"{prefix}/{identity.cluster_id}/{access.log_id}/")
 

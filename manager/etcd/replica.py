@@ -1,4 +1,4 @@
-"""This manager's copy of the log: applies every entry once, and in order."""
+"""Applies each entry of the log in etcd to this manager's state, once and in order."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from swarm.api.overswarm.etcd import rpc_pb2 as pb
 from swarm.errors import HostError, InvariantError, SwarmError, UnavailableError
 
 PART_BYTES: Final = 1024 * 1024
-"""Snapshot data in one key; etcd accepts requests of 1.5 MiB."""
+"""Size of the snapshot part stored under one key, in bytes. Etcd limits requests to 1.5 MiB."""
 
 TRAILING_ENTRIES: Final = 100
-"""Entries before a snapshot that are kept for managers that are a little behind."""
+"""Number of entries kept after a snapshot for managers that lag slightly."""
 
 MAX_SNAPSHOT_BYTES: Final = 64 * 1024 * 1024
-"""Size of the entries after which a snapshot is taken even earlier."""
+"""Total size of applied entries that triggers a snapshot, in bytes."""
 
 log = structlog.get_logger(__name__)
 
 
 @dataclass(slots=True, kw_only=True)
 class _Proposal:
-    """An entry of this manager, and what became of it."""
+    """A log entry that this manager has proposed, and its outcome."""
 
     tag: bytes
     applied: bool = False
@@ -41,16 +41,16 @@ class _Proposal:
 
 
 class Replica:
-    """Applies the log to the state machine; ``position`` is how far it has got."""
+    """Applies the log in etcd to the state machine. ``position`` is the last applied entry."""
 
     def __init__(
         self, client: EtcdClient, layout: Layout, key: bytes, machine: StateMachine
     ) -> None:
         self.position = Position()
         self.entries = 0
-        """Applied since the last snapshot."""
+        """Number of entries applied since the last snapshot."""
         self.bytes = 0
-        """Their size."""
+        """Total size of the entries applied since the last snapshot."""
         self._client = client
         self._layout = layout
         self._key = key
@@ -61,7 +61,7 @@ class Replica:
     # Reading
 
     def take(self, kv: pb.KeyValue) -> bool:
-        """Apply an entry if it is the next one; return False if entries are missing before it."""
+        """Apply a log entry if it is the next one. Return False if earlier entries are missing."""
         index = self._layout.index_of(kv.key)
         if index <= self.position.index:
             return True
@@ -91,7 +91,7 @@ class Replica:
             proposal.applied, proposal.result, proposal.error = True, result, failure
 
     async def catch_up(self, within: float) -> int:
-        """Apply everything that is in the log when this begins; return the index of the last entry.
+        """Apply all entries that are currently in etcd, and return the index of the last one.
 
         Only one task at a time may call this.
 
@@ -107,11 +107,12 @@ class Replica:
                 return position.index
             entries, head = (each.response_range.kvs for each in response.responses)
             if all(map(self.take, entries)) and entries:
-                # The watch may have brought the same indexes meanwhile, of a log that etcd has lost.
+                # Compare the tags. The watch may have delivered these indexes from a log that etcd
+                # has since lost.
                 if head and head[0].value == self.position.tag:
                     return self.position.index
             elif self.position == position:
-                # It is far behind, or etcd was restored from a backup.
+                # This manager is far behind, or etcd was restored from a backup.
                 if position == loaded:
                     raise HostError(
                         f"entry {position.index + 1} of the log in etcd is damaged or missing:"
@@ -120,7 +121,7 @@ class Replica:
                 loaded = await self._load(within)
 
     async def _load(self, within: float) -> Position:
-        """Replace the state by that of the last snapshot, or by the empty one; return its position."""
+        """Load the latest snapshot, or the empty state if there is none. Return its position."""
         key = self._layout.snapshot
         found = await self._client.transact(
             pb.TxnRequest(
@@ -171,22 +172,23 @@ class Replica:
             ) from error
 
     def _place(self, position: Position) -> bytes:
-        """Return what the entry after a position is sealed with."""
+        """Return the associated data that chains the next entry to the one at ``position``."""
         return self._layout.entry(position.index + 1) + position.tag
 
     # Writing
 
     async def append(self, term: int, data: bytes, within: float) -> Any:
-        """Append an entry as the leader of a term, and return what the state machine returned.
+        """Append an entry as the leader of ``term``, and return the result of applying it.
 
-        Only one task at a time may call this. Raises as ``ReplicatedLog.propose``.
+        Only one task at a time may call this. The errors are those of ``ReplicatedLog.propose``.
         """
         position = self.position
         sealed = seal(self._key, self._place(position), data)
         proposal = self._proposal = _Proposal(tag=sealed[-TAG_BYTES:])
         response = pb.TxnResponse()
         try:
-            # If an answer is lost, the client repeats this. Then it fails and returns our own entry.
+            # If a response is lost, the client retries. The retry then fails and returns our own
+            # entry.
             response = await self._client.transact(
                 self._layout.append(term, position, sealed), within
             )
@@ -195,7 +197,7 @@ class Replica:
             else:
                 all(map(self.take, response.responses[0].response_range.kvs))
         except EtcdUnavailableError as error:
-            if not proposal.applied:  # else the watch has brought it
+            if not proposal.applied:  # The watch may already have delivered the entry.
                 raise QuorumLostError(
                     f"{error}; whether the change takes effect is unknown"
                 ) from error
@@ -214,9 +216,9 @@ class Replica:
         raise _why_not(response, position)
 
     async def snapshot(self, term: int, within: float, appending: asyncio.Lock) -> None:
-        """Write the state to etcd as the leader of a term, and delete the entries before it.
+        """Write a snapshot to etcd as the leader of ``term``, and delete older entries.
 
-        ``appending`` keeps others from appending at the beginning.
+        ``appending`` is held while the state is captured, to keep the log from growing.
         """
         async with appending:
             position, encode = self.position, self._machine.capture()
@@ -244,7 +246,7 @@ async def write_parts(
     *,
     within: float,
 ) -> bytes:
-    """Write the state at a position, and return its sealed description, which makes it valid.
+    """Write a snapshot's parts to etcd, and return the encrypted manifest that commits it.
 
     ``term`` is as in ``Layout.put_part``, and ``within`` limits each request.
 
@@ -273,7 +275,7 @@ def _parts(data: bytes) -> Iterator[bytes]:
 
 
 def _why_not(response: pb.TxnResponse, position: Position) -> SwarmError:
-    """Say what became of an entry that was not applied."""
+    """Return the error that explains why an appended entry was not applied."""
     if response.succeeded:
         return QuorumLostError("The log was replaced; whether the change takes effect is unknown.")
     entries, head = (each.response_range.kvs for each in response.responses)

@@ -1,4 +1,4 @@
-"""Encrypts data that leaves this manager with AES-256-GCM, bound to the location where it is stored."""
+"""Encrypts data with AES-256-GCM, binding it to the location where it is stored."""
 
 from __future__ import annotations
 
@@ -14,17 +14,20 @@ TAG_BYTES: Final = 16
 
 
 class SealError(Exception):
-    """The data was sealed with a different key or for a different location, or was modified."""
+    """Decryption failed because of a wrong key, a wrong storage location or modified data."""
 
 
 def seal(key: bytes, place: bytes, data: bytes) -> bytes:
-    """Return nonce and encrypted data; the last :data:`TAG_BYTES` identify them."""
+    """Encrypt ``data`` for the storage location ``place``, and prepend the nonce.
+
+    The last :data:`TAG_BYTES` bytes are the authentication tag, which identifies the result.
+    """
     nonce = secrets.token_bytes(NONCE_BYTES)
     return nonce + AESGCM(key).encrypt(nonce, data, place)
 
 
 def unseal(key: bytes, place: bytes, sealed: bytes) -> bytes:
-    """Return the data, or raise SealError."""
+    """Decrypt data that :func:`seal` encrypted for ``place``, or raise SealError."""
     try:
         return AESGCM(key).decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], place)
     except (InvalidTag, ValueError) as error:

@@ -1,13 +1,14 @@
-"""Converts the files of a Docker manager to a state that our managers can restore.
+"""Converts a Docker manager's files to a state that an Overswarm manager can restore.
 
-``swarm migrate`` runs this package as a process of its own (``__main__``), so that no other process loads its
-libraries. It only reads. From the bottom up:
+``swarm migrate`` runs this package as a separate process, so that no other process loads its
+libraries. Docker's files are never modified. Start reading in ``__main__``, which uses:
 
 - ``sealing``: the encryption of records, and the keys in the node's key file;
 - ``wal``: the framing and the checksums of the log;
 - ``docker_state``: snapshot and log, applied to get the swarm's objects;
-- ``convert``: the objects in our store, and what our validation says about each of them;
-- ``report``: what ``swarm migrate check`` shows.
+- ``convert``: validates the objects and adds them to Overswarm's store;
+- ``report``: builds the output of ``swarm migrate check``.
 
-``docs/start/migrate.md`` describes the procedure, and ``proto/overswarm/dockerd/raft.proto`` the files.
+``docs/start/migrate.md`` describes the procedure, and ``proto/overswarm/dockerd/raft.proto`` the
+files.
 """

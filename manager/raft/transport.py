@@ -1,10 +1,10 @@
-"""Raft messages between managers: one outgoing stream to every other manager, and one incoming from each.
+"""Carries Raft messages between managers, over one stream per peer and direction.
 
 Nothing here waits for a slow peer. Each peer has a limited queue and its own task. Messages that do
 not fit or cannot be delivered are dropped and reported; Raft retransmits what it needs.
 
-The first message of each stream says where its sender is. That address is used until the membership has a new one for
-the sender, because committing that change may need the sender's vote.
+The first message of each stream contains the sender's address. That address is used until the
+membership records a new one, because committing that change may need the sender's vote.
 """
 
 from __future__ import annotations
@@ -28,32 +28,34 @@ from swarm.util.backoff import Backoff
 log = structlog.get_logger("manager.raft.transport")
 
 MAX_QUEUED_MESSAGES = 4096
-"""Messages that wait for one peer. The core's own windows keep the number far below this."""
+"""Maximum number of messages queued for one peer. Flow control keeps the queue far shorter."""
 
 MAX_QUEUED_BYTES = 32 * 1024 * 1024
-"""Entries and snapshot data that wait for one peer."""
+"""Maximum size of the entries and snapshot data queued for one peer, in bytes."""
 
 MAX_ADDRESSES = 64
-"""Addresses of managers outside the membership that are remembered."""
+"""Maximum number of cached addresses of managers that are not in the membership."""
 
 WRITE_SECONDS = 5.0
-"""A connection that accepts no data for this long is closed."""
+"""Timeout for connecting or writing to a peer, in seconds."""
 
 STABLE_SECONDS = 1.0
-"""A stream that lasted this long did not fail; after it ends, a new one is opened without delay."""
+"""Seconds after which a stream counts as stable. A stable stream is reopened without backoff."""
 
 SEED_SECONDS = 2.0
-"""Time between two attempts to find members at the seeds."""
+"""Seconds between attempts to find unreachable members at the configured join addresses."""
 
 RETRY_SECONDS = (0.1, 0.5)
-"""First and longest delay before a peer is called again. The delay doubles in between, and ends when
-the peer is heard from."""
+"""Initial and maximum backoff before reconnecting to a peer, in seconds.
+
+A message from the peer ends the wait early.
+"""
 
 Write: TypeAlias = Callable[[raft_pb2.RaftMessage], Awaitable[None]]
-"""Sends a message. Raises a SwarmError or an OSError if the stream has ended."""
+"""A function that sends a Raft message. It raises SwarmError or OSError on a closed stream."""
 
 Connect: TypeAlias = Callable[[str], contextlib.AbstractAsyncContextManager[Write]]
-"""Opens a stream to a manager's host:port."""
+"""A function that opens a Raft stream to a manager's ``host:port``."""
 
 
 @dataclass(slots=True, eq=False)
@@ -63,7 +65,7 @@ class RaftPeer:
     raft_id: int
     addr: str
     heard: asyncio.Event = field(default_factory=asyncio.Event)
-    """A message came from it since the last failure, so it is up."""
+    """An event that is set if the peer has sent a message since the last failed delivery."""
     task: asyncio.Task[None] | None = None
     _queue: deque[RaftMessage] = field(default_factory=deque)
     _queued_bytes: int = 0
@@ -80,24 +82,24 @@ class RaftPeer:
         return True
 
     async def first(self) -> RaftMessage:
-        """Wait for the first message in the queue. It stays there until it is removed."""
+        """Wait until a message is queued, and return the oldest one without removing it."""
         while not self._queue:
             self._arrived.clear()
             await self._arrived.wait()
         return self._queue[0]
 
     def remove_first(self) -> None:
-        """Remove the first message."""
+        """Remove the oldest message from the queue."""
         self._queued_bytes -= _data_size(self._queue.popleft().body)
 
     def clear(self) -> None:
-        """Drop all messages."""
+        """Drop all queued messages."""
         self._queue.clear()
         self._queued_bytes = 0
 
 
 class RaftTransport:
-    """Sends and receives the messages of one member."""
+    """Sends and receives the messages of one Raft member."""
 
     def __init__(
         self,
@@ -116,16 +118,16 @@ class RaftTransport:
             connect: opens streams.
             addresses: other managers' addresses, for a new member that does not have the membership
                 yet.
-            seeds: where members may be that do not answer at their known addresses.
+            seeds: addresses to try when a member does not respond at its known address.
         """
         self._raft_id = raft_id
         self._addr = addr
         self._connect = connect
         self._addresses: dict[int, str] = dict(addresses or {})
-        """Of managers outside the membership: new and removed ones."""
+        """Addresses of new and removed managers that are not in the membership, by Raft ID."""
         self._members: Mapping[int, LogMember] = {}
         self._moved: dict[int, str] = {}
-        """Addresses at which members say they are, if the membership has other ones."""
+        """Addresses that members have announced and that differ from those in the membership."""
         self._seeds = seeds
         self._undelivered: RaftMessage | None = None
         self._peers: dict[int, RaftPeer] = {}
@@ -142,7 +144,7 @@ class RaftTransport:
         unreachable: Callable[[int], None],
         disconnected: Callable[[int], None],
     ) -> None:
-        """Run until cancelled.
+        """Send and deliver Raft messages until cancelled.
 
         Args:
             deliver: gets each incoming message.
@@ -162,7 +164,7 @@ class RaftTransport:
             self._disconnected = _ignore
 
     def send(self, messages: Sequence[RaftMessage]) -> None:
-        """Queue messages. Without a known address or space in the queue they are dropped."""
+        """Queue outgoing messages, dropping those whose peer is unknown or has a full queue."""
         for message in messages:
             peer = self._peers.get(message.to)
             if peer is None and (addr := self._addresses.get(message.to)):
@@ -173,7 +175,8 @@ class RaftTransport:
     def update_members(self, members: Mapping[int, LogMember]) -> None:
         """Connect to new members, and follow changed addresses.
 
-        The stream to a member that is being removed stays until the next call, to tell it of the commit.
+        The stream to a removed member stays open until the next call, so that the member receives
+        the commit of its removal.
         """
         leaving = self._members.keys() - members.keys()
         self._moved = {
@@ -191,7 +194,7 @@ class RaftTransport:
                 self._incoming.pop(raft_id, None)
                 if peer.task is not None:
                     peer.task.cancel()
-                # A removed member may still need to be told about it.
+                # A removed member may still have to be notified of its removal.
                 self._remember_address(raft_id, peer.addr)
         for raft_id in addresses.keys() - self._peers.keys():
             self._add_peer(raft_id, addresses[raft_id])
@@ -213,8 +216,8 @@ class RaftTransport:
     async def _send_to(self, peer: RaftPeer) -> None:
         """Send a peer's messages, and open a new stream whenever the last one has failed.
 
-        Followers may have nothing to tell each other for hours, and the stream may end meanwhile. The
-        next message, maybe a vote, then goes to a new stream without delay.
+        A stream between followers may be idle for hours and close unnoticed. The next message,
+        which may be a vote, is then sent on a new stream without delay.
         """
         clock = asyncio.get_running_loop().time
         backoff, reason = Backoff(*RETRY_SECONDS), ""
@@ -230,7 +233,7 @@ class RaftTransport:
                         peer.remove_first()
                         written = True
             except (SwarmError, OSError) as error:
-                # Say once why a manager cannot be reached, not at every attempt.
+                # Warn once per cause, not on every attempt.
                 report = log.debug if written or str(error) == reason else log.warning
                 reason = str(error)
                 report("peer.lost", peer=f"{peer.raft_id:x}", addr=peer.addr, error=reason)
@@ -248,7 +251,10 @@ class RaftTransport:
             peer.clear()  # Raft has newer messages by now.
 
     async def _contact_seeds(self) -> None:
-        """Send a message that could not be delivered to the seeds; any member there learns where this one is."""
+        """Periodically send an undeliverable message to the configured join addresses.
+
+        Any member at such an address thereby receives this member's address.
+        """
         while True:
             await asyncio.sleep(SEED_SECONDS)
             message, self._undelivered = self._undelivered, None
@@ -264,7 +270,7 @@ class RaftTransport:
     async def _open_stream(
         self, addr: str
     ) -> AsyncIterator[Callable[[RaftMessage], Awaitable[None]]]:
-        """Open a stream to a peer, and return how to write to it."""
+        """Open a stream to a peer, and yield a function that writes a message to it."""
         async with contextlib.AsyncExitStack() as stack:
             async with asyncio.timeout(WRITE_SECONDS):
                 send = await stack.enter_async_context(self._connect(addr))
@@ -291,7 +297,7 @@ class RaftTransport:
 
         Raises:
             WireError: a message is malformed, or the caller is not the manager that it names.
-            UnavailableError: this member does not run.
+            UnavailableError: this member is not running.
         """
         stream = object()
         try:
@@ -305,7 +311,7 @@ class RaftTransport:
             self.end_incoming(stream)
 
     def receive(self, wire: raft_pb2.RaftMessage, node_id: str | None, stream: object) -> bool:
-        """Deliver an incoming message. Return False if this member does not run.
+        """Deliver an incoming message. Return False if this member is not running.
 
         Raises:
             WireError: the message is malformed, or the caller is not the manager that it names.
@@ -335,14 +341,14 @@ class RaftTransport:
         return True
 
     def end_incoming(self, stream: object) -> None:
-        """Report the members that used this stream, and no later one, as disconnected."""
+        """Report as disconnected each member whose latest message came on a now closed stream."""
         for raft_id in [each for each, last in self._incoming.items() if last is stream]:
             del self._incoming[raft_id]
             self._disconnected(raft_id)
 
 
 def _ignore(_: Any) -> None:
-    """Do nothing: the transport does not run."""
+    """Do nothing. This is the placeholder callback while the transport is not running."""
 
 
 def _data_size(body: Body) -> int:

@@ -1,4 +1,4 @@
-"""Checks that a message could come from a correct member, whatever the recipient's state."""
+"""Stateless validation of incoming Raft messages."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from manager.raft.messages import (
 from swarm.errors import WireError
 
 _NUMBERS = {kind: [f.name for f in fields(kind) if f.type == "int"] for kind in get_args(Body)}
-"""Indexes, terms and similar fields of each message."""
+"""The names of the integer fields, such as indexes and terms, of each message type."""
 
 
 def find_fault(message: RaftMessage) -> RaftRejectReason | None:
-    """Return why no correct member can have sent the message, or None."""
+    """Return the reason why a Raft message is invalid in any state, or None if it is valid."""
     body, term = message.body, message.term
     if not 0 <= term <= MAX_INDEX:
         return RaftRejectReason.IMPOSSIBLE_TERM
