@@ -11,7 +11,8 @@ the store is the same as with Raft. Everything in etcd is sealed with a key that
 
 How to use it::
 
-    state = EtcdState(identity=LogIdentity(...), access=EtcdAccess.create("etcd://...", certificates))
+    access = EtcdAccess.create("etcd://...", certificates)
+    state = EtcdState(identity=LogIdentity(...), access=access)
     await create_log(state, [LogMember(...)])        # once for each swarm
     log = EtcdLog(state=state, machine=store, ...)   # then as RaftNode
 """

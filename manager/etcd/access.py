@@ -29,7 +29,7 @@ MAX_ENDPOINTS: Final = 16
 MAX_PREFIX: Final = 128
 MAX_PEM: Final = 1 << 20
 _PREFIX: Final = re.compile(r"[A-Za-z0-9._/-]*")
-_PLACE: Final = b"overswarm etcd state 1"
+_ASSOCIATED_DATA: Final = b"overswarm etcd state 1"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,15 +54,15 @@ class EtcdAddress:
                 f"{text!r} is not the address of a log: it must be"
                 " etcd://HOST:PORT,HOST:PORT/PREFIX"
             )
-        found = tuple(join_address(*split_target(each)) for each in endpoints.split(","))
-        if len(found) > MAX_ENDPOINTS:
+        targets = tuple(join_address(*split_target(endpoint)) for endpoint in endpoints.split(","))
+        if len(targets) > MAX_ENDPOINTS:
             raise InvalidArgumentError(f"{text} names more than {MAX_ENDPOINTS} members of etcd")
         prefix = prefix.strip("/") or DEFAULT_PREFIX
         if len(prefix) > MAX_PREFIX or not _PREFIX.fullmatch(prefix):
             raise InvalidArgumentError(
                 f"the prefix {prefix!r:.80} may have {MAX_PREFIX} letters, digits and . _ / -"
             )
-        return cls(endpoints=found, prefix=prefix)
+        return cls(endpoints=targets, prefix=prefix)
 
     def __str__(self) -> str:
         return f"{SCHEME}{','.join(self.endpoints)}/{self.prefix}"
@@ -100,9 +100,8 @@ class EtcdAccess:
 
     def with_certificates(self, certificates: Sequence[str]) -> EtcdAccess:
         """Return a copy with new TLS credentials, or raise InvalidArgumentError if not PEM."""
-        if len(certificates) != len(ETCD_CERTIFICATES) or any(
-            "-----BEGIN" not in text or len(text) > MAX_PEM for text in certificates
-        ):
+        are_pem = all("-----BEGIN" in text and len(text) <= MAX_PEM for text in certificates)
+        if len(certificates) != len(ETCD_CERTIFICATES) or not are_pem:
             raise InvalidArgumentError("the certificates for etcd are not PEM files")
         ca, certificate, private_key = certificates
         return replace(self, ca=ca, certificate=certificate, private_key=private_key)
@@ -151,7 +150,7 @@ class EtcdState:
         """
         content: dict[str, Any] = asdict(self)
         if unlock_key is not None:
-            sealed = seal(unlock_key, _PLACE, json.dumps(content).encode())
+            sealed = seal(unlock_key, _ASSOCIATED_DATA, json.dumps(content).encode())
             content = {"locked": base64.b64encode(sealed).decode()}
         write_json(directory / ETCD_STATE, content, durable=True)
 
@@ -170,7 +169,7 @@ class EtcdState:
                 if unlock_key is None:
                     raise LockedError("this manager is locked: give its unlock key")
                 sealed = base64.b64decode(content["locked"])
-                content = json.loads(unseal(unlock_key, _PLACE, sealed))
+                content = json.loads(unseal(unlock_key, _ASSOCIATED_DATA, sealed))
             return cls(
                 identity=LogIdentity(**content["identity"]), access=_access(content["access"])
             )
@@ -189,7 +188,7 @@ def is_locked(directory: Path) -> bool:
 
 def _access(content: Any) -> EtcdAccess:
     access = EtcdAccess(**content)
-    if not all(isinstance(each, str) for each in asdict(access).values()):
+    if not all(isinstance(value, str) for value in asdict(access).values()):
         raise TypeError("a value is not a string")
     if len(access.key) != KEY_BYTES:
         raise ValueError("the log's key has the wrong length")

@@ -100,18 +100,18 @@ class EtcdClient:
             access.ca.encode(), access.private_key.encode(), access.certificate.encode()
         )
         self._members = [
-            self._connect(each) for each in EtcdAddress.parse(access.address).endpoints
+            self._connect(endpoint) for endpoint in EtcdAddress.parse(access.address).endpoints
         ]
 
     def _connect(self, endpoint: str) -> _Member:
         # Use one channel per member, because gRPC checks a channel's certificates against one name.
-        channel = (
-            grpc.aio.secure_channel(endpoint, self._credentials, options=_OPTIONS)
-            if self._credentials
-            else grpc.aio.insecure_channel(endpoint, options=_OPTIONS)
-        )
-        stubs = rpc_pb2_grpc.KVStub(channel), rpc_pb2_grpc.LeaseStub(channel)
-        return _Member(endpoint, channel, *stubs)
+        if self._credentials:
+            channel = grpc.aio.secure_channel(endpoint, self._credentials, options=_OPTIONS)
+        else:
+            channel = grpc.aio.insecure_channel(endpoint, options=_OPTIONS)
+        kv = rpc_pb2_grpc.KVStub(channel)
+        lease = rpc_pb2_grpc.LeaseStub(channel)
+        return _Member(endpoint, channel, kv, lease)
 
     async def close(self) -> None:
         for member in self._members:
@@ -120,7 +120,7 @@ class EtcdClient:
     async def check_version(self, within: float) -> None:
         """Raise PreconditionError if etcd has a version that can lose data."""
 
-        async def ask(member: _Member, seconds: float) -> str | None:
+        async def get_version(member: _Member, seconds: float) -> str | None:
             stub: Any = rpc_pb2_grpc.MaintenanceStub(member.channel)
             try:
                 return str((await stub.Status(pb.StatusRequest(), timeout=seconds)).version)
@@ -131,7 +131,8 @@ class EtcdClient:
                     return None
                 raise
 
-        if (version := await self._call(ask, within)) is not None:
+        version = await self._call(get_version, within)
+        if version is not None:
             refuse_unsafe(version)
 
     async def transact(self, request: pb.TxnRequest, within: float) -> pb.TxnResponse:
@@ -152,12 +153,11 @@ class EtcdClient:
         The errors are those of :meth:`transact`.
         """
         request = pb.LeaseGrantRequest(TTL=seconds)
-        response = await self._call(
-            lambda member, timeout: member.lease.LeaseGrant(
-                request, timeout=timeout, metadata=_METADATA
-            ),
-            within,
-        )
+
+        async def grant(member: _Member, limit: float) -> Any:
+            return await member.lease.LeaseGrant(request, timeout=limit, metadata=_METADATA)
+
+        response = await self._call(grant, within)
         return response.ID, response.TTL
 
     async def renew(self, lease: int, within: float) -> float:
@@ -215,42 +215,46 @@ class EtcdClient:
     async def _call(self, call: Callable[[_Member, float], Awaitable[T]], within: float) -> T:
         now = asyncio.get_running_loop().time
         deadline = now() + within
-        patience, attempts = FIRST_ATTEMPT, 0
+        timeout = FIRST_ATTEMPT
+        attempts = 0
         reasons: dict[str, str] = {}
         while True:
             attempts += 1
             member = self._members[0]
             try:
-                return await call(member, max(min(patience, deadline - now()), 0.01))
+                return await call(member, max(min(timeout, deadline - now()), 0.01))
             except grpc.aio.AioRpcError as error:
                 if error.code() not in _TEMPORARY and "too many requests" not in str(error):
                     raise _refused(error, first=attempts == 1) from error
                 failure: Exception = error
                 reasons[member.endpoint] = _reason(error)
             except UnavailableError as error:
-                failure, reasons[member.endpoint] = error, str(error)
+                failure = error
+                reasons[member.endpoint] = str(error)
             if now() >= deadline:
-                told = "; ".join(f"{endpoint}: {why}" for endpoint, why in sorted(reasons.items()))
-                raise EtcdUnavailableError(f"etcd is not responding ({told})") from failure
+                details = "; ".join(
+                    f"{endpoint}: {why}" for endpoint, why in sorted(reasons.items())
+                )
+                raise EtcdUnavailableError(f"etcd is not responding ({details})") from failure
             self._members.append(self._members.pop(0))
             if attempts % len(self._members) == 0:
-                patience = min(2 * patience, MAX_ATTEMPT)
+                timeout = min(2 * timeout, MAX_ATTEMPT)
                 await asyncio.sleep(min(PAUSE, max(deadline - now(), 0)))
 
 
 def refuse_unsafe(version: str) -> None:
     """Raise PreconditionError for a version of etcd that can lose data."""
-    numbers = tuple(
-        int(each) for each in version.split("-", maxsplit=1)[0].split(".") if each.isdecimal()
-    )
+    release, _, _ = version.partition("-")
+    numbers = tuple(int(part) for part in release.split(".") if part.isdecimal())
     if numbers < MIN_VERSION:
         wanted = ".".join(map(str, MIN_VERSION))
         raise PreconditionError(f"etcd is version {version}; managers need {wanted} or later")
     first, last = INCONSISTENT
     if first <= numbers <= last:
+        major, minor, patch = last
         raise PreconditionError(
             f"etcd is version {version}, whose members can lose data after a crash: update etcd to"
-            f" {last[0]}.{last[1]}.{last[2] + 1} or later"
+            f" {major}.{minor}.{patch + 1} or later"
         )
 
 
@@ -267,8 +271,8 @@ def _refused(error: grpc.aio.AioRpcError, *, first: bool) -> SwarmError:
         )
     elif text.startswith((_DENIED, "user name")):  # "not found" or "is empty"
         text += (
-            "; the common name of the client certificate must be an etcd user whose role may read and write"
-            " the swarm's prefix"
+            "; the common name of the client certificate must be an etcd user "
+            "whose role may read and write the swarm's prefix"
         )
     return EtcdRefusedError(f"etcd refused the call: {text}", first=first)
 

@@ -115,7 +115,9 @@ class Group:
     def leader_id(self) -> int | None:
         """Raft id of the leader, unless this manager has lost contact with etcd."""
         leader = self.control.leader
-        if leader is None or self._is_silent or (leader.raft_id == self._raft_id and not self.term):
+        if leader is None or self._is_silent:
+            return None
+        if leader.raft_id == self._raft_id and not self.term:
             return None
         return leader.raft_id
 
@@ -140,13 +142,13 @@ class Group:
                     self._lease = None
                     continue
             except (EtcdUnavailableError, EtcdRefusedError) as error:
-                self._note(error)
+                self._record_outage(error)
             else:
                 self._heard = sent
             self.refresh()  # Poll, because etcd's watches can miss deletions (etcd#18089).
             await asyncio.sleep(RENEW_SECONDS)
 
-    def _note(self, error: SwarmError) -> None:
+    def _record_outage(self, error: SwarmError) -> None:
         """Record that etcd is unavailable, and step down if the outage has lasted too long."""
         if not self.trouble:
             log.warning("etcd.unavailable", detail=str(error))
@@ -171,7 +173,7 @@ class Group:
                     control = await self._read()
                 await self._accept(control, tasks)
             except (EtcdUnavailableError, EtcdRefusedError, UnavailableError) as error:
-                self._note(error)
+                self._record_outage(error)
                 continue
             if self.trouble:
                 log.info("etcd.available")
@@ -202,14 +204,14 @@ class Group:
 
     async def _accept(self, control: Control, tasks: asyncio.TaskGroup) -> None:
         if self._raft_id not in control.members:
-            self.control, self.term = control, None
+            self.control = control
+            self.term = None
             self._changed()
             await asyncio.sleep(REMOVED_SECONDS)
             raise RemovedError("This manager was removed from the group of managers.")
         leader = control.leader
-        leads = leader is not None and (leader.raft_id, leader.lease) == (
-            self._raft_id,
-            self._lease,
+        leads = (
+            leader is not None and leader.raft_id == self._raft_id and leader.lease == self._lease
         )
         if leader != self.control.leader:
             self._guard_leader(None if leads else leader, control, tasks)
@@ -218,7 +220,8 @@ class Group:
             # Nobody else can append any more, so this is the end of the earlier leaders' entries.
             await self._catch_up()
             log.info("leader.elected", term=term)
-        self.control, self.term = control, term
+        self.control = control
+        self.term = term
 
     def _guard_leader(
         self, leader: Leadership | None, control: Control, tasks: asyncio.TaskGroup

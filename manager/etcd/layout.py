@@ -2,17 +2,17 @@
 
 All keys begin with ``<prefix>/<cluster id>/<log id>/``:
 
-=======================  ================================================================================
-``log/<index>``          an entry, sealed; the index has 16 hexadecimal digits
-``head``                 tag of the last entry: the end of its seal, which identifies it
-``snapshot/<index>/<n>`` parts of the state at an index, sealed
+======================== =====================================================================
+``log/<index>``          an encrypted entry; the index has 16 hexadecimal digits
+``head``                 the authentication tag of the last entry, which identifies it
+``snapshot/<index>/<n>`` the encrypted parts of the snapshot at an index
 ``ctl/created``          exists if the log does; only its creator reads the value
-``ctl/snapshot``         describes the valid snapshot, sealed
-``ctl/writing``          tag of the last entry in the snapshot that is being written
-``ctl/leader``           raft id of the leader; deleted when the leader's lease ends
-``ctl/managers/<id>``    a manager
+``ctl/snapshot``         the encrypted manifest of the current snapshot
+``ctl/writing``          the tag of the last entry in the snapshot that is being written
+``ctl/leader``           the leader's Raft ID; deleted when the leader's lease ends
+``ctl/managers/<id>``    a manager's node ID and address
 ``ctl/alive/<id>``       deleted when the manager's lease ends
-=======================  ================================================================================
+======================== =====================================================================
 
 Every entry is sealed together with the tag of the one before it. A manager can therefore only read
 the entries that follow what it has applied, even if etcd was restored from a backup and uses
@@ -204,20 +204,16 @@ class Layout:
         Raises:
             WireError: another program has changed the keys.
         """
-        leaders, managers, alive = (each.response_range.kvs for each in response.responses)
+        leaders, managers, alive = (result.response_range.kvs for result in response.responses)
         try:
-            members = {each.raft_id: each for each in (_member(kv) for kv in managers)}
+            members = {member.raft_id: member for member in map(_member, managers)}
+            leases = {_raft_id_of(kv.key): kv.lease for kv in alive}
+            leader = None
+            if leaders:
+                kv = leaders[0]
+                leader = Leadership(raft_id=int(kv.value, 16), term=kv.mod_revision, lease=kv.lease)
             return Control(
-                revision=response.header.revision,
-                leader=next(
-                    (
-                        Leadership(raft_id=int(kv.value, 16), term=kv.mod_revision, lease=kv.lease)
-                        for kv in leaders
-                    ),
-                    None,
-                ),
-                members=members,
-                leases={int(kv.key.rpartition(b"/")[2], 16): kv.lease for kv in alive},
+                revision=response.header.revision, leader=leader, members=members, leases=leases
             )
         except (ValueError, TypeError, KeyError) as error:
             raise WireError(
@@ -257,7 +253,8 @@ class Layout:
 
     def found_anew(self, only: LogMember) -> pb.TxnRequest:
         """Build a transaction that clears the leader and makes ``only`` the sole member."""
-        members, own = self.root + b"ctl/managers/", self.member(only.raft_id)
+        members = self.root + b"ctl/managers/"
+        own = self.member(only.raft_id)
         return pb.TxnRequest(
             success=[
                 _delete(self._leader),
@@ -282,9 +279,14 @@ class Layout:
         return pb.Compare(target=pb.Compare.MOD, key=self._leader, mod_revision=term)
 
 
+def _raft_id_of(key: bytes) -> int:
+    _, _, hex_id = key.rpartition(b"/")
+    return int(hex_id, 16)
+
+
 def _member(kv: pb.KeyValue) -> LogMember:
     value = json.loads(kv.value)
-    raft_id = int(kv.key.rpartition(b"/")[2], 16)
+    raft_id = _raft_id_of(kv.key)
     return LogMember(raft_id=raft_id, node_id=str(value["node_id"]), addr=str(value["addr"]))
 
 

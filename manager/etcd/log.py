@@ -273,7 +273,7 @@ class EtcdLog:
         """Transfer leadership to another live manager, and return its Raft ID."""
         return await self._group.transfer()
 
-    def quorum(self, managers: int) -> int:  # noqa: ARG002  # etcd has the majority, not the managers
+    def quorum(self, managers: int) -> int:  # noqa: ARG002
         """Return 1, because only etcd needs a majority. One manager is enough for writes."""
         return 1
 
@@ -286,7 +286,8 @@ class EtcdLog:
 
     async def lock(self, old: bytes | None, new: bytes | None) -> None:
         """Change the unlock key. See :meth:`manager.replication.Log.lock`."""
-        if (old if is_locked(self._directory) else None) != new:
+        current = old if is_locked(self._directory) else None
+        if current != new:
             await asyncio.to_thread(self._state.save, self._directory, new)
 
     def _check_running(self) -> None:
@@ -317,7 +318,8 @@ async def log_exists(state: EtcdState) -> bool:
 
     The errors are those of :func:`check_etcd`.
     """
-    client, layout = EtcdClient(state.access), layout_of(state.access, state.identity)
+    client = EtcdClient(state.access)
+    layout = layout_of(state.access, state.identity)
     try:
         response = await client.transact(layout.control(), CREATE_SECONDS)
         return bool(layout.parse_control(response).members)
@@ -335,17 +337,19 @@ async def create_log(
     Raises:
         PreconditionError: it exists already.
     """
-    client, layout = EtcdClient(state.access), layout_of(state.access, state.identity)
-    position, about = Position(), b""
+    client = EtcdClient(state.access)
+    layout = layout_of(state.access, state.identity)
+    position = Position()
+    manifest = b""
     try:
         if saved is not None:
             position = Position(index=saved.index, tag=secrets.token_bytes(TAG_BYTES))
-            about = await write_parts(
+            manifest = await write_parts(
                 client, layout, state.access.key, 0, position, saved.snapshot, within=CREATE_SECONDS
             )
         # The request also fails if the client has repeated it, and the first attempt took effect.
         nonce = secrets.token_bytes(TAG_BYTES)
-        await client.transact(layout.create(members, position, about, nonce), CREATE_SECONDS)
+        await client.transact(layout.create(members, position, manifest, nonce), CREATE_SECONDS)
         created = (await client.transact(layout.is_created_with(nonce), CREATE_SECONDS)).succeeded
     except NotLeaderError:
         created = False

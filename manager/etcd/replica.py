@@ -68,7 +68,7 @@ class Replica:
         if index > self.position.index + 1:
             return False
         try:
-            data = unseal(self._key, self._place(self.position), kv.value)
+            data = unseal(self._key, self._associated_data(self.position), kv.value)
         except SealError:
             return False
         self._apply(index, data, kv.value[-TAG_BYTES:])
@@ -88,7 +88,9 @@ class Replica:
         self.bytes += len(data)
         proposal = self._proposal
         if proposal is not None and proposal.tag == tag:
-            proposal.applied, proposal.result, proposal.error = True, result, failure
+            proposal.applied = True
+            proposal.result = result
+            proposal.error = failure
 
     async def catch_up(self, within: float) -> int:
         """Apply all entries that are currently in etcd, and return the index of the last one.
@@ -105,7 +107,7 @@ class Replica:
             response = await self._client.transact(self._layout.read(position), within)
             if response.succeeded:
                 return position.index
-            entries, head = (each.response_range.kvs for each in response.responses)
+            entries, head = (result.response_range.kvs for result in response.responses)
             if all(map(self.take, entries)) and entries:
                 # Compare the tags. The watch may have delivered these indexes from a log that etcd
                 # has since lost.
@@ -123,44 +125,41 @@ class Replica:
     async def _load(self, within: float) -> Position:
         """Load the latest snapshot, or the empty state if there is none. Return its position."""
         key = self._layout.snapshot
-        found = await self._client.transact(
-            pb.TxnRequest(
-                success=[
-                    *self._layout.get(key).success,
-                    *self._layout.get(self._layout.entry(1)).success,
-                ]
-            ),
-            within,
-        )
-        snapshots, firsts = (each.response_range.kvs for each in found.responses)
+        request = self._layout.get(key)
+        request.success.extend(self._layout.get(self._layout.entry(1)).success)
+        response = await self._client.transact(request, within)
+        snapshots, firsts = (result.response_range.kvs for result in response.responses)
         if not snapshots and not firsts:
             raise UnavailableError(
                 f"etcd has lost the log of this swarm ({self._layout.root.decode()}): restore etcd"
                 " from a backup"
             )
-        position, data = Position(), self._empty
+        position = Position()
+        data = self._empty
         if snapshots:
-            about = json.loads(self._unseal(key, snapshots[0].value))
-            position = Position(index=about["index"], tag=bytes.fromhex(about["tag"]))
+            manifest = json.loads(self._unseal(key, snapshots[0].value))
+            position = Position(index=manifest["index"], tag=bytes.fromhex(manifest["tag"]))
             parts = [
                 await self._load_part(position.index, number, within)
-                for number in range(about["parts"])
+                for number in range(manifest["parts"])
             ]
             data = b"".join(parts)
-            if hashlib.sha256(data).hexdigest() != about["sha256"]:
+            if hashlib.sha256(data).hexdigest() != manifest["sha256"]:
                 raise UnavailableError("the snapshot in etcd changed while it was read")
         self._machine.restore(position.index, data)
-        self.position, self.entries, self.bytes = position, 0, 0
+        self.position = position
+        self.entries = 0
+        self.bytes = 0
         log.info("log.snapshot_loaded", index=position.index, bytes=len(data))
         return position
 
     async def _load_part(self, index: int, number: int, within: float) -> bytes:
         key = self._layout.part(index, number)
         response = await self._client.transact(self._layout.get(key), within)
-        found = response.responses[0].response_range.kvs
-        if not found:
+        parts = response.responses[0].response_range.kvs
+        if not parts:
             raise UnavailableError("the snapshot in etcd was replaced while it was read")
-        return self._unseal(key, found[0].value)
+        return self._unseal(key, parts[0].value)
 
     def _unseal(self, place: bytes, sealed: bytes) -> bytes:
         try:
@@ -171,7 +170,7 @@ class Replica:
                 " from a backup"
             ) from error
 
-    def _place(self, position: Position) -> bytes:
+    def _associated_data(self, position: Position) -> bytes:
         """Return the associated data that chains the next entry to the one at ``position``."""
         return self._layout.entry(position.index + 1) + position.tag
 
@@ -183,7 +182,7 @@ class Replica:
         Only one task at a time may call this. The errors are those of ``ReplicatedLog.propose``.
         """
         position = self.position
-        sealed = seal(self._key, self._place(position), data)
+        sealed = seal(self._key, self._associated_data(position), data)
         proposal = self._proposal = _Proposal(tag=sealed[-TAG_BYTES:])
         response = pb.TxnResponse()
         try:
@@ -195,7 +194,9 @@ class Replica:
             if response.succeeded:
                 self.take(pb.KeyValue(key=self._layout.entry(position.index + 1), value=sealed))
             else:
-                all(map(self.take, response.responses[0].response_range.kvs))
+                for entry in response.responses[0].response_range.kvs:
+                    if not self.take(entry):
+                        break
         except EtcdUnavailableError as error:
             if not proposal.applied:  # The watch may already have delivered the entry.
                 raise QuorumLostError(
@@ -213,7 +214,7 @@ class Replica:
             if proposal.error is not None:
                 raise proposal.error
             return proposal.result
-        raise _why_not(response, position)
+        raise _append_error(response, position)
 
     async def snapshot(self, term: int, within: float, appending: asyncio.Lock) -> None:
         """Write a snapshot to etcd as the leader of ``term``, and delete older entries.
@@ -221,16 +222,17 @@ class Replica:
         ``appending`` is held while the state is captured, to keep the log from growing.
         """
         async with appending:
-            position, encode = self.position, self._machine.capture()
+            position = self.position
+            encode = self._machine.capture()
             self.entries = self.bytes = 0
             request = self._layout.begin_snapshot(term, position)
             if not (await self._client.transact(request, within)).succeeded:
                 raise NotLeaderError
         data = await asyncio.to_thread(encode)
-        about = await write_parts(
+        manifest = await write_parts(
             self._client, self._layout, self._key, term, position, data, within=within
         )
-        request = self._layout.put_snapshot(term, position, TRAILING_ENTRIES, about)
+        request = self._layout.put_snapshot(term, position, TRAILING_ENTRIES, manifest)
         if not (await self._client.transact(request, within)).succeeded:
             raise NotLeaderError
         log.info("log.snapshot_written", index=position.index, bytes=len(data))
@@ -261,24 +263,24 @@ async def write_parts(
         if not (await client.transact(request, within)).succeeded:
             raise NotLeaderError
         count += 1
-    about = {
+    manifest = {
         "index": position.index,
         "tag": position.tag.hex(),
         "parts": count,
         "sha256": hashlib.sha256(data).hexdigest(),
     }
-    return seal(key, layout.snapshot, json.dumps(about).encode())
+    return seal(key, layout.snapshot, json.dumps(manifest).encode())
 
 
 def _parts(data: bytes) -> Iterator[bytes]:
     return (data[start : start + PART_BYTES] for start in range(0, len(data), PART_BYTES))
 
 
-def _why_not(response: pb.TxnResponse, position: Position) -> SwarmError:
+def _append_error(response: pb.TxnResponse, position: Position) -> SwarmError:
     """Return the error that explains why an appended entry was not applied."""
     if response.succeeded:
         return QuorumLostError("The log was replaced; whether the change takes effect is unknown.")
-    entries, head = (each.response_range.kvs for each in response.responses)
+    entries, head = (result.response_range.kvs for result in response.responses)
     if entries:
         return DroppedError("Another leader's entry took this one's place; try again.")
     if (head[0].value if head else b"") == position.tag:

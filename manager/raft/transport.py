@@ -151,14 +151,18 @@ class RaftTransport:
             unreachable: gets the raft id of a member to which a message could not be delivered.
             disconnected: gets the raft id of a member whose connection to this one has ended.
         """
-        self._unreachable, self._disconnected = unreachable, disconnected
+        self._unreachable = unreachable
+        self._disconnected = disconnected
         try:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks
                 self._deliver = deliver
                 for peer in self._peers.values():
                     peer.task = tasks.create_task(self._send_to(peer))
-                await (self._contact_seeds() if self._seeds else asyncio.Event().wait())
+                if self._seeds:
+                    await self._contact_seeds()
+                else:
+                    await asyncio.Event().wait()
         finally:
             self._tasks = self._deliver = None
             self._disconnected = _ignore
@@ -179,15 +183,20 @@ class RaftTransport:
         the commit of its removal.
         """
         leaving = self._members.keys() - members.keys()
-        self._moved = {
-            i: addr
-            for i, addr in self._moved.items()
-            if i in members and members[i].addr == self._members[i].addr != addr
-        }
+        # Keep an announced address only until the membership has a new one.
+        for raft_id, announced in list(self._moved.items()):
+            member = members.get(raft_id)
+            if (
+                member is None
+                or member.addr != self._members[raft_id].addr
+                or member.addr == announced
+            ):
+                del self._moved[raft_id]
         self._members = members
-        addresses = {
-            i: self._moved.get(i, m.addr) for i, m in members.items() if i != self._raft_id
-        }
+        addresses = {}
+        for raft_id, member in members.items():
+            if raft_id != self._raft_id:
+                addresses[raft_id] = self._moved.get(raft_id, member.addr)
         for raft_id, peer in list(self._peers.items()):
             if members and raft_id not in leaving and addresses.get(raft_id) != peer.addr:
                 del self._peers[raft_id]
@@ -220,7 +229,9 @@ class RaftTransport:
         which may be a vote, is then sent on a new stream without delay.
         """
         clock = asyncio.get_running_loop().time
-        backoff, reason = Backoff(*RETRY_SECONDS), ""
+        min_delay, max_delay = RETRY_SECONDS
+        backoff = Backoff(min_delay, max_delay)
+        reason = ""
         while True:
             first = await peer.first()
             opened = clock()
@@ -244,9 +255,9 @@ class RaftTransport:
             self._unreachable(peer.raft_id)
             self._undelivered = first if self._seeds else None
             peer.heard.clear()
-            await asyncio.sleep(RETRY_SECONDS[0])
+            await asyncio.sleep(min_delay)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(backoff.failed() - RETRY_SECONDS[0]):
+                async with asyncio.timeout(backoff.failed() - min_delay):
                     await peer.heard.wait()
             peer.clear()  # Raft has newer messages by now.
 
@@ -324,17 +335,15 @@ class RaftTransport:
             )
         if self._deliver is None:
             return False
+        peer = self._peers.get(message.sender)
         if wire.reply_to and member is None:
             self._remember_address(message.sender, wire.reply_to)
-        elif (
-            wire.reply_to
-            and (peer := self._peers.get(message.sender))
-            and peer.addr != wire.reply_to
-        ):
+        elif wire.reply_to and peer is not None and peer.addr != wire.reply_to:
             log.info("peer.moved", peer=f"{peer.raft_id:x}", addr=wire.reply_to)
             self._moved[message.sender] = wire.reply_to
             self.update_members(self._members)
-        if message.to == self._raft_id and (peer := self._peers.get(message.sender)) is not None:
+            peer = self._peers.get(message.sender)  # The update has replaced the peer.
+        if message.to == self._raft_id and peer is not None:
             peer.heard.set()
             self._incoming[message.sender] = stream
         self._deliver(message)
@@ -342,9 +351,10 @@ class RaftTransport:
 
     def end_incoming(self, stream: object) -> None:
         """Report as disconnected each member whose latest message came on a now closed stream."""
-        for raft_id in [each for each, last in self._incoming.items() if last is stream]:
-            del self._incoming[raft_id]
-            self._disconnected(raft_id)
+        for raft_id, latest in list(self._incoming.items()):
+            if latest is stream:
+                del self._incoming[raft_id]
+                self._disconnected(raft_id)
 
 
 def _ignore(_: Any) -> None:

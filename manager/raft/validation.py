@@ -32,7 +32,8 @@ _NUMBERS = {kind: [f.name for f in fields(kind) if f.type == "int"] for kind in 
 
 def find_fault(message: RaftMessage) -> RaftRejectReason | None:
     """Return the reason why a Raft message is invalid in any state, or None if it is valid."""
-    body, term = message.body, message.term
+    body = message.body
+    term = message.term
     if not 0 <= term <= MAX_INDEX:
         return RaftRejectReason.IMPOSSIBLE_TERM
     if not all(0 <= getattr(body, name) <= MAX_INDEX for name in _NUMBERS[type(body)]):
@@ -49,18 +50,21 @@ def find_fault(message: RaftMessage) -> RaftRejectReason | None:
 def _find_append_fault(body: Append, term: int) -> RaftRejectReason | None:
     if len(body.entries) > MAX_APPEND_ENTRIES:
         return RaftRejectReason.OVERSIZED
-    previous = body.prev_index, body.prev_term
+    previous_index = body.prev_index
+    previous_term = body.prev_term
     if (body.prev_index == 0) != (body.prev_term == 0):
         return RaftRejectReason.IMPOSSIBLE_INDEX
     for entry in body.entries:
-        if entry.index != previous[0] + 1 or entry.index > MAX_INDEX:
+        if entry.index != previous_index + 1 or entry.index > MAX_INDEX:
             return RaftRejectReason.IMPOSSIBLE_INDEX
-        if not max(previous[1], 1) <= entry.term <= term:
+        if not max(previous_term, 1) <= entry.term <= term:
             return RaftRejectReason.IMPOSSIBLE_TERM
-        if (fault := _find_entry_fault(entry)) is not None:
+        fault = _find_entry_fault(entry)
+        if fault is not None:
             return fault
-        previous = entry.index, entry.term
-    return None if previous[1] <= term else RaftRejectReason.IMPOSSIBLE_TERM
+        previous_index = entry.index
+        previous_term = entry.term
+    return None if previous_term <= term else RaftRejectReason.IMPOSSIBLE_TERM
 
 
 def _find_entry_fault(entry: RaftEntry) -> RaftRejectReason | None:
