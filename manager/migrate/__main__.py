@@ -1,8 +1,9 @@
-"""``python -m manager.migrate DIRECTORY`` converts the files of a Docker manager; ``swarm migrate`` starts it.
+"""The converter of a Docker manager's files, which ``swarm migrate`` runs as a subprocess.
 
-Standard input has the unlock key, if there is one. The first line of the output is JSON: the report, or an object with
-``Error`` and ``Status``. With ``--state``, the compressed ``ClusterState`` follows. It contains all keys of the swarm,
-and therefore goes through a pipe and never into a file.
+Usage: ``python -m manager.migrate DIRECTORY``, with the unlock key, if any, on standard input. The
+first line of the output is JSON: the report, or an object with ``Error`` and ``Status``. With
+``--state``, the compressed ``ClusterState`` follows. It contains all of the swarm's keys, so it
+goes through a pipe and never into a file.
 """
 
 import json

@@ -1,7 +1,10 @@
-"""Imports the objects of a Docker swarm into our store, and reports the incompatible ones. No I/O.
+"""Imports a Docker swarm's objects into the store, and reports the incompatible ones.
 
-There is no list of unsupported features here. Each object passes the checks that the managers apply when a user creates
-it, and then the store's own checks for conflicts. At the end, the scheduler plans for the result without acting.
+This module does no I/O.
+
+There is no list of unsupported features here. Each object passes the checks that the managers apply
+when a user creates it, and then the store's own checks for conflicts. At the end, the scheduler
+plans for the result without acting.
 """
 
 from __future__ import annotations
@@ -68,12 +71,12 @@ _WITHOUT_TABLE: Final = {
 }
 _PAUSED: Final = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
 _OLD_INGRESS_LABEL: Final = "com.docker.swarm.internal"
-"""Marks the ingress network of a swarm that was created before Docker 17.05."""
+"""The label that marks the ingress network in swarms created before Docker 17.05."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Converted:
-    """The result of a conversion. ``state`` and ``view`` lack the objects that the store refuses."""
+    """The result of converting a Docker swarm. ``state`` and ``view`` omit rejected objects."""
 
     state: backup_pb2.ClusterState
     view: View
@@ -81,9 +84,10 @@ class Converted:
 
 
 def convert(docker: DockerState, now: int, drained: Collection[str] = ()) -> Converted:
-    """Convert a swarm; ``now`` is in nanoseconds since the epoch.
+    """Convert a Docker swarm's state. ``now`` is in nanoseconds since the epoch.
 
-    ``drained`` are the ids of tasks that the migration has stopped. They are replaced, whatever their restart condition.
+    ``drained`` are the ids of tasks that the migration has stopped. They are replaced, whatever
+    their restart condition.
 
     Raises:
         WireError: the state is malformed, or lacks the cluster or its manager.
@@ -92,6 +96,8 @@ def convert(docker: DockerState, now: int, drained: Collection[str] = ()) -> Con
 
 
 class _Conversion:
+    """One conversion in progress, with the objects and findings collected so far."""
+
     def __init__(self, docker: DockerState, now: int, drained: Collection[str]) -> None:
         self._drained = drained
         self._docker = docker
@@ -157,7 +163,7 @@ class _Conversion:
     def _add(
         self, table: TableId, message: Any, check: Callable[[Any], None] | None = None
     ) -> None:
-        """Store an object and validate it; note what is wrong."""
+        """Store and validate an object, and record a finding if it has a problem."""
         kind = table.noun
         name = "" if table is TableId.NODE else message.spec.annotations.name
         try:
@@ -203,7 +209,7 @@ class _Conversion:
         return item
 
     def _shorten(self, attachments: Any) -> None:
-        """Replace copies of networks by their ids, as the store writes them."""
+        """Replace the embedded networks in attachments with their IDs, as the store does."""
         for attachment in attachments:
             network_id = attachment.network.id
             if network_id in self._view.networks:
@@ -250,7 +256,10 @@ class _Conversion:
         )
 
     def _postpone_policy(self, message: objects_pb2.Network) -> None:
-        """Docker has ignored the label. Enforcing it would cut off the containers on its nodes."""
+        """Downgrade a network's enforced policy to audit mode if other nodes use the network.
+
+        Docker ignores the policy label. Enforcing it would cut off the containers on Docker nodes.
+        """
         annotations = message.spec.annotations
         if policy.mode_of(annotations.labels) is policy.Mode.ENFORCE and any(
             attachment.network.id == message.id
@@ -375,7 +384,7 @@ class _Conversion:
     # The whole swarm
 
     def _check_progress(self, service: Service) -> None:
-        """Note a service whose tasks would be replaced right after the takeover."""
+        """Report a service that is mid-update or whose tasks the takeover would replace."""
         if service.id in self._refused:
             return
         name, status = service.spec.annotations.name, service.update_status
@@ -424,7 +433,10 @@ def _slot(task: objects_pb2.Task) -> tuple[str, int | str]:
 
 
 def _is_stopping(task: Any) -> bool:
-    """Return whether a task, as a message or in the model, is meant to end before its work is done."""
+    """Return whether a task's desired state is to be shut down or removed.
+
+    ``task`` may be a protobuf message or a model object.
+    """
     return bool(task.desired_state > TaskState.COMPLETE)
 
 

@@ -1,4 +1,4 @@
-"""The objects of a swarm, read from a Docker manager's directory: the last snapshot, and the log after it.
+"""Reads a swarm's objects from a Docker manager's latest snapshot and write-ahead log.
 
 Source: SwarmKit ``manager/state/raft/storage``.
 """
@@ -28,10 +28,10 @@ LOG_DIR: Final = "raft/wal-v3-encrypted"
 SNAPSHOT_DIR: Final = "raft/snap-v3-encrypted"
 
 MAX_FILE: Final = 1 << 30
-"""Largest file that is read, in bytes."""
+"""Maximum size of a Docker state file that is read, in bytes."""
 
 READ_ATTEMPTS: Final = 5
-"""A running Docker may be writing a record, or replacing files, at the moment they are read."""
+"""Number of attempts to read Docker's state, which a running Docker may be modifying."""
 
 _NAME: Final = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}")
 _REQUEST, _MEMBER_CHANGE = 0, 1
@@ -49,8 +49,8 @@ class DockerState:
         index: index of the last applied entry.
         objects: encoded objects by kind, such as ``service``, and id.
         members: the members of the Raft group by Raft id.
-        torn: see :class:`manager.migrate.wal.Wal`.
-        cut_short: likewise.
+        torn: whether the log's last record was only partly written.
+        cut_short: whether the last log file lacks its preallocated space.
     """
 
     node_id: str = ""
@@ -63,7 +63,7 @@ class DockerState:
     cut_short: bool = False
 
     def load_snapshot_untrusted(self, data: bytes, keys: Sequence[bytes]) -> None:
-        """Begin with the content of a snapshot file, or raise WireError."""
+        """Load the state from the contents of a Docker snapshot file, or raise WireError."""
         file = parse_untrusted(raft_pb2.SnapshotFile, data)
         if not file.data or file.crc != google_crc32c.value(file.data):
             raise WireError("wrong checksum")
@@ -77,11 +77,12 @@ class DockerState:
             self.objects[table.name] = {_id_of(item): item for item in items}
 
     def replay_untrusted(self, wal: Wal, keys: Sequence[bytes]) -> None:
-        """Apply the entries of the log, or raise WireError.
+        """Apply the entries of Docker's write-ahead log, or raise WireError.
 
-        Docker notes that an entry is committed only with its next write, so the last change usually follows the known
-        commit index. Such entries are applied: a sole manager has committed them, and the files of any other are only
-        checked, never restored. But nothing that may be uncommitted makes a manager count as the sole one.
+        Docker records a commit only with its next write, so the last change usually lies beyond the
+        stored commit index. Such entries are applied: a sole manager has committed them, and the
+        files of any other manager are only checked, never restored. However, a membership change
+        that may be uncommitted never makes a manager count as the sole one.
         """
         self.torn, self.cut_short = wal.torn, wal.cut_short
         for entry in wal.entries:
@@ -121,7 +122,9 @@ class DockerState:
 
 
 def read_docker_state(directory: Path, unlock_key: bytes | None = None) -> DockerState:
-    """Read a manager's directory, such as ``/var/lib/docker/swarm``. Docker may be running.
+    """Read a Docker manager's state from a directory such as ``/var/lib/docker/swarm``.
+
+    Docker may be running.
 
     Raises:
         HostError: a file cannot be read.
@@ -159,7 +162,10 @@ def _read(directory: Path, unlock_key: bytes | None) -> DockerState:
 
 
 def _log_files(directory: Path, snapshot_index: int) -> list[Path]:
-    """Return the files that may have entries after the snapshot. They are named SEQUENCE-FIRST_INDEX."""
+    """Return the write-ahead log files that may contain entries after the snapshot.
+
+    The files are named SEQUENCE-FIRST_INDEX.wal.
+    """
     files = _numbered(directory, ".wal")
     numbers = [[int(part, 16) for part in path.stem.split("-")] for path in files]
     earlier = [place for place, (_, index) in enumerate(numbers) if index <= snapshot_index]
@@ -189,7 +195,7 @@ def _id_of(item: bytes) -> str:
 
 @contextmanager
 def _content(path: Path) -> Iterator[bytes]:
-    """Read a file, and name it in the errors of the block."""
+    """Yield a file's contents, and add its path to parse errors raised in the context."""
     try:
         if path.stat().st_size > MAX_FILE:
             raise HostError(f"{path} is larger than {MAX_FILE} bytes")

@@ -1,4 +1,4 @@
-"""What a conversion has found, in the form that ``swarm migrate check --format json`` prints."""
+"""Builds the migration report that ``swarm migrate check --format json`` prints."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from swarm.model import Node, NodeRole, NodeState
 
 
 class Code(StrEnum):
-    """The kinds of findings."""
+    """The category of a finding in a migration report."""
 
     UNSUPPORTED = "unsupported"
-    """Our managers refuse the object."""
+    """Overswarm's managers would reject the object."""
     UNSETTLED = "unsettled"
     """Docker is still changing the object."""
     LOCAL_TASKS = "local-tasks"
-    """The object has tasks on this host. This is only a warning, unless the host cannot adopt them."""
+    """This host runs tasks. This is only a warning, unless Overswarm cannot adopt them."""
     DIFFERENT = "different"
-    """The object is taken over, or left out, with a difference. This is only a warning."""
+    """The migration changes or omits the object. This is only a warning."""
 
 
 _WARNINGS: Final = frozenset({Code.LOCAL_TASKS, Code.DIFFERENT})
@@ -42,10 +42,10 @@ class Finding:
 
 
 def describe(state: DockerState, view: View, findings: list[Finding]) -> dict[str, Any]:
-    """Return the report."""
+    """Return the migration report as a JSON-serializable dictionary."""
     cluster = view.clusters.only()
     addresses = {member.node_id: member.addr for member in state.members.values()}
-    # Not from the view, which lacks the tasks of refused services.
+    # Read the tasks from Docker's state, because the view lacks those of rejected services.
     tasks = [objects_pb2.Task.FromString(data) for data in state.objects["task"].values()]
     running = [task for task in tasks if task.status.state == types_pb2.TASK_STATE_RUNNING]
     return {

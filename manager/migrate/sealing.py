@@ -1,7 +1,7 @@
-"""The encryption of a Docker manager's log.
+"""Decrypts the log entries and snapshots of a Docker manager.
 
-Every entry and snapshot is sealed with a data key. That key is in a header of the node's key file, and with autolock it
-is sealed in turn with the unlock key.
+Every entry and snapshot is sealed with a data key. That key is in a header of the node's key file,
+and with autolock it is sealed in turn with the unlock key.
 
 Source: SwarmKit ``manager/encryption`` and ``manager/deks.go``.
 """
@@ -26,7 +26,7 @@ SECRETBOX: Final = 1
 FERNET: Final = 2
 
 _KEY_HEADERS: Final = (b"raft-dek", b"raft-dek-pending")
-"""The second exists while the data key is being replaced."""
+"""The PEM headers that hold Docker's data keys. The second exists only during a key rotation."""
 
 M = TypeVar("M", bound=Message)
 
@@ -40,7 +40,7 @@ def parse_untrusted(kind: type[M], data: bytes) -> M:
 
 
 def data_keys_untrusted(key_file: bytes, unlock_key: bytes | None) -> tuple[bytes, ...]:
-    """Return the keys of the log.
+    """Extract the keys that encrypt Docker's Raft log from a manager's key file.
 
     Raises:
         PreconditionError: the file is not a manager's.
@@ -75,7 +75,7 @@ def data_keys_untrusted(key_file: bytes, unlock_key: bytes | None) -> tuple[byte
 
 
 def unseal_untrusted(data: bytes, keys: Sequence[bytes]) -> bytes:
-    """Return the content of a sealed record, or raise WireError."""
+    """Parse and decrypt one of Docker's encrypted records, or raise WireError."""
     content = _open(parse_untrusted(raft_pb2.SealedRecord, data), keys)
     if content is None:
         raise WireError("it cannot be decrypted with this manager's key")
@@ -83,7 +83,7 @@ def unseal_untrusted(data: bytes, keys: Sequence[bytes]) -> bytes:
 
 
 def _open(record: raft_pb2.SealedRecord, keys: Sequence[bytes]) -> bytes | None:
-    """Decrypt a record; None if no key fits."""
+    """Decrypt a record with any of ``keys``, or return None if none of them works."""
     if record.algorithm == PLAIN:
         return record.data
     if record.algorithm not in {SECRETBOX, FERNET}:

@@ -1,7 +1,7 @@
 """Reads the write-ahead log of a Docker manager.
 
-A file is a sequence of frames: 8 bytes of length, a record, and padding to a multiple of 8 bytes. The last file is
-preallocated, so zeros follow its last frame.
+A file is a sequence of frames: 8 bytes of length, a record, and padding to a multiple of 8 bytes.
+The last file is preallocated, so zeros follow its last frame.
 
 Source: etcd ``server/storage/wal``.
 """
@@ -25,25 +25,26 @@ CHECKSUM: Final = 4
 SNAPSHOT: Final = 5
 
 SEGMENT_BYTES: Final = 64_000_000
-"""Size at which a file is preallocated."""
+"""Size to which Docker preallocates a write-ahead log file, in bytes."""
 
 SECTOR_BYTES: Final = 512
-"""What a disk writes completely or not at all."""
+"""Size of a disk sector, the unit of atomic writes."""
 
 _HEADER: Final = 8
 _RECORD_HEAD: Final = re.compile(
     rb"\x08.\x10[\x80-\xff]*.\x1a([\x80-\xff]{0,8}[\x01-\x7f])", re.DOTALL
 )
-"""Type, checksum and, as a varint, the length of the data."""
+"""Matches the start of a log record, and captures the varint length of its data."""
 
 
 class Wal:
-    """The entries after a snapshot, collected from one file after the other.
+    """Collects the entries after a snapshot from Docker's write-ahead log files.
 
     Attributes:
-        entries: without gaps, beginning with the index after the snapshot's. Their data is still sealed.
+        entries: the consecutive entries after the snapshot. Their data is still encrypted.
         commit: index of the last entry that is known to be committed.
-        torn: the last record was not written completely. Docker has not acknowledged it, and ignores it too.
+        torn: the last record was not written completely. Docker has not acknowledged it, and
+            ignores it too.
         cut_short: the last file ends with a complete record, but without the preallocated space.
     """
 
@@ -56,7 +57,7 @@ class Wal:
         self._crc: int | None = None
 
     def read_untrusted(self, data: bytes, *, last: bool) -> None:
-        """Add the records of the next file.
+        """Parse the next write-ahead log file and collect its entries.
 
         Raises:
             WireError: it is damaged, truncated, or does not continue the previous one.
@@ -123,7 +124,7 @@ class Wal:
 
 
 def _is_torn(data: bytes, start: int, end: int) -> bool:
-    """Return whether an invalid record is the last one, and a part of it never reached the disk."""
+    """Return whether an invalid record is a torn write at the end of the log."""
     if not _is_zero(data, end, len(data)):
         return False
     if head := _RECORD_HEAD.match(data, start):

@@ -1,4 +1,4 @@
-"""The findings of ``swarm doctor``, as the page receives them."""
+"""Converts the findings of ``swarm doctor`` to JSON for the web page."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _RECOVERED: Final = {"down": "is ready again", "incomplete": "has recovered"}
 
 
 class SpecFindings:
-    """Checks labels and rules again only when the spec of a service or network has changed."""
+    """Caches the findings about labels and rules until a service or network spec changes."""
 
     def __init__(self) -> None:
         self._checked: object = None
@@ -38,7 +38,7 @@ class SpecFindings:
 
 
 def describe_findings(facts: ClusterFacts) -> list[Json]:
-    """Return the findings, most severe first; each keeps its ``id`` while it lasts."""
+    """Return the doctor's findings, most severe first. Each has a stable ``id``."""
     names = {node.id: name for name, node in facts.nodes.items()}
     names |= {key: service.spec.annotations.name for key, service in facts.services.items()}
     known = frozenset(names.values())

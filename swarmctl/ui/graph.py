@@ -1,4 +1,4 @@
-"""The connections between services, as the page receives them."""
+"""Converts the observed connections between services to JSON for the web page."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from swarmctl.flows.collect import Observed, port_text, server_text
 from swarmctl.ui.state import Json
 
 RECENT: Final = 3600.0
-"""Seconds for which refusals stay on the page, and so do standalone containers that no longer exist."""
+"""Seconds that refused connections and removed standalone containers stay on the page."""
 
 MAX_FLOWS: Final = 2000
 MAX_PORTS: Final = 5
-"""Ports of a server for which one client gets separate arrows."""
+"""Maximum number of ports shown as separate arrows between one client and one server."""
 
 _SEVERITY: Final = {ALLOWED: 0, AUDITED: 1, REFUSED: 2}
 _ID_FIELDS: Final = ("client", "server", "network", "address", "port", "verdict")
@@ -38,9 +38,10 @@ _NO_ADDRESS: Final = ipaddress.ip_address("0.0.0.0")  # flows have names, so onl
 def describe_flows(
     observed: Observed, state: Json, services: Mapping[str, Service], now: float
 ) -> Json:
-    """Return ``flows``, their ends that are not in ``state`` as ``parties``, and ``flowGaps``.
+    """Return the observed connections as the page's ``flows``, ``parties`` and ``flowGaps``.
 
-    The page shows the present: a client and port appear once, with their latest verdict, and removed services do not.
+    ``parties`` are the clients and servers that are not in ``state``. Each client and port appears
+    once, with its latest verdict. Removed services are omitted.
     """
     ids = {(SERVICE, each["name"]): key for key, each in state["services"].items()}
     ids |= {
@@ -88,7 +89,7 @@ def describe_flows(
 def _present(
     client: str, server: str, flows: list[FlowFacts], services: Mapping[str, Service]
 ) -> Json:
-    """Describe flows that differ only in their verdicts."""
+    """Merge flows that differ only in their policy verdict into one edge of the graph."""
     latest = max(flows, key=lambda each: (each.last_seen, _SEVERITY[each.key.verdict]))
     key, verdict = latest.key, latest.key.verdict
     if verdict != ALLOWED and _is_allowed(key, services.get(client), services.get(server)):
@@ -106,7 +107,7 @@ def _present(
 
 
 def _without_scans(flows: Iterable[Json]) -> list[Json]:
-    """Replace the flows of a client to many ports of a server by one, so that a port scan does not hide the rest."""
+    """Merge a client's flows to many ports of a server, so that port scans hide nothing else."""
     groups: dict[tuple[str, ...], list[Json]] = defaultdict(list)
     for flow in flows:
         groups[flow["client"], flow["server"], flow["network"], flow["verdict"]].append(flow)
@@ -127,7 +128,10 @@ def _without_scans(flows: Iterable[Json]) -> list[Json]:
 
 
 def _is_allowed(key: FlowKey, client: Service | None, server: Service | None) -> bool:
-    """Return whether a rule allows a flow between two services by now. A connection is recorded only when it begins."""
+    """Return whether the current rules allow a flow between two services.
+
+    The recorded verdict may be outdated, because it dates from the start of the connection.
+    """
     if client is None or server is None:
         return False
     labels = server.spec.annotations.labels

@@ -12,13 +12,13 @@ MAX_EVENTS: Final = 100
 SAMPLE_SECONDS: Final = 60.0
 SAMPLES: Final = 61
 RECENT_REFUSAL: Final = 60.0
-"""Seconds after which a refusal is no longer news."""
+"""Maximum age of a refused connection for it to be announced as an event, in seconds."""
 
 _NEUTRAL, _GOOD, _WARN, _BAD = "", "good", "warn", "bad"
 
 
 class History:
-    """Compares each state with the previous one, and adds the derived history."""
+    """Derives events and traffic history from successive states of the cluster."""
 
     def __init__(self) -> None:
         self._last: Json | None = None
@@ -28,14 +28,14 @@ class History:
         self._next_sample = 0.0
 
     def add(self, state: Json, now: float) -> None:
-        """Add events, the traffic of the last hour, and since when each problem exists to a state."""
+        """Add recent events, the last hour's traffic and each problem's start time to ``state``."""
         if self._last is not None:
             for kind, text in (
                 *_changes(self._last, state),
                 *_problem_changes(self._last, state, now),
             ):
                 self._events.appendleft({"time": round(now), "kind": kind, "text": text})
-        # Problems that exist at the start have begun earlier, but nobody knows when.
+        # The start time of problems in the first state is unknown.
         start = 0.0 if self._last is None else now
         self._since = {each["id"]: self._since.get(each["id"], start) for each in state["problems"]}
         for each in state["problems"]:
@@ -50,7 +50,7 @@ class History:
 
 
 def _changes(old: Json, new: Json) -> Iterator[tuple[str, str]]:
-    """Yield what has changed, as (severity, sentence)."""
+    """Yield a (severity, message) event for each changed host, service or container."""
     names = {key: each["name"] for state in (old, new) for key, each in state["hosts"].items()}
     yield from _host_changes(old["hosts"], new["hosts"])
     for key, service in new["services"].items():
@@ -77,7 +77,7 @@ def _changes(old: Json, new: Json) -> Iterator[tuple[str, str]]:
 
 
 def _problem_changes(old: Json, new: Json, now: float) -> Iterator[tuple[str, str]]:
-    """Yield the problems that have begun or ended."""
+    """Yield a (severity, message) event for each problem that has appeared or been resolved."""
     before, after = ({each["id"]: each for each in state["problems"]} for state in (old, new))
     for key, problem in after.items():
         if key not in before and problem.get("last", now) > now - RECENT_REFUSAL:
@@ -95,7 +95,7 @@ def _problem_changes(old: Json, new: Json, now: float) -> Iterator[tuple[str, st
 
 
 def _may_hide(new: Json, old: Json) -> bool:
-    """Return whether a problem may only have given way to another, as when its host goes down."""
+    """Return whether a new problem, such as a failed host, may be masking an old one."""
     return bool(new["severity"] == "bad" or new.get("service", "") == old.get("service"))
 
 

@@ -1,4 +1,4 @@
-"""The output of tasks as plain text: the end of one task's log, and a service's live log."""
+"""Reads the tail of a task's log, or a service's live log, as plain text for the web page."""
 
 from __future__ import annotations
 
@@ -23,21 +23,24 @@ MAX_LINE: Final = 400
 TIMEOUT: Final = 4.0
 
 MAX_BATCH: Final = 200
-"""Lines that a browser gets per ``BATCH_SECONDS``; older ones are skipped, and counted."""
+"""Maximum number of log lines sent to a browser per batch. Older lines are only counted."""
 BATCH_SECONDS: Final = 0.5
 
 _COLOR: Final = re.compile(r"\x1b\[[\d;]*m")
 
 
 def fetch(client: Client, task_id: str) -> list[str]:
-    """Return the end of a task's log. Blocks."""
+    """Return the last lines of a task's log. This call blocks."""
     request = _request(pb.LogSelector(task_ids=[task_id]), LINES, follow=False)
     batches = client.logs.SubscribeLogs(request, timeout=TIMEOUT)
     return last_lines(message.data for batch in batches for message in batch.messages)
 
 
 async def follow(path: Path, cluster: ClusterState, service_id: str) -> AsyncGenerator[Json]:
-    """Yield a service's recent and new lines in batches, also empty ones. Raises SwarmError."""
+    """Yield a service's recent and new log lines in periodic, possibly empty, batches.
+
+    Failures are raised as SwarmError.
+    """
     tail = max(MAX_BATCH // (len(cluster.tasks_of(service_id)) + 1), 1)
     request = _request(pb.LogSelector(service_ids=[service_id]), tail, follow=True)
     unsent: deque[tuple[pb.LogMessage, str]] = deque(maxlen=MAX_BATCH)

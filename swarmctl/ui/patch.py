@@ -1,4 +1,4 @@
-"""JSON merge patches (RFC 7386), with which the page follows the state."""
+"""Computes the JSON merge patches (RFC 7386) that keep the web page up to date."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 
 def merge_patch(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
-    """Return what turns one object into another; values must not be None."""
+    """Return the JSON merge patch that turns ``old`` into ``new``. No value may be None."""
     patch: dict[str, Any] = {key: None for key in old if key not in new}
     for key, value in new.items():
         before = old.get(key)

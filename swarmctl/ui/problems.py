@@ -1,4 +1,4 @@
-"""The problems in the page's first line: findings, and what it sees in the nodes' live traffic."""
+"""Derives the web page's problem list from the doctor's findings and from live traffic."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from swarmctl.ui.state import Json
 
 MAX_PROBLEMS: Final = 50
 ONGOING: Final = 300.0
-"""Seconds after the last refusal of a TCP connection for which it counts as an outage, and not only as a warning."""
+"""Seconds for which a refused TCP connection is shown as an outage rather than a warning."""
 
 _VRRP: Final = frozenset({"vrrp", "112"})
 
 
 def find_problems(state: Json, now: float) -> list[Json]:
-    """Return the problems; each has an ``id`` that stays the same while the problem lasts."""
+    """Return the cluster's current problems, most severe first. Each has a stable ``id``."""
     found = [
         *(finding for finding in state.get("findings", ()) if finding["severity"] != "note"),
         *_cut_paths(state),
@@ -29,13 +29,16 @@ def find_problems(state: Json, now: float) -> list[Json]:
 
 
 def with_cause(problem: Json, hop: Json) -> Json:
-    """Return a problem with the cause and the repair that a trace has found; ``hop`` is the one that failed, or empty."""
+    """Return a copy of ``problem`` with the cause and remedy that a path trace found.
+
+    ``hop`` is the trace's failed hop, or empty if there is none.
+    """
     texts = {"cause": hop.get("text"), "fix": hop.get("fix")}
     return problem | {key: text[0].upper() + text[1:] for key, text in texts.items() if text}
 
 
 def _cut_paths(state: Json) -> Iterator[Json]:
-    """Yield a problem for each host that reaches no other one, and for each further path that fails."""
+    """Yield a problem for each isolated host, and for each other broken path between hosts."""
     hosts = state["hosts"]
     paths = {
         key: sorted(path["hosts"], key=lambda each: str(hosts[each]["name"]))
@@ -97,7 +100,10 @@ def _cut_encrypted_path(state: Json, key: str, one: str, other: str) -> Json:
 def _way_to_trace(
     state: Json, host: str, others: Iterable[str], *, encrypted: bool = False
 ) -> Json:
-    """Return two containers to trace the path between, and the command that does it; nothing if there are none."""
+    """Suggest a ``swarm trace`` between containers on ``host`` and on one of ``others``.
+
+    The result is empty if no such containers share a network.
+    """
     for other in others:
         if pair := _connected(state, host, other, encrypted=encrypted):
             names = shlex.join(_full_name(state, each) for each in pair)
@@ -106,11 +112,11 @@ def _way_to_trace(
 
 
 def _refusals(state: Json, now: float) -> Iterator[Json]:
-    """Yield a problem for each existing client whose connections to a server are refused, the most frequent first."""
+    """Yield a problem per client and server with refused connections, most frequent first."""
     groups: dict[tuple[str, str], list[Json]] = defaultdict(list)
     for flow in sorted(state.get("flows", {}).values(), key=lambda each: -each["count"]):
         client, server = flow["client"], flow["server"]
-        # Every container of a network gets a copy of the multicast by which replicas elect their master.
+        # VRRP's election multicast also reaches unrelated containers on the network.
         is_bystander = flow["port"] in _VRRP and client != server
         is_gone = any(each.startswith(f"{CONTAINER} ") for each in (client, server))
         if flow["verdict"] == REFUSED and not is_bystander and not is_gone:
@@ -154,7 +160,7 @@ def _containers(state: Json, host_id: str) -> str:
 
 
 def _full_name(state: Json, container_id: str) -> str:
-    """Return the name by which nodes know a container; those of services include the task's id."""
+    """Return a container's name on its node, which for a service's task includes the task ID."""
     container = state["containers"][container_id]
     name = str(container["name"])
     if "service" not in container:
@@ -164,7 +170,7 @@ def _full_name(state: Json, container_id: str) -> str:
 
 
 def _connected(state: Json, one: str, other: str, *, encrypted: bool) -> list[str]:
-    """Return a container on each of two hosts that are on the same network; none if there are none."""
+    """Return the IDs of two running containers, one per host, that share a network, if any."""
     first: dict[str, str] = {}
     for container_id, container in state["containers"].items():
         if container["host"] == one and container["state"] == "running":

@@ -1,8 +1,8 @@
-"""The web server: the page, its stream of changes, live logs, and traces.
+"""The web server for the cluster map, with its state updates, live logs and path traces.
 
-``swarm ui`` listens on a loopback address only. Other users of the host can connect to that, too, so a browser needs the secret
-in the address that it prints. The server then gives it a cookie. Docker's API over TLS serves the same page
-(:mod:`swarmctl.engineapi.page`).
+``swarm ui`` listens on a loopback address only. Other users of the host can connect to that, too,
+so a browser needs the secret in the address that it prints. The server then gives it a cookie.
+Docker's API over TLS serves the same page (:mod:`swarmctl.engineapi.page`).
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from swarmctl.ui.patch import merge_patch
 from swarmctl.ui.state import Json
 
 MAX_TRACES: Final = 4
-"""At the same time; others wait."""
+"""Maximum number of concurrent path traces. Further requests wait."""
 
 MAX_LOGS: Final = 16
-"""Followed at the same time; each takes one of the managers' log subscriptions."""
+"""Maximum number of logs followed at once. Each uses a log subscription on the managers."""
 
 MAX_ID: Final = 128
 REFRESH_SECONDS: Final = 2.0
-"""Time between two messages when nothing changes. The page counts as disconnected after ten seconds without one."""
+"""Seconds between keep-alive messages to the page, which reports a disconnect after ten."""
 
 COOKIE: Final = "overswarm"
 HEADERS: Final = {
@@ -44,7 +44,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class Collected(Protocol):
-    """The state of the cluster; see :class:`swarmctl.ui.source.Source`."""
+    """The web server's data source. See :class:`swarmctl.ui.source.Source`."""
 
     async def next(self, old: Json, seconds: float) -> Json: ...
 
@@ -54,10 +54,10 @@ class Collected(Protocol):
 
 
 class UiServer:
-    """Serves the page to browsers that know the secret.
+    """Serves the cluster map to browsers that present the access secret.
 
     Attributes:
-        secret: for the address ``/?secret=...``.
+        secret: the access token for the URL ``/?secret=...``.
     """
 
     def __init__(self, source: Collected) -> None:
@@ -78,7 +78,7 @@ class UiServer:
         return application
 
     async def answer(self, request: web.BaseRequest, name: str) -> web.StreamResponse:
-        """Answer a request for a file of the page, a stream or a trace. The caller has checked who asks."""
+        """Serve a static file, an event stream or a trace to an already authenticated client."""
         if name == "state":
             return await self._stream(request)
         if name == "logs":

@@ -1,4 +1,4 @@
-"""What only the panel of a service shows: its task history, homes and runs."""
+"""Data for a service's detail panel: task history, sticky replicas' nodes and job runs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from swarm.settings.cron import SECOND
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 
 MAX_TASKS: Final = 20
-"""The latest ones of a service."""
+"""Number of a service's most recent tasks that its detail panel shows."""
 
 
 def details_of(facts: ClusterFacts, service: Service) -> dict[str, Any]:
