@@ -33,7 +33,8 @@ def main() -> int:
         text = sys.stdin.readline().strip()
         docker = read_docker_state(options.directory, parse_unlock_key(text) if text else None)
         converted = convert(docker, time.time_ns(), set(options.drained))
-        size, limit = len(converted.state.snapshot), min(MAX_STATE_BYTES.values())
+        size = len(converted.state.snapshot)
+        limit = min(MAX_STATE_BYTES.values())
         if size > limit:
             raise ExhaustedError(
                 f"the swarm's state has {size // MIB} MiB, and the limit is"

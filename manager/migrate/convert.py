@@ -120,7 +120,7 @@ class _Conversion:
         for message in self._messages(TableId.NODE):
             self._add_node(message)
         if len(self._view.clusters) != 1 or self._docker.node_id not in self._view.nodes:
-            reasons = "".join(f" ({each.problem})" for each in self._findings[:1])
+            reasons = f" ({self._findings[0].problem})" if self._findings else ""
             raise WireError(f"Docker's files lack the swarm's settings or this node{reasons}")
         for message in self._messages(TableId.SERVICE):
             take_literally(message.spec)
@@ -130,8 +130,9 @@ class _Conversion:
         for service in self._view.services.all():
             self._check_progress(service)
         self._check_rest()
-        networks = self._view.networks.all()
-        vnis = [vni for network in networks for vni in vnis_of(network.driver_state)]
+        vnis: list[int] = []
+        for network in self._view.networks.all():
+            vnis.extend(vnis_of(network.driver_state))
         self._snapshot.last_vni = max(vnis, default=0)
         versions = (record.version for record in self._snapshot.records)
         state = backup_pb2.ClusterState(
@@ -145,7 +146,7 @@ class _Conversion:
         for _, data in sorted(self._docker.objects[table.noun].items()):
             yield parse_untrusted(_MESSAGES[table], data)
 
-    def _note(
+    def _add_finding(
         self, code: Code, kind: str, object_id: str, name: str, problem: str, advice: str
     ) -> None:
         finding = Finding(
@@ -174,12 +175,14 @@ class _Conversion:
             raise
         except SwarmError as error:
             self._refused.add(message.id)
-            self._note(Code.UNSUPPORTED, kind, message.id, name, str(error), _advice(table, name))
+            self._add_finding(
+                Code.UNSUPPORTED, kind, message.id, name, str(error), _advice(table, name)
+            )
             return
         size = message.spec.ByteSize()
         message.spec.DiscardUnknownFields()
         if message.spec.ByteSize() != size:
-            self._note(
+            self._add_finding(
                 Code.DIFFERENT,
                 kind,
                 message.id,
@@ -190,8 +193,9 @@ class _Conversion:
 
     def _store_object(self, table: TableId, message: Any) -> StoreObject:
         meta = codec.decode(Meta, message.meta)
-        times = meta.created_at or 0, meta.updated_at or 0
-        if not all(0 <= each < 1 << 63 for each in times):
+        created_at = meta.created_at or 0
+        updated_at = meta.updated_at or 0
+        if not (0 <= created_at < 2**63 and 0 <= updated_at < 2**63):
             raise WireError("its timestamps are out of range")
         message.ClearField("meta")
         data = message.SerializeToString(deterministic=True)
@@ -203,12 +207,12 @@ class _Conversion:
             table=int(table),
             object=data,
             version=meta.version.index,
-            created_at=times[0],
-            updated_at=times[1],
+            created_at=created_at,
+            updated_at=updated_at,
         )
         return item
 
-    def _shorten(self, attachments: Any) -> None:
+    def _replace_networks_with_ids(self, attachments: Any) -> None:
         """Replace the embedded networks in attachments with their IDs, as the store does."""
         for attachment in attachments:
             network_id = attachment.network.id
@@ -223,7 +227,7 @@ class _Conversion:
         if cluster.fips:
             raise UnimplementedError("swarms that require FIPS mode are not supported")
         if cluster.root_ca.root_rotation is not None:
-            self._note(
+            self._add_finding(
                 Code.UNSETTLED,
                 "cluster",
                 cluster.id,
@@ -242,18 +246,28 @@ class _Conversion:
         if message.HasField("driver_state") or PREDEFINED_LABEL in annotations.labels:
             for config in message.ipam.configs:  # Docker keeps host bits, as in 10.5.0.1/24
                 masked = canonical_subnet(IPAMConfig(subnet=config.subnet, range=config.range))
-                config.subnet, config.range = masked.subnet, masked.range
+                config.subnet = masked.subnet
+                config.range = masked.range
             self._postpone_policy(message)
             self._add(TableId.NETWORK, message, self._check_network)
             return
-        self._note(
+        self._add_finding(
             Code.DIFFERENT,
             "network",
             message.id,
             annotations.name,
-            "Docker has not allocated it, usually because its subnet overlaps another; it is left out",
+            "Docker has not allocated it, usually because its subnet overlaps another; "
+            "it is left out",
             "create it again with a free subnet",
         )
+
+    def _is_used_on_other_nodes(self, network_id: str) -> bool:
+        for task in self._messages(TableId.TASK):
+            if task.node_id == self._docker.node_id or _is_stopping(task):
+                continue
+            if any(attachment.network.id == network_id for attachment in task.networks):
+                return True
+        return False
 
     def _postpone_policy(self, message: objects_pb2.Network) -> None:
         """Downgrade a network's enforced policy to audit mode if other nodes use the network.
@@ -261,14 +275,10 @@ class _Conversion:
         Docker ignores the policy label. Enforcing it would cut off the containers on Docker nodes.
         """
         annotations = message.spec.annotations
-        if policy.mode_of(annotations.labels) is policy.Mode.ENFORCE and any(
-            attachment.network.id == message.id
-            for task in self._messages(TableId.TASK)
-            if task.node_id != self._docker.node_id and not _is_stopping(task)
-            for attachment in task.networks
-        ):
+        is_enforced = policy.mode_of(annotations.labels) is policy.Mode.ENFORCE
+        if is_enforced and self._is_used_on_other_nodes(message.id):
             annotations.labels[policy.MODE] = policy.Mode.AUDIT.value
-            self._note(
+            self._add_finding(
                 Code.DIFFERENT,
                 "network",
                 message.id,
@@ -279,14 +289,15 @@ class _Conversion:
             )
 
     def _check_network(self, network: Network) -> None:
-        spec, driver = network.spec, network.spec.driver_config
+        spec = network.spec
+        driver = spec.driver_config
         if PREDEFINED_LABEL in spec.annotations.labels:
             return
         if driver is not None and driver_of(spec) == OVERLAY:
             # Docker stores any option, and cannot remove one from a network that is in use.
             kept = {key: text for key, text in driver.options.items() if is_overlay_option(key)}
             if ignored := sorted(driver.options.keys() - kept.keys()):
-                self._note(
+                self._add_finding(
                     Code.DIFFERENT,
                     "network",
                     network.id,
@@ -306,14 +317,14 @@ class _Conversion:
             message.status.state = types_pb2.NODE_STATE_UNKNOWN
             message.status.message = "waiting for the node after the takeover from Docker"
         attachments = message.attachments
-        for place in reversed(range(len(attachments))):
-            if attachments[place].network.id not in self._view.networks:
-                del attachments[place]
-        self._shorten(attachments)
+        for position in reversed(range(len(attachments))):
+            if attachments[position].network.id not in self._view.networks:
+                del attachments[position]
+        self._replace_networks_with_ids(attachments)
         self._add(TableId.NODE, message)
         node = self._view.nodes.get(message.id)
         if node is not None and node.status.state is NodeState.DOWN:
-            self._note(
+            self._add_finding(
                 Code.DIFFERENT,
                 "node",
                 node.id,
@@ -347,7 +358,7 @@ class _Conversion:
             is_local = task.node_id == self._docker.node_id and state <= TaskState.RUNNING
             if is_local and task.service_id and not _is_stopping(task):
                 local.add(task.service_id)
-            self._shorten(task.networks)
+            self._replace_networks_with_ids(task.networks)
             try:
                 self._store_object(TableId.TASK, task)
             except InvariantError:
@@ -359,20 +370,23 @@ class _Conversion:
     def _note_refused_task(self, task: objects_pb2.Task, reason: str) -> None:
         service = task.service_annotations.name
         if _is_stopping(task) or task.status.state > TaskState.RUNNING:
-            code, advice = Code.DIFFERENT, "nothing: it is not meant to run, and is left out"
+            code = Code.DIFFERENT
+            advice = "nothing: it is not meant to run, and is left out"
         elif service:
-            code, advice = Code.UNSUPPORTED, f"replace it: docker service update --force {service}"
+            code = Code.UNSUPPORTED
+            advice = f"replace it: docker service update --force {service}"
         else:
             code = Code.UNSUPPORTED
             advice = f"restart the container {task.spec.attachment.container_id[:12]}"
         name = f"{service}.{task.slot or task.node_id}" if service else ""
-        self._note(code, "task", task.id, name, reason, advice)
+        self._add_finding(code, "task", task.id, name, reason, advice)
 
     def _note_local_tasks(self, service_ids: set[str]) -> None:
         services = filter(None, map(self._view.services.get, service_ids))
-        if names := sorted(each.spec.annotations.name for each in services):
+        names = sorted(service.spec.annotations.name for service in services)
+        if names:
             node = self._view.nodes.require(self._docker.node_id)
-            self._note(
+            self._add_finding(
                 Code.LOCAL_TASKS,
                 "node",
                 node.id,
@@ -387,21 +401,25 @@ class _Conversion:
         """Report a service that is mid-update or whose tasks the takeover would replace."""
         if service.id in self._refused:
             return
-        name, status = service.spec.annotations.name, service.update_status
+        name = service.spec.annotations.name
+        status = service.update_status
         if status is not None and status.state in ACTIVE:
-            code, problem = Code.UNSETTLED, "an update or rollback is in progress"
+            code = Code.UNSETTLED
+            problem = "an update or rollback is in progress"
             advice = f"wait until it has finished: see 'docker service ps {name}'"
         elif count := self._tasks_to_stop(service):
-            code, problem = Code.UNSETTLED, f"our scheduler would stop {count} of its tasks"
+            code = Code.UNSETTLED
+            problem = f"our scheduler would stop {count} of its tasks"
             advice = (
                 f"try again in a moment; if this persists: docker service update --force {name}"
             )
         elif status is not None and status.state in _PAUSED:
-            code, problem = Code.DIFFERENT, "its last update has failed, and remains paused"
+            code = Code.DIFFERENT
+            problem = "its last update has failed, and remains paused"
             advice = "update it again or roll it back, before or after the migration"
         else:
             return
-        self._note(code, "service", service.id, name, problem, advice)
+        self._add_finding(code, "service", service.id, name, problem, advice)
 
     def _tasks_to_stop(self, service: Service) -> int:
         stopped = plan_service(self._view, service, self._now).stopped
@@ -411,14 +429,16 @@ class _Conversion:
     def _check_rest(self) -> None:
         for kind, (what, advice) in _WITHOUT_TABLE.items():
             for object_id in sorted(self._docker.objects[kind]):
-                self._note(
+                self._add_finding(
                     Code.UNSUPPORTED, kind, object_id, "", f"{what} are not supported", advice
                 )
         if self._docker.torn:
             problem = "its last record is incomplete; Docker never confirmed that change"
-            self._note(Code.DIFFERENT, "log", "", "raft", problem, "nothing: Docker ignores it too")
+            self._add_finding(
+                Code.DIFFERENT, "log", "", "raft", problem, "nothing: Docker ignores it too"
+            )
         if self._docker.cut_short:
-            self._note(
+            self._add_finding(
                 Code.DIFFERENT,
                 "log",
                 "",
@@ -443,7 +463,10 @@ def _is_stopping(task: Any) -> bool:
 def _advice(table: TableId, name: str) -> str:
     match table:
         case TableId.CLUSTER:
-            return "change this with 'docker swarm update' or 'docker swarm ca --rotate', if Docker allows it"
+            return (
+                "change this with 'docker swarm update' or 'docker swarm ca --rotate', "
+                "if Docker allows it"
+            )
         case TableId.SERVICE:
             return f"change it with 'docker service update {name}', or remove it"
         case TableId.NODE:

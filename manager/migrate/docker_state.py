@@ -34,9 +34,18 @@ READ_ATTEMPTS: Final = 5
 """Number of attempts to read Docker's state, which a running Docker may be modifying."""
 
 _NAME: Final = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}")
-_REQUEST, _MEMBER_CHANGE = 0, 1
-_CREATE, _UPDATE, _REMOVE = 1, 2, 3
-_ADD_MEMBER, _REMOVE_MEMBER, _UPDATE_MEMBER = 0, 1, 2
+# Types of Raft entries
+_REQUEST = 0
+_MEMBER_CHANGE = 1
+# Types of store actions
+_CREATE = 1
+_UPDATE = 2
+_REMOVE = 3
+# Types of membership changes
+_ADD_MEMBER = 0
+_REMOVE_MEMBER = 1
+_UPDATE_MEMBER = 2
+
 _NEWER: Final = "this version of Overswarm cannot read it"
 
 
@@ -84,7 +93,8 @@ class DockerState:
         files of any other manager are only checked, never restored. However, a membership change
         that may be uncommitted never makes a manager count as the sole one.
         """
-        self.torn, self.cut_short = wal.torn, wal.cut_short
+        self.torn = wal.torn
+        self.cut_short = wal.cut_short
         for entry in wal.entries:
             if entry.index > wal.commit and entry.type == _MEMBER_CHANGE and len(self.members) > 1:
                 break
@@ -148,8 +158,9 @@ def _read(directory: Path, unlock_key: bytes | None) -> DockerState:
         keys = data_keys_untrusted(data, unlock_key)
     with _content(directory / CERTIFICATES / CERT_FILE) as data:
         state.node_id = identity_of(certificates_untrusted(data)[0]).node_id
-    for path in _numbered(directory / SNAPSHOT_DIR, ".snap")[-1:]:
-        with _content(path) as data:
+    snapshots = _numbered(directory / SNAPSHOT_DIR, ".snap")
+    if snapshots:
+        with _content(snapshots[-1]) as data:
             state.load_snapshot_untrusted(data, keys)
     wal = Wal(state.index)
     files = _log_files(directory / LOG_DIR, state.index)
@@ -167,15 +178,20 @@ def _log_files(directory: Path, snapshot_index: int) -> list[Path]:
     The files are named SEQUENCE-FIRST_INDEX.wal.
     """
     files = _numbered(directory, ".wal")
-    numbers = [[int(part, 16) for part in path.stem.split("-")] for path in files]
-    earlier = [place for place, (_, index) in enumerate(numbers) if index <= snapshot_index]
+    sequences = []
+    start = None  # position of the last file that begins at or before the snapshot
+    for position, path in enumerate(files):
+        sequence, first_index = path.stem.split("-")
+        sequences.append(int(sequence, 16))
+        if int(first_index, 16) <= snapshot_index:
+            start = position
     with _damage_in(directory):
-        if not earlier:
+        if start is None:
             raise WireError(f"the file with the entries after {snapshot_index} is missing")
-        for sequence, (found, _) in enumerate(numbers[earlier[-1] :], numbers[earlier[-1]][0]):
-            if found != sequence:
-                raise WireError(f"the file {sequence:016x}-*.wal is missing")
-    return files[earlier[-1] :]
+        for expected, actual in enumerate(sequences[start:], sequences[start]):
+            if actual != expected:
+                raise WireError(f"the file {expected:016x}-*.wal is missing")
+    return files[start:]
 
 
 def _numbered(directory: Path, suffix: str) -> list[Path]:

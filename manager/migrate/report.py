@@ -86,7 +86,9 @@ def _node(node: Node, manager_addr: str) -> dict[str, Any]:
     engine = node.description.engine if node.description else None
     down = node.status.state is NodeState.DOWN
     # A demotion is complete when the node has exchanged its certificate.
-    roles = node.role, node.spec.desired_role, None if down else node.certificate.role
+    roles = [node.role, node.spec.desired_role]
+    if not down:
+        roles.append(node.certificate.role)
     return {
         "ID": node.id,
         "Hostname": hostname_of(node),

@@ -47,7 +47,10 @@ def data_keys_untrusted(key_file: bytes, unlock_key: bytes | None) -> tuple[byte
         PermissionDeniedError: the unlock key is missing or wrong.
         WireError: the file is damaged.
     """
-    headers = dict(line.partition(b":")[::2] for line in key_file.splitlines())
+    headers = {}
+    for line in key_file.splitlines():
+        name, _, value = line.partition(b":")
+        headers[name] = value
     keys = []
     for name in _KEY_HEADERS:
         if name not in headers:
@@ -62,7 +65,8 @@ def data_keys_untrusted(key_file: bytes, unlock_key: bytes | None) -> tuple[byte
         key = _open(record, [unlock_key] if unlock_key else [])
         if key is None:
             raise PermissionDeniedError(
-                "the unlock key is wrong: 'docker swarm unlock-key' on a manager shows the current one"
+                "the unlock key is wrong: "
+                "'docker swarm unlock-key' on a manager shows the current one"
             )
         if len(key) != SecretBox.KEY_SIZE:
             raise WireError(f"the key in the header {name.decode()} has {len(key)} bytes")

@@ -31,6 +31,10 @@ SECTOR_BYTES: Final = 512
 """Size of a disk sector, the unit of atomic writes."""
 
 _HEADER: Final = 8
+_LENGTH_BITS: Final = 56
+"""Number of low bits in a frame header that hold the record's length."""
+_PADDED: Final = 1 << 63
+"""Frame header flag that indicates a padding size in the three bits above the length."""
 _RECORD_HEAD: Final = re.compile(
     rb"\x08.\x10[\x80-\xff]*.\x1a([\x80-\xff]{0,8}[\x01-\x7f])", re.DOTALL
 )
@@ -78,9 +82,8 @@ class Wal:
             raise WireError(f"entry {self.commit} is committed, but missing")
 
     def _append(self, entry: raft_pb2.Entry) -> None:
-        if (
-            not entry.data
-        ):  # Docker seals even empty entries, and no checksum covers a record's type
+        # Docker encrypts even empty entries, and no checksum covers a record's type.
+        if not entry.data:
             raise WireError(f"entry {entry.index} has no content")
         position = entry.index - self._first
         if position > len(self.entries):
@@ -95,8 +98,10 @@ class Wal:
         offset = 0
         while header := int.from_bytes(data[offset : offset + _HEADER], "little"):
             start = offset + _HEADER
-            stop = start + (header & (1 << 56) - 1)
-            end = stop + (header >> 56 & 7 if header >> 63 else 0)
+            stop = start + header % (1 << _LENGTH_BITS)
+            end = stop
+            if header & _PADDED:
+                end += (header >> _LENGTH_BITS) & 0b111
             if end > len(data):
                 raise WireError(f"it is truncated in the record at byte {offset}")
             try:
@@ -110,7 +115,7 @@ class Wal:
             offset = end
         if not _is_zero(data, offset, len(data)):
             raise WireError(f"records are missing at byte {offset}")
-        self.cut_short = last and offset == len(data) < SEGMENT_BYTES
+        self.cut_short = last and offset == len(data) and len(data) < SEGMENT_BYTES
 
     def _verified(self, data: bytes) -> raft_pb2.WalRecord:
         record = parse_untrusted(raft_pb2.WalRecord, data)
@@ -128,10 +133,13 @@ def _is_torn(data: bytes, start: int, end: int) -> bool:
     if not _is_zero(data, end, len(data)):
         return False
     if head := _RECORD_HEAD.match(data, start):
-        size = sum((byte & 0x7F) << 7 * place for place, byte in enumerate(head[1]))
+        size = 0
+        for position, byte in enumerate(head[1]):
+            size |= (byte & 0x7F) << (7 * position)
         if head.end() + size != end:
             return False  # a damaged frame length has swallowed the records after this one
-    boundaries = [start, *range(start - start % SECTOR_BYTES + SECTOR_BYTES, end, SECTOR_BYTES)]
+    next_sector = start - start % SECTOR_BYTES + SECTOR_BYTES
+    boundaries = [start, *range(next_sector, end, SECTOR_BYTES)]
     parts = zip(boundaries, [*boundaries[1:], end], strict=True)
     return any(_is_zero(data, low, high) for low, high in parts)
 

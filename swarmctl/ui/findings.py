@@ -47,8 +47,10 @@ def describe_findings(facts: ClusterFacts) -> list[Json]:
     for check in judge_cluster(facts):
         if check.status is Status.OK:
             continue
-        finding, subject = _describe(check, known), check.node or check.service
-        key = " ".join((check.name, check.fault, subject or re.sub(r"\b\d+", "", finding["title"])))
+        finding = _describe(check, known)
+        subject = check.node or check.service
+        identity = subject or re.sub(r"\b\d+", "", finding["title"])
+        key = f"{check.name} {check.fault} {identity}"
         seen[key] += 1
         recovered = f"Resolved: {finding['title']}"
         if check.fault in _RECOVERED:
@@ -78,7 +80,11 @@ def _describe(check: Check, names: frozenset[str]) -> Json:
         "service": check.service,
         "hosts": [check.node] if check.node else [],
     }
-    severity = "bad" if check.status is Status.FAILED else "note" if check.is_note else "warn"
-    return {"check": check.name, "severity": severity, "title": sentence(title)} | {
-        key: value for key, value in optional.items() if value
-    }
+    if check.status is Status.FAILED:
+        severity = "bad"
+    elif check.is_note:
+        severity = "note"
+    else:
+        severity = "warn"
+    required = {"check": check.name, "severity": severity, "title": sentence(title)}
+    return required | {key: value for key, value in optional.items() if value}

@@ -43,12 +43,10 @@ def describe_flows(
     ``parties`` are the clients and servers that are not in ``state``. Each client and port appears
     once, with its latest verdict. Removed services are omitted.
     """
-    ids = {(SERVICE, each["name"]): key for key, each in state["services"].items()}
-    ids |= {
-        (CONTAINER, each["name"]): key
-        for key, each in state["containers"].items()
-        if "service" not in each
-    }
+    ids = {(SERVICE, service["name"]): key for key, service in state["services"].items()}
+    for container_id, container in state["containers"].items():
+        if "service" not in container:
+            ids[CONTAINER, container["name"]] = container_id
     parties: Json = {OUTSIDE: {"name": "Outside", "detail": "outbound connections"}}
 
     def party(kind: str, name: str) -> str:
@@ -62,48 +60,58 @@ def describe_flows(
     for flow in observed.flows:
         key = flow.key
         ends = (key.client_kind, key.client), (key.server_kind, key.server)
-        if any(end[0] == SERVICE and end not in ids for end in ends):
+        if any(kind == SERVICE and (kind, name) not in ids for kind, name in ends):
             continue
-        client, server = party(*ends[0]), party(*ends[1])
+        client = party(key.client_kind, key.client)
+        server = party(key.server_kind, key.server)
         exist = client not in parties and (server not in parties or server == OUTSIDE)
         is_recent = flow.last_seen / 1e9 > now - RECENT
         if key.verdict in _SEVERITY and (is_recent or (exist and key.verdict != REFUSED)):
             histories[client, server, key.network_id, server_text(key), port_text(key)].append(flow)
-    found = _without_scans(
-        _present(client, server, flows, services)
+    edges = _without_scans(
+        _merge_verdicts(client, server, flows, services)
         for (client, server, *_), flows in histories.items()
     )
     gaps = [gap.text for gap in observed.only(since=round((now - RECENT) * 1e9)).gaps]
-    if len(found) > MAX_FLOWS:
-        gaps.append(f"the page has only {MAX_FLOWS} of {len(found)} flows; 'swarm flows' lists all")
-        found.sort(key=lambda each: (-_SEVERITY[each["verdict"]], -each["count"]))
-        del found[MAX_FLOWS:]
-    shown = {each[end] for each in found for end in ("client", "server")}
+    if len(edges) > MAX_FLOWS:
+        gaps.append(f"the page has only {MAX_FLOWS} of {len(edges)} flows; 'swarm flows' lists all")
+        edges.sort(key=lambda edge: (-_SEVERITY[edge["verdict"]], -edge["count"]))
+        del edges[MAX_FLOWS:]
+    edges_by_id = {}
+    shown: set[str] = set()
+    for edge in edges:
+        edge_id = " ".join(edge.get(field, "") for field in _ID_FIELDS)
+        edges_by_id[edge_id] = edge
+        shown.update((edge["client"], edge["server"]))
     return {
-        "flows": {" ".join(each.get(field, "") for field in _ID_FIELDS): each for each in found},
-        "parties": {key: each for key, each in parties.items() if key in shown},
+        "flows": edges_by_id,
+        "parties": {key: details for key, details in parties.items() if key in shown},
         "flowGaps": gaps,
     }
 
 
-def _present(
+def _merge_verdicts(
     client: str, server: str, flows: list[FlowFacts], services: Mapping[str, Service]
 ) -> Json:
     """Merge flows that differ only in their policy verdict into one edge of the graph."""
-    latest = max(flows, key=lambda each: (each.last_seen, _SEVERITY[each.key.verdict]))
-    key, verdict = latest.key, latest.key.verdict
+    latest = max(flows, key=lambda flow: (flow.last_seen, _SEVERITY[flow.key.verdict]))
+    key = latest.key
+    verdict = key.verdict
     if verdict != ALLOWED and _is_allowed(key, services.get(client), services.get(server)):
         verdict = ALLOWED
-    counted = (each for each in flows if (each.key.verdict == REFUSED) == (verdict == REFUSED))
-    return {
+    counted = (flow for flow in flows if (flow.key.verdict == REFUSED) == (verdict == REFUSED))
+    edge: Json = {
         "client": client,
         "server": server,
         "network": key.network_id,
         "port": port_text(key),
         "verdict": verdict,
-        "count": sum(each.connections for each in counted),
+        "count": sum(flow.connections for flow in counted),
         "last": latest.last_seen // 10**9,
-    } | ({"address": server_text(key)} if key.server_kind == OUTSIDE else {})
+    }
+    if key.server_kind == OUTSIDE:
+        edge["address"] = server_text(key)
+    return edge
 
 
 def _without_scans(flows: Iterable[Json]) -> list[Json]:
@@ -111,20 +119,20 @@ def _without_scans(flows: Iterable[Json]) -> list[Json]:
     groups: dict[tuple[str, ...], list[Json]] = defaultdict(list)
     for flow in flows:
         groups[flow["client"], flow["server"], flow["network"], flow["verdict"]].append(flow)
-    found = []
+    edges = []
     for members in groups.values():
-        ports = {each["port"] for each in members}
+        ports = {member["port"] for member in members}
         if len(ports) <= MAX_PORTS:
-            found += members
+            edges += members
             continue
         merged = members[0] | {
             "port": f"{len(ports)} ports",
-            "count": sum(each["count"] for each in members),
-            "last": max(each["last"] for each in members),
+            "count": sum(member["count"] for member in members),
+            "last": max(member["last"] for member in members),
         }
         merged.pop("address", None)
-        found.append(merged)
-    return found
+        edges.append(merged)
+    return edges
 
 
 def _is_allowed(key: FlowKey, client: Service | None, server: Service | None) -> bool:

@@ -14,7 +14,8 @@ SAMPLES: Final = 61
 RECENT_REFUSAL: Final = 60.0
 """Maximum age of a refused connection for it to be announced as an event, in seconds."""
 
-_NEUTRAL, _GOOD, _WARN, _BAD = "", "good", "warn", "bad"
+_NEUTRAL = ""
+_GOOD = "good"
 
 
 class History:
@@ -30,28 +31,32 @@ class History:
     def add(self, state: Json, now: float) -> None:
         """Add recent events, the last hour's traffic and each problem's start time to ``state``."""
         if self._last is not None:
-            for kind, text in (
-                *_changes(self._last, state),
-                *_problem_changes(self._last, state, now),
-            ):
+            changes = list(_changes(self._last, state))
+            changes.extend(_problem_changes(self._last, state, now))
+            for kind, text in changes:
                 self._events.appendleft({"time": round(now), "kind": kind, "text": text})
         # The start time of problems in the first state is unknown.
         start = 0.0 if self._last is None else now
-        self._since = {each["id"]: self._since.get(each["id"], start) for each in state["problems"]}
-        for each in state["problems"]:
+        self._since = {
+            problem["id"]: self._since.get(problem["id"], start) for problem in state["problems"]
+        }
+        for problem in state["problems"]:
             # The first flows may arrive after the first state, and be much older.
-            if (since := self._since[each["id"]]) and "last" not in each:
-                each["since"] = round(since)
+            since = self._since[problem["id"]]
+            if since and "last" not in problem:
+                problem["since"] = round(since)
         if now >= self._next_sample:
             self._next_sample = now + SAMPLE_SECONDS
-            self._samples.append(sum(each["rate"] for each in state["paths"].values()))
-        state["events"], state["traffic"] = list(self._events), list(self._samples)
+            self._samples.append(sum(path["rate"] for path in state["paths"].values()))
+        state["events"] = list(self._events)
+        state["traffic"] = list(self._samples)
         self._last = state
 
 
 def _changes(old: Json, new: Json) -> Iterator[tuple[str, str]]:
     """Yield a (severity, message) event for each changed host, service or container."""
-    names = {key: each["name"] for state in (old, new) for key, each in state["hosts"].items()}
+    hosts = old["hosts"] | new["hosts"]
+    names = {key: host["name"] for key, host in hosts.items()}
     yield from _host_changes(old["hosts"], new["hosts"])
     for key, service in new["services"].items():
         before = old["services"].get(key)
@@ -78,7 +83,8 @@ def _changes(old: Json, new: Json) -> Iterator[tuple[str, str]]:
 
 def _problem_changes(old: Json, new: Json, now: float) -> Iterator[tuple[str, str]]:
     """Yield a (severity, message) event for each problem that has appeared or been resolved."""
-    before, after = ({each["id"]: each for each in state["problems"]} for state in (old, new))
+    before = {problem["id"]: problem for problem in old["problems"]}
+    after = {problem["id"]: problem for problem in new["problems"]}
     for key, problem in after.items():
         if key not in before and problem.get("last", now) > now - RECENT_REFUSAL:
             yield problem["severity"], problem["title"]
@@ -86,12 +92,19 @@ def _problem_changes(old: Json, new: Json, now: float) -> Iterator[tuple[str, st
     for key, problem in before.items():
         if any(_may_hide(other, problem) for other in begun):
             continue
-        # What has been removed has not recovered.
-        subjects = [*problem.get("hosts", ()), *filter(None, [problem.get("service")])]
-        subjects += (each for each in problem.get("ends", ()) if each not in old["parties"])
-        kinds = ("hosts", "services", "containers")
-        if key not in after and all(any(each in new[kind] for kind in kinds) for each in subjects):
+        # A problem that ends because its subject was removed is not a recovery.
+        if key not in after and _subjects_exist(problem, old, new):
             yield _GOOD, problem["recovered"]
+
+
+def _subjects_exist(problem: Json, old: Json, new: Json) -> bool:
+    """Return whether the hosts, services and containers of an old problem still exist."""
+    subjects = set(problem.get("hosts", ()))
+    if problem.get("service"):
+        subjects.add(problem["service"])
+    subjects.update(end for end in problem.get("ends", ()) if end not in old["parties"])
+    missing = subjects.difference(new["hosts"], new["services"], new["containers"])
+    return not missing
 
 
 def _may_hide(new: Json, old: Json) -> bool:
@@ -104,7 +117,7 @@ def _host_changes(old: Json, new: Json) -> Iterator[tuple[str, str]]:
         before = old.get(key)
         if before is None:
             yield _NEUTRAL, f"{host['name']} joined the swarm"
-        elif host["role"] == "leader" != before["role"]:
+        elif host["role"] == "leader" and before["role"] != "leader":
             yield _NEUTRAL, f"{host['name']} became the leader"
     for key, host in old.items():
         if key not in new:

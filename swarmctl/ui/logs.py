@@ -51,16 +51,18 @@ async def follow(path: Path, cluster: ClusterState, service_id: str) -> AsyncGen
         options = grpc_options.client()
         async with grpc.aio.insecure_channel(f"unix:{path}", options=options) as channel:
             async for batch in LogsStub(channel).SubscribeLogs(request):
-                lines = [(it, text) for it in batch.messages for text in _lines(it.data)]
-                received += len(lines)
-                unsent.extend(lines)
+                for message in batch.messages:
+                    for text in _lines(message.data):
+                        received += 1
+                        unsent.append((message, text))
 
     reader = asyncio.create_task(read())
     try:
         while not reader.done():
             await asyncio.wait({reader}, timeout=BATCH_SECONDS)
-            lines = [_describe(cluster, *line) for line in unsent]
-            skipped, received = received - len(lines), 0
+            lines = [_describe(cluster, message, text) for message, text in unsent]
+            skipped = received - len(lines)
+            received = 0
             unsent.clear()
             yield {"lines": lines, "skipped": skipped}
         reader.result()
@@ -73,7 +75,10 @@ async def follow(path: Path, cluster: ClusterState, service_id: str) -> AsyncGen
 
 def last_lines(messages: Iterable[bytes]) -> list[str]:
     """Return the last lines of log messages as plain text of limited length."""
-    return list(deque((line for data in messages for line in _lines(data)), maxlen=LINES))
+    lines: deque[str] = deque(maxlen=LINES)
+    for data in messages:
+        lines.extend(_lines(data))
+    return list(lines)
 
 
 def _request(selector: pb.LogSelector, tail: int, *, follow: bool) -> pb.SubscribeLogsRequest:

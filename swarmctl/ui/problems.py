@@ -20,12 +20,11 @@ _VRRP: Final = frozenset({"vrrp", "112"})
 
 def find_problems(state: Json, now: float) -> list[Json]:
     """Return the cluster's current problems, most severe first. Each has a stable ``id``."""
-    found = [
-        *(finding for finding in state.get("findings", ()) if finding["severity"] != "note"),
-        *_cut_paths(state),
-        *_refusals(state, now),
-    ]
-    return sorted(found, key=lambda each: each["severity"] != "bad")[:MAX_PROBLEMS]
+    problems = [finding for finding in state.get("findings", ()) if finding["severity"] != "note"]
+    problems.extend(_cut_paths(state))
+    problems.extend(_refusals(state, now))
+    problems.sort(key=lambda problem: problem["severity"] != "bad")
+    return problems[:MAX_PROBLEMS]
 
 
 def with_cause(problem: Json, hop: Json) -> Json:
@@ -40,17 +39,22 @@ def with_cause(problem: Json, hop: Json) -> Json:
 def _cut_paths(state: Json) -> Iterator[Json]:
     """Yield a problem for each isolated host, and for each other broken path between hosts."""
     hosts = state["hosts"]
-    paths = {
-        key: sorted(path["hosts"], key=lambda each: str(hosts[each]["name"]))
-        for key, path in state["paths"].items()
-        if all(hosts[each]["state"] == "ready" for each in path["hosts"])
-    }
-    cut = {key: ends for key, ends in paths.items() if state["paths"][key]["state"] == "cut"}
-    for key in [key for key in cut if state["paths"][key].get("only_encrypted")]:
-        yield _cut_encrypted_path(state, key, *cut.pop(key))
-    total = Counter(host for ends in paths.values() for host in ends)
-    failing = Counter(host for ends in cut.values() for host in ends)
-    alone = [host for host, count in failing.items() if count == total[host] > 1]
+    cut: dict[str, list[str]] = {}
+    total: Counter[str] = Counter()
+    failing: Counter[str] = Counter()
+    for key, path in state["paths"].items():
+        if any(hosts[host]["state"] != "ready" for host in path["hosts"]):
+            continue
+        ends = sorted(path["hosts"], key=lambda host: str(hosts[host]["name"]))
+        total.update(ends)
+        if path["state"] != "cut":
+            continue
+        if path.get("only_encrypted"):
+            yield _cut_encrypted_path(state, key, *ends)
+        else:
+            cut[key] = ends
+            failing.update(ends)
+    alone = [host for host, count in failing.items() if count > 1 and count == total[host]]
     for host in alone:
         name = hosts[host]["name"]
         problem = {
@@ -58,29 +62,36 @@ def _cut_paths(state: Json) -> Iterator[Json]:
             "severity": "bad",
             "title": f"{name} cannot reach any other host",
             "recovered": f"{name} can reach other hosts again",
-            "effect": f"{name}, with {_containers(state, host)}, is cut off from {total[host]} other hosts.",
-            "cause": f"Probe packets between {name} and all other hosts are lost. A firewall on {name} is probably blocking "
-            "the VXLAN port (UDP 4789 by default).",
+            "effect": f"{name}, with {_containers(state, host)}, "
+            f"is cut off from {total[host]} other hosts.",
+            "cause": f"Probe packets between {name} and all other hosts are lost. "
+            f"A firewall on {name} is probably blocking the VXLAN port (UDP 4789 by default).",
             "fix": "Trace the path between two containers to see where packets are lost.",
             "hosts": [host],
         }
-        others = (each for ends in cut.values() if host in ends for each in ends if each != host)
-        yield problem | _way_to_trace(state, host, others)
+        others: list[str] = []
+        for ends in cut.values():
+            if host in ends:
+                others.extend(end for end in ends if end != host)
+        yield problem | _suggest_trace(state, host, others)
     for key, (one, other) in cut.items():
         if one in alone or other in alone:
             continue
-        names = hosts[one]["name"], hosts[other]["name"]
+        name = hosts[one]["name"]
+        other_name = hosts[other]["name"]
         problem = {
             "id": f"path {key}",
             "severity": "bad",
-            "title": f"{names[0]} and {names[1]} cannot reach each other",
-            "recovered": f"{names[0]} and {names[1]} can reach each other again",
-            "effect": f"{_containers(state, one)} on {names[0]} cannot communicate with {_containers(state, other)} on {names[1]}.",
-            "cause": "Probe packets between their agents are lost. A firewall is probably blocking the VXLAN port (UDP 4789 by default).",
+            "title": f"{name} and {other_name} cannot reach each other",
+            "recovered": f"{name} and {other_name} can reach each other again",
+            "effect": f"{_containers(state, one)} on {name} cannot communicate "
+            f"with {_containers(state, other)} on {other_name}.",
+            "cause": "Probe packets between their agents are lost. "
+            "A firewall is probably blocking the VXLAN port (UDP 4789 by default).",
             "fix": "Trace the path between two containers to see where packets are lost.",
             "hosts": [one, other],
         }
-        yield problem | _way_to_trace(state, one, [other])
+        yield problem | _suggest_trace(state, one, [other])
 
 
 def _cut_encrypted_path(state: Json, key: str, one: str, other: str) -> Json:
@@ -94,10 +105,10 @@ def _cut_encrypted_path(state: Json, key: str, one: str, other: str) -> Json:
         "cause": f"A firewall is probably blocking {state['paths'][key]['encryption']}.",
         "fix": "Run 'swarm doctor' to see what to allow.",
         "hosts": [one, other],
-    } | _way_to_trace(state, one, [other], encrypted=True)
+    } | _suggest_trace(state, one, [other], encrypted=True)
 
 
-def _way_to_trace(
+def _suggest_trace(
     state: Json, host: str, others: Iterable[str], *, encrypted: bool = False
 ) -> Json:
     """Suggest a ``swarm trace`` between containers on ``host`` and on one of ``others``.
@@ -106,7 +117,7 @@ def _way_to_trace(
     """
     for other in others:
         if pair := _connected(state, host, other, encrypted=encrypted):
-            names = shlex.join(_full_name(state, each) for each in pair)
+            names = shlex.join(_full_name(state, container_id) for container_id in pair)
             return {"trace": pair, "command": f"swarm trace {names}"}
     return {}
 
@@ -114,38 +125,51 @@ def _way_to_trace(
 def _refusals(state: Json, now: float) -> Iterator[Json]:
     """Yield a problem per client and server with refused connections, most frequent first."""
     groups: dict[tuple[str, str], list[Json]] = defaultdict(list)
-    for flow in sorted(state.get("flows", {}).values(), key=lambda each: -each["count"]):
-        client, server = flow["client"], flow["server"]
+    for flow in sorted(state.get("flows", {}).values(), key=lambda flow: -flow["count"]):
+        client = flow["client"]
+        server = flow["server"]
         # VRRP's election multicast also reaches unrelated containers on the network.
         is_bystander = flow["port"] in _VRRP and client != server
-        is_gone = any(each.startswith(f"{CONTAINER} ") for each in (client, server))
+        is_gone = any(end.startswith(f"{CONTAINER} ") for end in (client, server))
         if flow["verdict"] == REFUSED and not is_bystander and not is_gone:
             groups[client, server].append(flow)
     known = state["services"] | state["containers"] | state.get("parties", {})
     for (client, server), flows in groups.items():
-        source, count = known[client]["name"], sum(each["count"] for each in flows)
-        target = "the outside" if server == OUTSIDE else known[server]["name"]
-        ports = list(dict.fromkeys(each["port"] for each in flows))
-        listed = ", ".join(ports[:3]) + (", ..." if ports[3:] else "")
+        source = known[client]["name"]
+        if server == OUTSIDE:
+            target = "the outside"
+            owner = client
+            rule = "outbound rule"
+        else:
+            target = known[server]["name"]
+            owner = server
+            rule = "rule"
+        count = sum(flow["count"] for flow in flows)
+        attempts = "attempt" if count == 1 else "attempts"
+        ports = list(dict.fromkeys(flow["port"] for flow in flows))
+        listed = ", ".join(ports[:3])
+        if len(ports) > 3:
+            listed += ", ..."
         is_ongoing = any(
-            each["port"].endswith("/tcp") and each["last"] > now - ONGOING for each in flows
+            flow["port"].endswith("/tcp") and flow["last"] > now - ONGOING for flow in flows
         )
-        owner = client if server == OUTSIDE else server
-        yield {
+        verb = "are" if is_ongoing else "were"
+        problem: Json = {
             "id": f"refused {client} {server}",
             "severity": "bad" if is_ongoing else "warn",
-            "title": f"Connections from {source} to {target} {'are' if is_ongoing else 'were'} refused",
+            "title": f"Connections from {source} to {target} {verb} refused",
             "recovered": f"Connections from {source} to {target} are no longer refused",
-            "effect": f"The policy has refused {count:,} attempt{'' if count == 1 else 's'} on {listed}.",
-            "cause": f"No {'outbound ' if server == OUTSIDE else ''}rule of {known[owner]['name']} allows them.",
-            "last": max(each["last"] for each in flows),
+            "effect": f"The policy has refused {count:,} {attempts} on {listed}.",
+            "cause": f"No {rule} of {known[owner]['name']} allows them.",
+            "last": max(flow["last"] for flow in flows),
             "ends": [client, server],
-            **({"service": owner} if owner in state["services"] else {}),
-            **_way_to_allow(state, client, server, ports[0]),
         }
+        if owner in state["services"]:
+            problem["service"] = owner
+        yield problem | _suggest_rule(state, client, server, ports[0])
 
 
-def _way_to_allow(state: Json, client: str, server: str, port: str) -> Json:
+def _suggest_rule(state: Json, client: str, server: str, port: str) -> Json:
     services = state["services"]
     if client in services and server in services and re.fullmatch(r"\d+/\w+|icmp", port):
         rule = f"{port.removesuffix('/tcp')} from service:{services[client]['name']}"

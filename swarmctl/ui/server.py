@@ -35,7 +35,8 @@ REFRESH_SECONDS: Final = 2.0
 COOKIE: Final = "overswarm"
 HEADERS: Final = {
     "Cache-Control": "no-store",
-    "Content-Security-Policy": "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    "Content-Security-Policy": "default-src 'self'; base-uri 'none'; form-action 'none'; "
+    "frame-ancestors 'none'",
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
@@ -107,9 +108,8 @@ class UiServer:
             return response
         # request.cookies keeps only the last of a name, which may be from an earlier run.
         cookies = request.headers.get("Cookie", "").split(";")
-        if not any(
-            self._is_secret(cookie.strip().removeprefix(f"{COOKIE}=")) for cookie in cookies
-        ):
+        candidates = [cookie.strip().removeprefix(f"{COOKIE}=") for cookie in cookies]
+        if not any(map(self._is_secret, candidates)):
             text = (
                 "Open the address that 'swarm ui' printed: it contains the secret for this page.\n"
             )
@@ -126,8 +126,10 @@ class UiServer:
         while True:
             try:
                 state = await self._source.next(sent, REFRESH_SECONDS)
-                kind, data = ("change", merge_patch(sent, state)) if sent else ("state", state)
-                await _send(response, kind, data)
+                if sent:
+                    await _send(response, "change", merge_patch(sent, state))
+                else:
+                    await _send(response, "state", state)
             except ConnectionError:  # the browser has closed the page, or has to start over
                 return response
             sent = state
@@ -150,7 +152,7 @@ class UiServer:
 
     async def _trace(self, request: web.BaseRequest) -> web.Response:
         ends = [request.query.get(key, "") for key in ("from", "to")]
-        if not all(0 < len(each) <= MAX_ID for each in ends):
+        if not all(0 < len(end) <= MAX_ID for end in ends):
             return web.Response(status=400, text="A trace needs 'from' and 'to'.", headers=HEADERS)
         try:
             async with self._traces:

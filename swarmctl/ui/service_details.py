@@ -17,9 +17,10 @@ MAX_TASKS: Final = 20
 
 def details_of(facts: ClusterFacts, service: Service) -> dict[str, Any]:
     tasks = facts.tasks_of(service)
-    latest = sorted(tasks, key=lambda task: (task.meta.created_at or 0, task.id))[-MAX_TASKS:]
+    by_age = sorted(tasks, key=lambda task: (task.meta.created_at or 0, task.id))
+    latest = by_age[-MAX_TASKS:]
     homes = [(home, status_of(home, facts.nodes.values())) for home in facts.homes_of(service)]
-    return _present(
+    return _without_empty(
         tasks={task.id: _task(facts, task) for task in latest},
         olderTasks=len(tasks) - len(latest),
         homes=[
@@ -36,7 +37,7 @@ def task_name(task: Task) -> str:
 
 def _task(facts: ClusterFacts, task: Task) -> dict[str, Any]:
     is_unknown = task.status.state is TaskState.RUNNING and not facts.is_running(task)
-    return _present(
+    return _without_empty(
         name=task_name(task),
         host=task.node_id,
         state="unknown" if is_unknown else task.status.state.name.lower(),
@@ -48,7 +49,7 @@ def _task(facts: ClusterFacts, task: Task) -> dict[str, Any]:
 
 def _job(facts: ClusterFacts, service: Service, status: JobStatus) -> dict[str, Any]:
     labels = service.spec.annotations.labels
-    return {"failed": bool(failure_of(service, facts.tasks_of(service)))} | _present(
+    return {"failed": bool(failure_of(service, facts.tasks_of(service)))} | _without_empty(
         schedule=is_scheduled(status) and labels.get(SCHEDULE_LABEL),
         zone=labels.get(TIMEZONE_LABEL, "UTC"),
         paused=status.paused,
@@ -64,5 +65,5 @@ def _seconds(nanoseconds: int | None) -> int:
     return (nanoseconds or 0) // SECOND
 
 
-def _present(**fields: Any) -> dict[str, Any]:
+def _without_empty(**fields: Any) -> dict[str, Any]:
     return {key: value for key, value in fields.items() if value}
