@@ -1,7 +1,10 @@
-"""Deprecated parts of the library. Current code never imports this package; :mod:`swarm.aliases` sends old imports here.
+"""Deprecated parts of the library, kept for programs written against earlier releases.
+
+Current code never imports this package. :mod:`swarm.aliases` redirects old imports to it.
 
 - ``NAMES`` lists the names that were removed from modules.
-- ``mirror``, ``spread``, ``keeper`` and ``wire`` are the modules that were removed from ``swarm.scheduler``.
+- ``mirror``, ``spread``, ``keeper`` and ``wire`` are the modules that were removed from
+  ``swarm.scheduler``.
 - ``wrappers`` has the old forms of classes and functions whose signatures have changed.
 - ``command`` is ``swarm scheduler run``.
 
@@ -65,4 +68,7 @@ NAMES: Final = {
     "swarm.scheduler.constraints": {"allows": f"{_WRAPPERS}:allows"},
     "swarm.scheduler.model": {**_SCHEDULER_MODEL, "Object": ":WatchedObject"},
 }
-"""By module: each old name, and ``MODULE:NAME`` of its replacement. An empty MODULE is the same module."""
+"""Maps each module's removed names to their replacements, written as ``MODULE:NAME``.
+
+An empty MODULE means the same module.
+"""

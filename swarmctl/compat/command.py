@@ -1,4 +1,4 @@
-"""``swarm scheduler run``, from before the managers had a built-in scheduler."""
+"""The deprecated command ``swarm scheduler run``, which predates the built-in scheduler."""
 
 from __future__ import annotations
 

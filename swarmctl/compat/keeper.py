@@ -1,4 +1,7 @@
-"""``swarm.scheduler.keeper``: the scheduler behind ``swarm scheduler run``. It is frozen as released."""
+"""The deprecated external scheduler behind ``swarm scheduler run``.
+
+This was ``swarm.scheduler.keeper``. Its behaviour is frozen as released.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from swarmctl.compat.mirror import Mirror
 from swarmctl.compat.spread import SECOND, Plan, plan
 
 AVOID: Final = 5 * SECOND
-"""How long a node that refused a service's task is not asked again."""
+"""Nanoseconds for which a node is avoided after a service's placement on it was refused."""
 
 GATHER: Final = 0.02
 """Seconds to wait for further changes before planning."""
@@ -51,7 +54,7 @@ class Keeper:
         self._refused: dict[tuple[str, str], int] = {}  # (service, node) -> not before
 
     async def run(self) -> None:
-        """Schedule until cancelled."""
+        """Watch the cluster and schedule tasks until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._follow())
             group.create_task(self._keep())
@@ -82,7 +85,7 @@ class Keeper:
                     break
 
     async def _wait(self, until: int | None) -> bool:
-        """Wait for news, or until a time; say whether there is news."""
+        """Wait for a change in the cluster. Return False if the time ``until`` comes first."""
         if until is None:
             await self._news.wait()
             return True
@@ -94,7 +97,10 @@ class Keeper:
         return True
 
     async def _round(self) -> tuple[int, int | None]:
-        """Do what every service needs; return the version that shows it, and when to look again."""
+        """Plan and apply the changes for every service.
+
+        Return the store version that includes them, and the time of the next round, if any.
+        """
         now, version, again = self._clock(), 0, None
         self._refused = {key: until for key, until in self._refused.items() if until > now}
         for service in tuple(self.cluster.services.values()):

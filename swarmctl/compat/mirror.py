@@ -1,4 +1,4 @@
-"""``swarm.scheduler.mirror``."""
+"""The deprecated module ``swarm.scheduler.mirror``, replaced by :class:`ClusterState`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""``swarm.scheduler.spread``: decides which tasks a service lacks, has too many of, or must replace. No I/O.
+"""The deprecated scheduler's planner, which decides which tasks to create or stop.
 
-It is frozen as released. The built-in scheduler, which supersedes it, is in ``manager.scheduler``.
+This was ``swarm.scheduler.spread``. It does no I/O, and its behaviour is frozen as released. The
+built-in scheduler in ``manager.scheduler`` supersedes it.
 """
 
 from __future__ import annotations
@@ -17,18 +18,18 @@ from swarmctl.compat.wrappers import Placement, allows
 
 SECOND: Final = 1_000_000_000
 RESTART_DELAY: Final = DEFAULT_RESTART_DELAY
-"""Pause before a task that ended is followed by another, when its service does not say."""
+"""Default delay before a terminated task is replaced, in nanoseconds."""
 
 LONGEST_DELAY: Final = 60 * SECOND
-"""The pause doubles with each failure in a slot, up to this."""
+"""Upper limit of the restart delay, which doubles with each failure, in nanoseconds."""
 
 Slot = tuple[int, str]
-"""A replica's number and an empty string, or 0 and a node ID."""
+"""Identifies a replica: (number, "") in a replicated service, (0, node ID) in a global one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What to do for one service.
+    """The tasks to create, stop and delete for one service.
 
     Attributes:
         place: tasks to create.
@@ -57,11 +58,11 @@ class _Draft:
 def plan(
     cluster: Mirror, service: Service, now: int, *, avoid: Container[str] = frozenset()
 ) -> Plan:
-    """Return what a service needs.
+    """Plan the task changes that bring a service to its desired state.
 
     Args:
-        cluster: as last seen.
-        service: replicated or global; others need nothing.
+        cluster: the last known state of the cluster.
+        service: a replicated or global service. Other modes get an empty plan.
         now: wall time, nanoseconds.
         avoid: ids of nodes that refused its tasks lately.
     """
@@ -123,7 +124,10 @@ def plan(
 
 
 def up_to_date(service: Service, task: Task) -> bool:
-    """Return whether a task runs what its service says now; a changed scale or label alone changes no task."""
+    """Return whether a task matches its service's current task and endpoint specs.
+
+    Changes to the replica count or the service's labels do not make a task outdated.
+    """
     if task.spec_version == service.spec_version:
         return True
     endpoint = task.endpoint.spec if task.endpoint else None
@@ -132,15 +136,15 @@ def up_to_date(service: Service, task: Task) -> bool:
 
 
 class _Slot:
-    """The tasks of one slot, sorted by what is to become of them.
+    """The tasks of one replica slot, classified by the action that they need.
 
     Attributes:
-        fresh: the one that is as it should be, or None.
-        stale: those of an older spec that still run.
-        lost: those that will not run any more although it is wanted of them.
-        surplus: more fresh ones than one.
-        ending: whether an older one, asked to end, has not yet.
-        ended: those that ended by themselves, oldest first.
+        fresh: the active, up-to-date task, or None.
+        stale: active tasks with an outdated spec.
+        lost: tasks that should run, but whose node is down, removed or drained.
+        surplus: up-to-date tasks in addition to ``fresh``.
+        ending: whether an outdated task is still shutting down.
+        ended: up-to-date tasks that exited on their own, oldest first.
     """
 
     def __init__(self, cluster: Mirror, service: Service, tasks: Iterable[Task]) -> None:
@@ -172,16 +176,16 @@ class _Slot:
 
     @property
     def changing(self) -> bool:
-        """Whether the slot has nothing that runs as it should, and not for want of an update.
+        """Whether the slot is between tasks, or its up-to-date task is not running yet.
 
-        An update waits for such slots, so that one that brings tasks which crash stops by itself.
+        Such slots count against an update's parallelism, so an update whose tasks crash stalls.
         """
         runs = self.fresh is not None and self.fresh.status.state is TaskState.RUNNING
         return not runs and (self.fresh is not None or not self.stale)
 
 
 class _Chooser:
-    """Picks the node with the fewest tasks of the service, then of all."""
+    """Picks the node with the fewest tasks of a service, breaking ties by total task count."""
 
     def __init__(self, cluster: Mirror, service: Service, nodes: Iterable[Node]) -> None:
         self._limit = placement_of(service.spec.task).max_replicas
@@ -190,7 +194,7 @@ class _Chooser:
             for task in cluster.tasks.values()
             if task.desired_state <= TaskState.RUNNING and task.status.state <= TaskState.RUNNING
         ]
-        self._own = Counter(  # those of an older spec are on their way out
+        self._own = Counter(  # Outdated tasks are about to be replaced.
             task.node_id
             for task in alive
             if task.service_id == service.id and up_to_date(service, task)
@@ -199,7 +203,7 @@ class _Chooser:
         self._nodes = [node.id for node in nodes]
 
     def choose(self) -> str | None:
-        """Return a node and count one more task there; None when no node takes one."""
+        """Pick a node for a new task and count the task there. Return None if all are full."""
         free = [each for each in self._nodes if not self._limit or self._own[each] < self._limit]
         if not free:
             return None
@@ -217,13 +221,13 @@ def _by_slot(tasks: Iterable[Task]) -> dict[Slot, list[Task]]:
 
 
 def _is_gone(cluster: Mirror, task: Task) -> bool:
-    """Return whether nobody hears from a task's node."""
+    """Return whether a task's node is down or has been removed."""
     node = cluster.nodes.get(task.node_id)
     return node is None or node.status.state is NodeState.DOWN
 
 
 def _goes(cluster: Mirror, task: Task) -> bool:
-    """Return whether a task must be replaced elsewhere: its node is lost, or is being emptied."""
+    """Return whether a task must move because its node is down, removed or drained."""
     node = cluster.nodes.get(task.node_id)
     return _is_gone(cluster, task) or (
         node is not None and node.spec.availability is NodeAvailability.DRAIN

@@ -1,4 +1,4 @@
-"""``swarm.scheduler.wire``, the predecessor of :mod:`swarm.scheduler.codec`."""
+"""The deprecated module ``swarm.scheduler.wire``, replaced by :mod:`swarm.scheduler.codec`."""
 
 from __future__ import annotations
 

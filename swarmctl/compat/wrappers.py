@@ -1,4 +1,4 @@
-"""Old forms of classes, functions and constants. Each is named as it was in its module."""
+"""Deprecated forms of classes, functions and constants, under their original names."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ class Placement(TaskPlacement):
     """:class:`TaskPlacement` with its old arguments.
 
     Raises:
-        PermissionDeniedError: ``spec`` is given. It would let a scheduler run any command on any node.
+        PermissionDeniedError: ``spec`` is given. It would let a scheduler run any command on any
+            node.
     """
 
     __slots__ = ()
@@ -68,7 +69,10 @@ Placement.__name__ = TaskPlacement.__name__  # the codec finds a class's message
 
 
 class Fault(StrEnum):
-    """Compares equal to :class:`CertFault`, which merges three of these members."""
+    """The deprecated form of :class:`CertFault`, whose members compare equal to these.
+
+    MALFORMED, WEAK and SUBJECT all equal ``CertFault.INVALID``.
+    """
 
     MALFORMED = WEAK = SUBJECT = CertFault.INVALID.value
     PURPOSE = CertFault.PURPOSE.value
@@ -93,7 +97,7 @@ def allows(placement: bytes | None, node: Node) -> bool:
 
 @contextmanager
 def translated(path: Path) -> Iterator[None]:
-    """Raise gRPC errors as :class:`swarm.errors.SwarmError`."""
+    """Convert gRPC errors raised in the context to :class:`swarm.errors.SwarmError`."""
     try:
         yield
     except grpc.RpcError as error:

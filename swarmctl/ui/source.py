@@ -1,4 +1,4 @@
-"""Collects the state of the cluster for the page."""
+"""Collects the cluster's state for the web page."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ from swarmctl.ui.problems import find_problems, with_cause
 from swarmctl.ui.state import Json, NodeReport, PeerReport, describe
 
 NODES_SECONDS: Final = 5.0
-"""Time between two questions to all nodes."""
+"""Interval at which the nodes are polled for their status and flows, in seconds."""
 
 HEALTH_SECONDS: Final = 15.0
-"""Likewise, about their disks, clocks and certificates."""
+"""Interval at which the nodes' disks, clocks and certificates are checked, in seconds."""
 
 ANSWER_SECONDS: Final = 4.0
 STATE_SECONDS: Final = 0.5
-"""Time in which changes collect before the page gets them."""
+"""Minimum interval between updates to the web page, in seconds."""
 
 log = structlog.get_logger(component="ui")
 
@@ -55,7 +55,7 @@ class Source:
         self._spec_findings = SpecFindings()
         self._facts = self._health = ClusterFacts(now=0)
         self._outage = ""
-        """Why the managers could not be asked."""
+        """The reason why the managers are unavailable, or empty if they respond."""
         self._reports: dict[str, NodeReport] = {}
         self._received: dict[tuple[str, str], tuple[float, int]] = {}
         self._collector = Collector()
@@ -63,14 +63,14 @@ class Source:
         self._server = ""
         self._state: Json = {"version": 0}
         self._causes: dict[str, Json] = {}
-        """The hop that has failed, by the id of the problem; empty if the trace has found none."""
+        """The failed hop of each traced problem, by problem ID. It is empty if no hop failed."""
         self._logs: dict[str, Json] = {}
         """The log of the task that failed last, by service ID."""
-        self._changed = asyncio.Event()  # something was collected
-        self._described = asyncio.Condition()  # the state is new
+        self._changed = asyncio.Event()  # set when new data has been collected
+        self._described = asyncio.Condition()  # notified when the page's state has been rebuilt
 
     async def run(self) -> None:
-        """Collect until cancelled; raise a SwarmError if the managers refuse."""
+        """Collect the cluster's state until cancelled. Raise SwarmError if access is refused."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch())
             group.create_task(self._repeat(self._ask, NODES_SECONDS))
@@ -85,7 +85,10 @@ class Source:
                 await asyncio.sleep(STATE_SECONDS)
 
     async def next(self, old: Json, seconds: float) -> Json:
-        """Return the state once there is a newer one, or after some time."""
+        """Return the page's state once it is newer than ``old``, or after ``seconds``.
+
+        If ``old`` is empty, there is no timeout.
+        """
         version = old.get("version", 0)
         async with self._described:
             try:
@@ -96,7 +99,7 @@ class Source:
         return self._state | {"time": round(time.time())}
 
     async def trace(self, source: str, target: str) -> list[Json]:
-        """Follow the path between two objects of the page, given their ids."""
+        """Trace the network path between two containers or services, given their IDs."""
         ends = self._reference(source, target), self._reference(target, source)
 
         def follow() -> list[Json]:
@@ -115,7 +118,10 @@ class Source:
         return logs.follow(self._path, self._cluster, service_id)
 
     def _reference(self, object_id: str, other_id: str) -> str:
-        """Return a name or address by which the nodes know an object, on the network of the other one if they share one."""
+        """Return the service name or container address that identifies an object in a trace.
+
+        An address on a network shared with the container ``other_id`` is preferred.
+        """
         service = self._cluster.services.get(object_id)
         if service is not None:
             return service.spec.annotations.name
@@ -129,7 +135,7 @@ class Source:
         return str(container["addresses"][min(shared or container["addresses"])])
 
     async def _find_causes(self) -> None:
-        """Trace the paths that fail, one after the other, so that the page names the cause by itself."""
+        """Trace each broken path in turn, so that the page can show the cause automatically."""
 
         def unexplained() -> Json | None:
             problems = self._state.get("problems", ())
@@ -190,12 +196,13 @@ class Source:
             try:
                 await asyncio.to_thread(ask)
                 self._changed.set()
-            except SwarmError as error:  # the watch finds out if it is permanent
+            # A permanent failure also ends the watch, which reports it.
+            except SwarmError as error:
                 log.warning("ui.nodes.unknown", reason=str(error))
             await asyncio.sleep(seconds)
 
     def _ask(self) -> None:
-        """Ask the managers for the nodes, and the nodes for their containers and paths."""
+        """Fetch the node list from the managers, and each node's containers and peers."""
         try:
             with connect(f"unix://{self._path}") as client:
                 self._server = client.info().hostname
@@ -243,7 +250,8 @@ class Source:
     async def _describe(self) -> None:
         if not self._outage and not (self._cluster.version and self._facts.nodes):
             return
-        watched = self._cluster.nodes  # they are newer, but do not say who leads
+        # The watched nodes are more recent, but lack the manager status.
+        watched = self._cluster.nodes
         facts = replace(
             self._facts,
             nodes={

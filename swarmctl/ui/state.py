@@ -1,4 +1,4 @@
-"""The state of the cluster as the page receives it: JSON objects by id."""
+"""Converts the cluster's state to the JSON objects that the web page displays."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _NODE_STATES: Final = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerReport:
-    """What a node knows about its path to another one.
+    """One node's measurements of its tunnel to another node.
 
     Attributes:
         address: tunnel address of the other node.
@@ -60,7 +60,7 @@ class PeerReport:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeReport:
-    """What a node answered.
+    """A node's response to a status query.
 
     Attributes:
         error: why it did not answer.
@@ -74,7 +74,7 @@ class NodeReport:
 
 
 def describe(cluster: ClusterState, facts: ClusterFacts, reports: Mapping[str, NodeReport]) -> Json:
-    """Return hosts, networks, services, containers and paths."""
+    """Return the cluster's hosts, networks, services, containers and paths as JSON, by ID."""
     nodes = facts.nodes.values()
     ingress = {each.id for each in cluster.networks.values() if each.spec.ingress}
     return {
@@ -148,7 +148,8 @@ def _service(service: Service, facts: ClusterFacts, ingress: Container[str]) -> 
         if label in spec.annotations.labels:
             lines = map(str.strip, re.split(r"[;\n]", spec.annotations.labels[label]))
             found[key] = [line for line in lines if line not in {"", "none"}]
-    # A service that crashes repeatedly is complete for a moment each time, so its error stays until its spec changes.
+    # A crash-looping service briefly has all of its replicas after each restart, so its error is
+    # shown until its spec changes.
     is_complete = found["running"] >= wanted
     errors = [
         task
@@ -167,7 +168,10 @@ def _service(service: Service, facts: ClusterFacts, ingress: Container[str]) -> 
 
 
 def _containers(tasks: Iterable[Task], reports: Iterable[NodeReport]) -> Json:
-    """Return the tasks of services, and other containers by their own ids: they have a task for each network."""
+    """Return service tasks by task ID, and standalone containers by container ID.
+
+    A standalone container has one attachment task per network, and these are merged.
+    """
     names = {key: name for each in reports for key, name in each.containers.items()}
     found: Json = {}
     for task in tasks:
@@ -225,7 +229,10 @@ def _without_prefix(address: str) -> str:
 
 
 def _paths(nodes: Iterable[Node], reports: Mapping[str, NodeReport]) -> Json:
-    """Return the paths between nodes that share a network. One that fails in one direction does not work."""
+    """Return the paths between nodes that share a network.
+
+    A path counts as broken if either direction fails.
+    """
     by_address = {
         each.status.addr: each.id for each in nodes if each.status.state is not NodeState.DOWN
     }
