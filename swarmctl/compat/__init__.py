@@ -25,9 +25,18 @@ _SCHEDULER_MODEL: Final = {
     "Update": ":WatchUpdate",
 }
 _MOVED_TO_AUTHORITY: Final = (
-    *("CsrError", "effective_validity", "new_key_and_csr", "new_root", "MAX_CSR"),
-    *("DEFAULT_VALIDITY", "MIN_VALIDITY", "MIN_ROOT_VALIDITY", "ROOT_VALIDITY", "NODE_BACKDATE", "ROOT_BACKDATE"),
-)  # fmt: skip
+    "CsrError",
+    "effective_validity",
+    "new_key_and_csr",
+    "new_root",
+    "MAX_CSR",
+    "DEFAULT_VALIDITY",
+    "MIN_VALIDITY",
+    "MIN_ROOT_VALIDITY",
+    "ROOT_VALIDITY",
+    "NODE_BACKDATE",
+    "ROOT_BACKDATE",
+)
 
 NAMES: Final = {
     "swarm.api.codec": {

@@ -46,8 +46,9 @@ def run(
 ) -> None:
     """Keep the tasks of services running, spread over the nodes, until interrupted (deprecated)."""
     click.echo(
-        "Warning: 'swarm scheduler run' is deprecated, because the managers schedule services themselves. To hand a service"
-        f" back to them, stop this command and run 'swarm service update --label-rm {SCHEDULER_LABEL} SERVICE'.",
+        "Warning: 'swarm scheduler run' is deprecated, because the managers schedule services "
+        "themselves. To hand a service back to them, stop this command and run "
+        f"'swarm service update --label-rm {SCHEDULER_LABEL} SERVICE'.",
         err=True,
     )
     configure(level=log_level)
@@ -73,9 +74,8 @@ async def _run(
 
     async def schedule() -> None:
         async with connection as client:
-            await (
-                client.nodes()
-            )  # reports a wrong address or certificate; a watch would retry for ever
+            # Fail early on a wrong address or certificate. A watch would retry forever.
+            await client.nodes()
             await Keeper(client, names).run()
 
     async with asyncio.TaskGroup() as group:

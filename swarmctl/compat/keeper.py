@@ -50,7 +50,7 @@ class Keeper:
         self._client = client
         self._names = frozenset(names)
         self._clock = clock
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._refused: dict[tuple[str, str], int] = {}  # (service, node) -> not before
 
     async def run(self) -> None:
@@ -64,21 +64,21 @@ class Keeper:
         async for update in self._client.watch(kinds=kinds):
             self.cluster.apply(update)
             if update.version:
-                self._news.set()
+                self._changed.set()
 
     async def _keep(self) -> None:
         seen = 0
         while True:
             await self._wait(None)
             await asyncio.sleep(GATHER)
-            self._news.clear()
+            self._changed.clear()
             while self.cluster.version and self.cluster.version >= seen:
                 try:
                     done, again = await self._round()
                 except SwarmError as error:
                     log.warning("scheduler.round.failed", detail=str(error))
                     await asyncio.sleep(RETRY)
-                    self._news.set()
+                    self._changed.set()
                     break
                 seen = max(seen, done)
                 if done or again is None or await self._wait(again):
@@ -87,11 +87,11 @@ class Keeper:
     async def _wait(self, until: int | None) -> bool:
         """Wait for a change in the cluster. Return False if the time ``until`` comes first."""
         if until is None:
-            await self._news.wait()
+            await self._changed.wait()
             return True
         try:
             async with asyncio.timeout(max(until - self._clock(), 0) / SECOND):
-                await self._news.wait()
+                await self._changed.wait()
         except TimeoutError:
             return False
         return True
@@ -101,7 +101,9 @@ class Keeper:
 
         Return the store version that includes them, and the time of the next round, if any.
         """
-        now, version, again = self._clock(), 0, None
+        now = self._clock()
+        version = 0
+        again = None
         self._refused = {key: until for key, until in self._refused.items() if until > now}
         for service in tuple(self.cluster.services.values()):
             if self._names and service.spec.annotations.name not in self._names:

@@ -78,12 +78,14 @@ def plan(
         wanted: list[Slot] = [(number, "") for number in range(1, replicated.replicas + 1)]
     else:
         wanted = [(0, node.id) for node in nodes]
-    draft, slots = _Draft(), _by_slot(cluster.tasks_of(service.id))
+    draft = _Draft()
+    slots = _by_slot(cluster.tasks_of(service.id))
     for slot in slots.keys() - set(wanted):
+        number, _ = slot
         draft.release += [
             task.id
             for task in slots[slot]
-            if task.desired_state < TaskState.REMOVE and (slot[0] or _goes(cluster, task))
+            if task.desired_state < TaskState.REMOVE and (number or _must_move(cluster, task))
         ]
     update = update_config_of(service.spec)
     budget = (update.parallelism if service.spec.update else 1) or len(wanted)
@@ -106,15 +108,16 @@ def plan(
             continue
         elif state.fresh is not None or state.ending:
             continue
-        due = _due(service, state.ended)
+        due = _restart_time(service, state.ended)
         if due is None:
             continue
         if due > now:
             draft.wait(due)
             continue
-        node_id = slot[1] or chooser.choose()
+        number, fixed_node_id = slot
+        node_id = fixed_node_id or chooser.choose()
         if node_id is not None:
-            draft.place.append(Placement(node_id=node_id, service_id=service.id, slot=slot[0]))
+            draft.place.append(Placement(node_id=node_id, service_id=service.id, slot=number))
     return Plan(
         place=tuple(draft.place),
         shutdown=tuple(draft.shutdown),
@@ -161,8 +164,8 @@ class _Slot:
                 if current and task.desired_state <= TaskState.RUNNING:
                     self.ended.append(task)
             elif task.desired_state > TaskState.RUNNING:
-                self.ending = self.ending or not (current or _is_gone(cluster, task))
-            elif _goes(cluster, task):
+                self.ending = self.ending or not (current or _is_node_lost(cluster, task))
+            elif _must_move(cluster, task):
                 self.lost.append(task)
             elif not current:
                 self.stale.append(task)
@@ -204,10 +207,10 @@ class _Chooser:
 
     def choose(self) -> str | None:
         """Pick a node for a new task and count the task there. Return None if all are full."""
-        free = [each for each in self._nodes if not self._limit or self._own[each] < self._limit]
+        free = [node for node in self._nodes if not self._limit or self._own[node] < self._limit]
         if not free:
             return None
-        best = min(free, key=lambda each: (self._own[each], self._all[each], each))
+        best = min(free, key=lambda node: (self._own[node], self._all[node], node))
         self._own[best] += 1
         self._all[best] += 1
         return best
@@ -220,29 +223,32 @@ def _by_slot(tasks: Iterable[Task]) -> dict[Slot, list[Task]]:
     return slots
 
 
-def _is_gone(cluster: Mirror, task: Task) -> bool:
+def _is_node_lost(cluster: Mirror, task: Task) -> bool:
     """Return whether a task's node is down or has been removed."""
     node = cluster.nodes.get(task.node_id)
     return node is None or node.status.state is NodeState.DOWN
 
 
-def _goes(cluster: Mirror, task: Task) -> bool:
+def _must_move(cluster: Mirror, task: Task) -> bool:
     """Return whether a task must move because its node is down, removed or drained."""
     node = cluster.nodes.get(task.node_id)
-    return _is_gone(cluster, task) or (
+    return _is_node_lost(cluster, task) or (
         node is not None and node.spec.availability is NodeAvailability.DRAIN
     )
 
 
-def _due(service: Service, ended: list[Task]) -> int | None:
+def _restart_time(service: Service, ended: list[Task]) -> int | None:
     """Return when the next task of a slot may start; None for never."""
     if not ended:
         return 0
-    policy, last = restart_policy_of(service.spec.task), ended[-1]
+    policy = restart_policy_of(service.spec.task)
+    last = ended[-1]
     succeeded = last.status.state is TaskState.COMPLETE
-    if not (policy.after_success if succeeded else policy.after_failure):
+    restarts = policy.after_success if succeeded else policy.after_failure
+    if not restarts:
         return None
     if policy.max_attempts and len(ended) > policy.max_attempts:
         return None
-    delay = min(policy.delay << min(len(ended) - 1, 16), max(policy.delay, LONGEST_DELAY))
+    doublings = min(len(ended) - 1, 16)
+    delay = min(policy.delay << doublings, max(policy.delay, LONGEST_DELAY))
     return (last.status.timestamp or last.meta.updated_at or 0) + delay

@@ -53,7 +53,8 @@ class Placement(TaskPlacement):
     ) -> None:
         if spec is not None:
             raise PermissionDeniedError(
-                "a placement can no longer have its own spec: create a service with that spec, and place its tasks"
+                "a placement can no longer have its own spec: "
+                "create a service with that spec, and place its tasks"
             )
         super().__init__(
             node_id=node_id,

@@ -105,9 +105,11 @@ class Source:
         def follow() -> list[Json]:
             with connect(f"unix://{self._path}") as client:
                 result = trace(client, *ends)
-            return [
-                {key.lower(): value for key, value in as_json(hop).items()} for hop in result.hops
-            ]
+            hops = []
+            for hop in result.hops:
+                fields = as_json(hop)
+                hops.append({key.lower(): value for key, value in fields.items()})
+            return hops
 
         return await asyncio.to_thread(follow)
 
@@ -138,11 +140,11 @@ class Source:
         """Trace each broken path in turn, so that the page can show the cause automatically."""
 
         def unexplained() -> Json | None:
-            problems = self._state.get("problems", ())
-            return next(
-                (each for each in problems if "trace" in each and each["id"] not in self._causes),
-                None,
-            )
+            problems: list[Json] = self._state.get("problems", [])
+            for problem in problems:
+                if "trace" in problem and problem["id"] not in self._causes:
+                    return problem
+            return None
 
         while True:
             async with self._described:
@@ -154,7 +156,7 @@ class Source:
             except SwarmError as error:
                 log.info("ui.cause.unknown", problem=problem["title"], reason=str(error))
                 hops = []
-            failed = (each for each in hops if each["status"] == "failed")
+            failed = (hop for hop in hops if hop["status"] == "failed")
             self._causes[problem["id"]] = next(failed, {})
             self._changed.set()
 
@@ -162,12 +164,14 @@ class Source:
         """Read the log of each service's last failed task, one at a time."""
 
         def unread() -> list[tuple[str, str]]:
-            return [
-                (key, service["failed"]["task"])
-                for key, service in self._state.get("services", {}).items()
-                if "failed" in service
-                and service["failed"]["task"] != self._logs.get(key, {}).get("task")
-            ]
+            pending = []
+            for service_id, service in self._state.get("services", {}).items():
+                if "failed" not in service:
+                    continue
+                task_id = service["failed"]["task"]
+                if task_id != self._logs.get(service_id, {}).get("task"):
+                    pending.append((service_id, task_id))
+            return pending
 
         def read(task_id: str) -> Json:
             try:
@@ -180,8 +184,8 @@ class Source:
             async with self._described:
                 wanted = await self._described.wait_for(unread)
             for service_id, task_id in wanted:
-                found = await asyncio.to_thread(read, task_id)
-                self._logs[service_id] = {"task": task_id, **found}
+                output = await asyncio.to_thread(read, task_id)
+                self._logs[service_id] = {"task": task_id, **output}
                 self._changed.set()
 
     async def _watch(self) -> None:
@@ -208,18 +212,21 @@ class Source:
                 self._server = client.info().hostname
                 nodes = Nodes(client)
                 if not nodes.limit:
-                    self._facts, self._reports = read_cluster(client, nodes), self._poll(nodes)
+                    facts = read_cluster(client, nodes)
+                    self._reports = self._poll(nodes)
+                    self._facts = facts
                 self._outage = nodes.limit
         except SwarmError as error:
             self._outage = str(error)
 
     def _poll(self, nodes: Nodes) -> dict[str, NodeReport]:
-        return {
-            answer.node_id: NodeReport(error=answer.error)
-            if answer.facts.status is None
-            else self._report(answer.node_id, answer.facts.status)
-            for answer in nodes.ask(Question(status=StatusQuestion()), timeout=ANSWER_SECONDS)
-        }
+        reports = {}
+        for answer in nodes.ask(Question(status=StatusQuestion()), timeout=ANSWER_SECONDS):
+            if answer.facts.status is None:
+                reports[answer.node_id] = NodeReport(error=answer.error)
+            else:
+                reports[answer.node_id] = self._report(answer.node_id, answer.facts.status)
+        return reports
 
     def _ask_for_health(self) -> None:
         with connect(f"unix://{self._path}") as client:
@@ -230,21 +237,22 @@ class Source:
             self._observed = self._collector.poll(client, ANSWER_SECONDS)
 
     def _report(self, node_id: str, facts: StatusFacts) -> NodeReport:
-        now, peers = time.monotonic(), []
-        for each in facts.peers:
-            then, received = self._received.get((node_id, each.vtep), (now, each.received_bytes))
-            self._received[node_id, each.vtep] = now, each.received_bytes
-            rate = max(each.received_bytes - received, 0) / (now - then) if now > then else 0.0
+        now = time.monotonic()
+        peers = []
+        for peer in facts.peers:
+            then, received = self._received.get((node_id, peer.vtep), (now, peer.received_bytes))
+            self._received[node_id, peer.vtep] = now, peer.received_bytes
+            rate = max(peer.received_bytes - received, 0) / (now - then) if now > then else 0.0
             peers.append(
                 PeerReport(
-                    address=each.vtep,
-                    silent=each.silent,
+                    address=peer.vtep,
+                    silent=peer.silent,
                     rate=rate,
-                    encryption=each.encryption,
-                    encrypted_silent=each.encrypted_silent,
+                    encryption=peer.encryption,
+                    encrypted_silent=peer.encrypted_silent,
                 )
             )
-        names = {each.id: each.name for each in facts.containers}
+        names = {container.id: container.name for container in facts.containers}
         return NodeReport(containers=names, peers=tuple(peers))
 
     async def _describe(self) -> None:
@@ -268,19 +276,20 @@ class Source:
             now=time.time_ns(),
         )
         state = describe(self._cluster, facts, self._reports)
-        state["server"], state["version"] = self._server, self._state["version"] + 1
+        state["server"] = self._server
+        state["version"] = self._state["version"] + 1
         state |= describe_flows(self._observed, state, self._cluster.services, time.time())
         state["findings"] = describe_findings(facts)
         failing = {key for key, service in state["services"].items() if "failed" in service}
-        self._logs = {key: found for key, found in self._logs.items() if key in failing}
-        for key, found in self._logs.items():
-            state["services"][key]["log"] = found
+        self._logs = {key: output for key, output in self._logs.items() if key in failing}
+        for key, output in self._logs.items():
+            state["services"][key]["log"] = output
         state["problems"] = [
-            with_cause(each, self._causes.get(each["id"], {}))
-            for each in find_problems(state, time.time())
+            with_cause(problem, self._causes.get(problem["id"], {}))
+            for problem in find_problems(state, time.time())
         ]
-        current = {each["id"] for each in state["problems"]}
-        self._causes = {key: each for key, each in self._causes.items() if key in current}
+        current = {problem["id"] for problem in state["problems"]}
+        self._causes = {key: hop for key, hop in self._causes.items() if key in current}
         self._history.add(state, time.time())
         async with self._described:
             self._state = state

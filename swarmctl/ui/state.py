@@ -76,15 +76,17 @@ class NodeReport:
 def describe(cluster: ClusterState, facts: ClusterFacts, reports: Mapping[str, NodeReport]) -> Json:
     """Return the cluster's hosts, networks, services, containers and paths as JSON, by ID."""
     nodes = facts.nodes.values()
-    ingress = {each.id for each in cluster.networks.values() if each.spec.ingress}
+    ingress = {network.id for network in cluster.networks.values() if network.spec.ingress}
     return {
-        "hosts": {each.id: _host(each, reports.get(each.id)) for each in nodes},
+        "hosts": {node.id: _host(node, reports.get(node.id)) for node in nodes},
         "networks": {
-            each.id: _network(each) for each in cluster.networks.values() if each.id not in ingress
+            network.id: _network(network)
+            for network in cluster.networks.values()
+            if network.id not in ingress
         },
         "services": {
-            each.id: _service(each, facts, ingress) | details_of(facts, each)
-            for each in cluster.services.values()
+            service.id: _service(service, facts, ingress) | details_of(facts, service)
+            for service in cluster.services.values()
         },
         "containers": _containers(cluster.tasks.values(), reports.values()),
         "paths": _paths(nodes, reports),
@@ -92,12 +94,18 @@ def describe(cluster: ClusterState, facts: ClusterFacts, reports: Mapping[str, N
 
 
 def _host(node: Node, report: NodeReport | None) -> Json:
-    description, status = node.description, node.manager_status
-    leads = status is not None and status.leader
+    description = node.description
+    status = node.manager_status
+    if status is not None and status.leader:
+        role = "leader"
+    elif node.role is NodeRole.MANAGER:
+        role = "manager"
+    else:
+        role = "worker"
     host = {
         "name": description.hostname if description else node.id[:SHORT_ID],
         "address": node.status.addr,
-        "role": "leader" if leads else "manager" if node.role is NodeRole.MANAGER else "worker",
+        "role": role,
         "state": _NODE_STATES[node.status.state],
     }
     if status is not None and status.reachability is Reachability.UNREACHABLE:
@@ -116,41 +124,45 @@ def _network(network: Network) -> Json:
     driver = network.spec.driver_config
     options = driver.options if driver else {}
     mode = mode_of(network.spec.annotations.labels)
-    return ({} if mode is Mode.OPEN else {"policy": str(mode)}) | {
+    policy: Json = {} if mode is Mode.OPEN else {"policy": str(mode)}
+    return policy | {
         "name": network.spec.annotations.name,
-        "subnets": [each.subnet for each in configs],
+        "subnets": [config.subnet for config in configs],
         "encrypted": ENCRYPTED_OPTION in options,
         "created": (network.meta.created_at or 0) / 1e9,
     }
 
 
 def _service(service: Service, facts: ClusterFacts, ingress: Container[str]) -> Json:
-    spec, endpoint, tasks = service.spec, service.endpoint, facts.tasks_of(service)
+    spec = service.spec
+    tasks = facts.tasks_of(service)
+    ports = service.endpoint.ports if service.endpoint else ()
+    virtual_ips = service.endpoint.virtual_ips if service.endpoint else ()
     running, wanted = facts.count_tasks(service)
-    found: Json = {
+    summary: Json = {
         "name": spec.annotations.name,
         "wanted": wanted,
         "running": running,
         "ports": [
             f"{port.published_port}/{port.protocol.name.lower()}"
-            for port in (endpoint.ports if endpoint else ())
+            for port in ports
             if port.publish_mode is PublishMode.INGRESS
         ],
         "addresses": {
-            each.network_id: _without_prefix(each.addr)
-            for each in (endpoint.virtual_ips if endpoint else ())
-            if each.addr and each.network_id not in ingress
+            vip.network_id: _without_prefix(vip.addr)
+            for vip in virtual_ips
+            if vip.addr and vip.network_id not in ingress
         },
     }
     if stack := spec.annotations.labels.get(STACK_LABEL):
-        found["stack"] = stack
+        summary["stack"] = stack
     for key, label in (("allow", ALLOW), ("outbound", OUTBOUND)):
         if label in spec.annotations.labels:
             lines = map(str.strip, re.split(r"[;\n]", spec.annotations.labels[label]))
-            found[key] = [line for line in lines if line not in {"", "none"}]
+            summary[key] = [line for line in lines if line not in {"", "none"}]
     # A crash-looping service briefly has all of its replicas after each restart, so its error is
     # shown until its spec changes.
-    is_complete = found["running"] >= wanted
+    is_complete = summary["running"] >= wanted
     errors = [
         task
         for task in tasks
@@ -158,13 +170,13 @@ def _service(service: Service, facts: ClusterFacts, ingress: Container[str]) -> 
     ]
     if errors:
         last = max(errors, key=lambda task: task.status.timestamp or 0)
-        found["error"] = last.status.err
-        found["failed"] = {
+        summary["error"] = last.status.err
+        summary["failed"] = {
             "task": last.id,
             "host": last.node_id,
             "time": (last.status.timestamp or 0) // 10**9,
         }
-    return found
+    return summary
 
 
 def _containers(tasks: Iterable[Task], reports: Iterable[NodeReport]) -> Json:
@@ -172,18 +184,21 @@ def _containers(tasks: Iterable[Task], reports: Iterable[NodeReport]) -> Json:
 
     A standalone container has one attachment task per network, and these are merged.
     """
-    names = {key: name for each in reports for key, name in each.containers.items()}
-    found: Json = {}
+    names: dict[str, str] = {}
+    for report in reports:
+        names.update(report.containers)
+    containers: Json = {}
     for task in tasks:
         is_over = task.desired_state > TaskState.RUNNING or task.status.state is TaskState.COMPLETE
         if is_over or not task.node_id:
             continue
-        container, key = _container(task, names), _attached_container(task) or task.id
-        if key in found:
-            found[key]["addresses"] |= container["addresses"]
+        container = _container(task, names)
+        key = _attached_container(task) or task.id
+        if key in containers:
+            containers[key]["addresses"] |= container["addresses"]
         else:
-            found[key] = container
-    return found
+            containers[key] = container
+    return containers
 
 
 def _attached_container(task: Task) -> str:
@@ -194,7 +209,9 @@ def _attached_container(task: Task) -> str:
     if task.spec.attachment is None:
         return ""
     reported = task.status.container
-    return (reported and reported.container_id) or task.spec.attachment.container_id
+    if reported is not None and reported.container_id:
+        return reported.container_id
+    return task.spec.attachment.container_id
 
 
 def _container(task: Task, names: Mapping[str, str]) -> Json:
@@ -203,24 +220,24 @@ def _container(task: Task, names: Mapping[str, str]) -> Json:
         name = names.get(container_id, container_id[:SHORT_ID])
     else:
         name = task_name(task)
-    found = {
+    container = {
         "name": name or task.id[:SHORT_ID],
         "host": task.node_id,
         "state": task.status.state.name.lower(),
         "addresses": _addresses(task.networks),
     }
     if task.service_id:
-        found["service"] = task.service_id
+        container["service"] = task.service_id
     if task.status.err:
-        found["error"] = task.status.err
-    return found
+        container["error"] = task.status.err
+    return container
 
 
 def _addresses(attachments: Iterable[NetworkAttachment]) -> Json:
     return {
-        each.network.id: _without_prefix(each.addresses[0])
-        for each in attachments
-        if each.addresses and not each.network.spec.ingress
+        attachment.network.id: _without_prefix(attachment.addresses[0])
+        for attachment in attachments
+        if attachment.addresses and not attachment.network.spec.ingress
     }
 
 
@@ -234,30 +251,31 @@ def _paths(nodes: Iterable[Node], reports: Mapping[str, NodeReport]) -> Json:
     A path counts as broken if either direction fails.
     """
     by_address = {
-        each.status.addr: each.id for each in nodes if each.status.state is not NodeState.DOWN
+        node.status.addr: node.id for node in nodes if node.status.state is not NodeState.DOWN
     }
     seen: dict[tuple[str, str], PeerReport] = {}
     for node_id, report in reports.items():
         for peer in report.peers:
             if peer.address in by_address:
                 seen[node_id, by_address[peer.address]] = peer
-    found: Json = {}
-    for one, other in combinations(sorted({node for pair in seen for node in pair}), 2):
+    node_ids: set[str] = set()
+    for pair in seen:
+        node_ids.update(pair)
+    paths: Json = {}
+    for one, other in combinations(sorted(node_ids), 2):
         both = [seen[pair] for pair in ((one, other), (other, one)) if pair in seen]
+        if not both:
+            continue
+        rate = round(sum(peer.rate for peer in both))
+        path: Json = {"hosts": [one, other], "state": "open", "rate": rate}
+        encryption = max(peer.encryption for peer in both)
+        if encryption:
+            path["encryption"] = FORMATS.get(encryption, encryption)
         # Docker engines do not answer probes.
-        answering = all(each in reports and not reports[each].error for each in (one, other))
-        if both:
-            path = found[f"{one} {other}"] = {
-                "hosts": [one, other],
-                "state": "cut" if any(each.silent for each in both) and answering else "open",
-                "rate": round(sum(each.rate for each in both)),
-            }
-            if encryption := max(peer.encryption for peer in both):
-                path["encryption"] = FORMATS.get(encryption, encryption)
-            if (
-                path["state"] == "open"
-                and answering
-                and any(peer.encrypted_silent for peer in both)
-            ):
-                path.update(state="cut", only_encrypted=True)
-    return found
+        answering = all(end in reports and not reports[end].error for end in (one, other))
+        if answering and any(peer.silent for peer in both):
+            path["state"] = "cut"
+        elif answering and any(peer.encrypted_silent for peer in both):
+            path.update(state="cut", only_encrypted=True)
+        paths[f"{one} {other}"] = path
+    return paths
