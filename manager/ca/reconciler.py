@@ -27,9 +27,7 @@ log = structlog.get_logger(__name__)
 
 
 async def reconcile_root_ca(store: Store, clock: Clock) -> None:
-    """Carry out root rotations until cancelled; a new leader continues where the last one
-    stopped.
-    """
+    """Carry out root rotations until cancelled. A new leader resumes an unfinished one."""
     changes = ChangeFeed(store, Node, Cluster)
     next_batch = 0
     pause: float | None = None

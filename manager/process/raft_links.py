@@ -1,7 +1,8 @@
 """Connects the Raft thread to the other managers through port 2377.
 
-gRPC needs the main event loop, so Raft uses plain TLS connections with its own ALPN name. It falls
-back to gRPC for managers of an earlier release.
+gRPC needs the main event loop, so Raft uses plain TLS connections with its own ALPN name.
+
+Compatibility with 0.1: if the peer does not offer that protocol, Raft falls back to gRPC.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ ATTACHMENT_SECONDS: Final = 60
 MAX_KEPT_ATTEMPTS: Final = 100
 """Maximum number of tasks per slot that are kept as a record of restart attempts.
 
-A higher task history limit takes precedence.
+A higher task history limit raises this maximum.
 """
 
 RETRY_SECONDS: Final = 1.0

@@ -257,9 +257,7 @@ class Store:
         self._queue.extendleft(reversed(again))
 
     async def _confirm(self, log: ReplicatedLog, writes: list[_Write[Any]]) -> None:
-        """Requeue writes that changed nothing after a read barrier, in case they read
-        stale data.
-        """
+        """Wait for a read barrier, then requeue no-op writes, which may have read stale data."""
         waiting = [write for write in writes if not write.done.done()]
         if not waiting:
             return
