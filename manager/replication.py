@@ -52,7 +52,7 @@ class LogStatus:
     """The leadership term, which increases with every new leader."""
     leader_id: int | None
     members: Mapping[int, LogMember]
-    """All managers, by raft id."""
+    """All managers, by Raft ID."""
     active: frozenset[int]
     """Raft IDs of the managers known to be reachable. Only the leader is sure to have them all."""
     outage: str
@@ -86,7 +86,7 @@ class ReplicatedLog(Protocol):
     async def read_barrier(self) -> int:
         """Wait until this manager has applied everything that was committed before the call.
 
-        Returns the index up to which commands are applied; a read after that is linearisable.
+        Returns the index up to which commands are applied; a read after that is linearizable.
 
         Raises:
             QuorumLostError: no majority confirmed the read in time.
@@ -119,7 +119,7 @@ class Log(ReplicatedLog, Protocol):
         """Wait until previously committed entries are applied and a sole manager is the leader."""
 
     async def stop_gracefully(self) -> None:
-        """Transfer leadership if this manager has it; afterwards ``run`` may be cancelled."""
+        """Transfer leadership if this manager has it. After that, ``run`` may be cancelled."""
 
     @property
     def status(self) -> LogStatus:
@@ -138,10 +138,10 @@ class Log(ReplicatedLog, Protocol):
         """Change a manager's address."""
 
     async def remove(self, raft_id: int) -> None:
-        """Remove a manager. Its raft id can never be used again."""
+        """Remove a manager. Its Raft ID can never be used again."""
 
     async def transfer_leadership(self) -> int:
-        """Transfer leadership, and return the raft id of the new leader."""
+        """Transfer leadership, and return the Raft ID of the new leader."""
 
     def quorum(self, managers: int) -> int:
         """Return how many managers must be reachable for writes in a group of the given size."""
@@ -175,7 +175,7 @@ class StateMachine(Protocol):
         """
 
     def restore(self, index: int, data: bytes) -> None:
-        """Replace the complete state by a snapshot taken at ``index``."""
+        """Replace the complete state with a snapshot taken at ``index``."""
 
 
 class RemovedError(PreconditionError):
@@ -186,7 +186,7 @@ class NotLeaderError(StaleError):
     """The call had no effect, because only the leader can handle it.
 
     Attributes:
-        leader_id: raft id of the leader, or None if it is not known.
+        leader_id: Raft ID of the leader, or None if it is not known.
         leader_addr: the leader's host:port, or None if it is not known.
     """
 

@@ -28,7 +28,7 @@ def issue_node_certificate(
     availability: NodeAvailability,
     new_id: str,
 ) -> str:
-    """Issue a certificate to a member or to a node that joins; return the node's id.
+    """Issue a certificate to a member or to a node that joins; return the node's ID.
 
     A member is recognised by its current certificate and gets its stored role, which is how a
     promotion takes effect. Everyone else, including removed nodes, needs a join token and gets
@@ -73,7 +73,7 @@ def sign_node_certificate(
 
 
 def role_of_token(root: RootCA, token: str) -> NodeRole | None:
-    """Return the role that a join token grants; None if it is not valid.
+    """Return the role that a join token grants, or None if it is not valid.
 
     Both comparisons always run in constant time, to prevent timing attacks.
     """

@@ -50,7 +50,7 @@ class Group:
     Args:
         client: the etcd client.
         layout: the swarm's key layout.
-        raft_id: this manager's raft id.
+        raft_id: this manager's Raft ID.
         catch_up: applies everything that was committed; called before this manager leads.
         has_ended: watches the manager at an address. Returns whether its process ended after it had
             answered.
@@ -113,7 +113,7 @@ class Group:
 
     @property
     def leader_id(self) -> int | None:
-        """Raft id of the leader, unless this manager has lost contact with etcd."""
+        """Raft ID of the leader, unless this manager has lost contact with etcd."""
         leader = self.control.leader
         if leader is None or self._is_silent:
             return None
@@ -260,7 +260,7 @@ class Group:
         self._changed()
 
     async def transfer(self) -> int:
-        """Make another reachable manager the leader, and return its raft id."""
+        """Make another reachable manager the leader, and return its Raft ID."""
         term = self.require_term()
         control = await self._read()
         for raft_id, lease in control.leases.items():

@@ -86,7 +86,7 @@ class Converted:
 def convert(docker: DockerState, now: int, drained: Collection[str] = ()) -> Converted:
     """Convert a Docker swarm's state. ``now`` is in nanoseconds since the epoch.
 
-    ``drained`` are the ids of tasks that the migration has stopped. They are replaced, whatever
+    ``drained`` are the IDs of tasks that the migration has stopped. They are replaced, whatever
     their restart condition.
 
     Raises:
@@ -352,7 +352,7 @@ class _Conversion:
             state = task.status.state
             is_missing = state < TaskState.ASSIGNED or _slot(task) in emptied
             if is_missing or task.service_id in self._refused:
-                continue  # nothing runs, and our scheduler creates what is missing
+                continue  # No container is running, and the scheduler creates any missing task.
             if task.desired_state == TaskState.COMPLETE:  # how Docker marks the tasks of jobs
                 task.desired_state = types_pb2.TASK_STATE_RUNNING
             is_local = task.node_id == self._docker.node_id and state <= TaskState.RUNNING

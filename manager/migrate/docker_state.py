@@ -54,10 +54,10 @@ class DockerState:
     """A swarm as one of its Docker managers has stored it.
 
     Attributes:
-        node_id: that manager's node id.
+        node_id: that manager's node ID.
         index: index of the last applied entry.
-        objects: encoded objects by kind, such as ``service``, and id.
-        members: the members of the Raft group by Raft id.
+        objects: encoded objects by kind, such as ``service``, and ID.
+        members: the members of the Raft group by Raft ID.
         torn: whether the log's last record was only partly written.
         cut_short: whether the last log file lacks its preallocated space.
     """

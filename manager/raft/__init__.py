@@ -32,7 +32,7 @@ How to drive a core, in ``node`` and in tests::
         if ready.batch: write it to disk in one transaction, then call core.advance()
 
 Membership changes affect one member at a time. A new member starts as a learner (``add_member``),
-gets its vote when it has caught up (``promote``), and leaves with ``remove``. A raft id is never
+gets its vote when it has caught up (``promote``), and leaves with ``remove``. A Raft ID is never
 used twice: a manager that has lost its disk joins with a new one.
 """
 

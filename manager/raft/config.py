@@ -68,7 +68,7 @@ class RaftNodeConfig:
     raft_id: int
     """This member's random ID, from 1 to 2**63-1. It is never reused after a removal."""
     node_id: str
-    """The node's id in the cluster, which is also in its certificate."""
+    """The node's ID in the cluster, which is also in its certificate."""
     addr: str
     """host:port where the other managers reach this one."""
     bootstrap: bool = False

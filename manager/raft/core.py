@@ -97,7 +97,7 @@ class RaftCore:
         self.rng = rng
         self.log = RaftLog(stored)
         self.term = stored.state.term
-        """Highest term seen; never decreases."""
+        """The highest term that this member has seen. It never decreases."""
         self.vote = stored.state.vote
         """The candidate that received this member's vote in ``term``."""
         self.role = RaftRole.FOLLOWER
@@ -272,7 +272,7 @@ class RaftCore:
         return self._require_leader().start_transfer(to)
 
     def request_read(self) -> int:
-        """Request a read index for a linearisable read; ``Ready.reads`` contains the answer.
+        """Request a read index for a linearizable read; ``Ready.reads`` contains the answer.
 
         Returns:
             The context of the request, by which to recognise the answer.
@@ -293,7 +293,7 @@ class RaftCore:
             self._campaign_pre_vote()
 
     def compact(self, index: int, data: bytes) -> None:
-        """Replace old log entries by a snapshot of the state machine, taken at ``index``."""
+        """Replace old log entries with a snapshot of the state machine, taken at ``index``."""
         if index > self.log.snapshot.index:
             self._snapshot_unsaved = self.log.compact(
                 index, data, trailing=self.config.trailing_entries

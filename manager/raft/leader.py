@@ -1,6 +1,6 @@
 """Leader-only state and logic. The core creates a RaftLeader for each term that it leads.
 
-It replicates the log, commits entries, confirms linearisable reads, checks membership changes and
+It replicates the log, commits entries, confirms linearizable reads, checks membership changes and
 transfers leadership.
 """
 

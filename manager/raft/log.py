@@ -193,7 +193,7 @@ class RaftLog:
         return self.snapshot
 
     def restore(self, snapshot: RaftSnapshot) -> None:
-        """Replace the whole log by a leader's snapshot."""
+        """Replace the whole log with a leader's snapshot."""
         self.snapshot = snapshot
         self.first_index = snapshot.index + 1
         self.prev_term = snapshot.term

@@ -210,7 +210,7 @@ class RaftNode:
         return not core.is_only_voter or (core.leader is not None and _settled(core))
 
     async def stop_gracefully(self) -> None:
-        """Transfer leadership if this member has it; afterwards ``run`` may be cancelled."""
+        """Transfer leadership if this member has it. After that, ``run`` may be cancelled."""
         core = self._core
         if core is None or self._stopped or core.leader is None or core.is_only_voter:
             return
@@ -462,11 +462,11 @@ class RaftNode:
         )
 
     async def remove(self, raft_id: int) -> None:
-        """Remove a member. Its raft id can never be used again."""
+        """Remove a member. Its Raft ID can never be used again."""
         await self._change_membership(ConfChange(kind=ConfChangeType.REMOVE, raft_id=raft_id))
 
     async def transfer_leadership(self, to: int | None = None) -> int:
-        """Transfer leadership, and return the id of the new leader.
+        """Transfer leadership, and return the ID of the new leader.
 
         Args:
             to: a voter; by default the one with the most complete log.

@@ -13,7 +13,7 @@ class HardState:
     """The term, vote and commit index, which a member persists alongside its log."""
 
     term: int = 0
-    """Highest term seen; never decreases."""
+    """The highest term that this member has seen. It never decreases."""
     vote: int | None = None
     """The candidate that received this member's vote in ``term``."""
     commit: int = 0

@@ -148,8 +148,8 @@ class RaftTransport:
 
         Args:
             deliver: gets each incoming message.
-            unreachable: gets the raft id of a member to which a message could not be delivered.
-            disconnected: gets the raft id of a member whose connection to this one has ended.
+            unreachable: gets the Raft ID of a member to which a message could not be delivered.
+            disconnected: gets the Raft ID of a member whose connection to this one has ended.
         """
         self._unreachable = unreachable
         self._disconnected = disconnected

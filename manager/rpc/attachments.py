@@ -19,7 +19,7 @@ from swarm.model import NetworkAttachmentConfig
 
 
 class ResourceAllocator:
-    """Handler of ``docker.swarmkit.v1.ResourceAllocator``."""
+    """Attaches standalone containers to networks (``docker.swarmkit.v1.ResourceAllocator``)."""
 
     def __init__(self, client: StoreClient) -> None:
         self._client = client

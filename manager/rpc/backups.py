@@ -12,7 +12,7 @@ from swarm.errors import PermissionDeniedError
 
 
 class Backups:
-    """Handler of ``overswarm.v1.Backups``."""
+    """Exports the cluster's state for backups (``overswarm.v1.Backups``)."""
 
     def __init__(self, client: StoreClient) -> None:
         self._client = client

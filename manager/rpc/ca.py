@@ -59,7 +59,7 @@ log = structlog.get_logger(__name__)
 
 
 class CA:
-    """Handler of ``docker.swarmkit.v1.CA``.
+    """Serves the root certificate and the unlock key (``docker.swarmkit.v1.CA``).
 
     ``root`` is the root certificate to serve while the store is still empty.
     """
@@ -99,7 +99,7 @@ class CA:
 
 
 class NodeCA:
-    """Handler of ``docker.swarmkit.v1.NodeCA``."""
+    """Issues and renews node certificates (``docker.swarmkit.v1.NodeCA``)."""
 
     def __init__(self, client: StoreClient) -> None:
         self._client = client
@@ -158,7 +158,7 @@ class NodeCA:
 
 
 class ClientCertificates:
-    """Handler of ``overswarm.v1.ClientCertificates``."""
+    """Issues and revokes API clients' certificates (``overswarm.v1.ClientCertificates``)."""
 
     def __init__(
         self, client: StoreClient, managers: Callable[[], Mapping[str, ManagerStatus]]
@@ -228,7 +228,7 @@ class ClientCertificates:
 
 
 class Keys:
-    """Handler of ``overswarm.v1.Keys``."""
+    """Rotates the network encryption keys on request (``overswarm.v1.Keys``)."""
 
     def __init__(self, client: StoreClient, clock: Clock) -> None:
         self._client = client

@@ -74,7 +74,7 @@ _SPECS: Final[Mapping[str, type[ServiceSpec | NetworkSpec]]] = {
 
 
 class Control(FileCalls):
-    """Handler of ``docker.swarmkit.v1.Control``.
+    """Reads and changes the cluster's objects (``docker.swarmkit.v1.Control``).
 
     UpdateCluster waits for ``apply_autolock``, so that the new unlock key is the only one needed.
     """

@@ -40,7 +40,7 @@ class _PendingQuery(NamedTuple):
 
 
 class Diagnostics:
-    """Handler of ``overswarm.v1.Diagnostics``. Only the leader's instance is used."""
+    """Relays diagnostic queries to agents, on the leader (``overswarm.v1.Diagnostics``)."""
 
     def __init__(self, client: StoreClient) -> None:
         self._client = client

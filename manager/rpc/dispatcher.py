@@ -42,7 +42,7 @@ MAX_STATUS: Final = 64 * 1024
 
 
 class DispatcherService:
-    """Handler of ``docker.swarmkit.v1.Dispatcher``."""
+    """Serves the nodes' sessions and task assignments (``docker.swarmkit.v1.Dispatcher``)."""
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher

@@ -25,7 +25,7 @@ They come from the store's commit history, which has its own limits.
 
 
 class Events:
-    """Handler of ``overswarm.v1.Events``."""
+    """Streams events about the cluster's objects (``overswarm.v1.Events``)."""
 
     def __init__(self, client: StoreClient) -> None:
         self._store = client.store

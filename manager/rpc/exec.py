@@ -109,7 +109,7 @@ class _Command:
 
 
 class Exec:
-    """Handler of ``overswarm.v1.Exec``. Only the leader's instance is used."""
+    """Relays exec commands between clients and agents, on the leader (``overswarm.v1.Exec``)."""
 
     def __init__(self, client: StoreClient) -> None:
         self._client = client

@@ -1,6 +1,6 @@
 """Forwards leader-only calls to the leader, unchanged and on the caller's behalf.
 
-A unary call that fails because the leader changes is retried under its request id, here or at the
+A unary call that fails because the leader changes is retried under its request ID, here or at the
 new leader. The store carries out each request once. Streams end with the leader's term and clients
 open new ones; a stream that has not sent anything yet is retried like a unary call.
 

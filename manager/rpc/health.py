@@ -31,7 +31,7 @@ Status: Final = health_pb2.HealthCheckResponse
 
 
 class DockerHealth:
-    """Handler of ``docker.swarmkit.v1.Health``."""
+    """Answers Docker's health checks (``docker.swarmkit.v1.Health``)."""
 
     def __init__(self, has_leader: Callable[[], bool]) -> None:
         self._has_leader = has_leader
@@ -88,7 +88,7 @@ class GrpcHealth:
 
 
 class Reflection:
-    """Handler of ``grpc.reflection.v1alpha.ServerReflection``."""
+    """Describes the API to tools such as grpcurl (``grpc.reflection.v1alpha.ServerReflection``)."""
 
     def __init__(self, services: Iterable[str]) -> None:
         self._reflection: Any = reflection.aio.ReflectionServicer(services)

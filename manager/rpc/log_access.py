@@ -24,7 +24,7 @@ log = structlog.get_logger(__name__)
 
 
 class LogService:
-    """Handler of ``overswarm.v1.Log``."""
+    """Shares the replicated log's settings and moves the log (``overswarm.v1.Log``)."""
 
     def __init__(
         self,

@@ -120,7 +120,7 @@ class _Subscription:
 
 
 class LogBroker:
-    """Handler of ``docker.swarmkit.v1.LogBroker`` and ``Logs``."""
+    """Relays task logs from nodes to clients (``docker.swarmkit.v1.LogBroker`` and ``Logs``)."""
 
     def __init__(self, client: StoreClient) -> None:
         self._client = client

@@ -64,7 +64,7 @@ log = structlog.get_logger(__name__)
 
 
 class RaftMembership:
-    """Handler of ``docker.swarmkit.v1.RaftMembership``."""
+    """Adds and removes managers (``docker.swarmkit.v1.RaftMembership``)."""
 
     def __init__(
         self,

@@ -18,7 +18,7 @@ from swarm.model import IPAMConfig, Network
 
 
 class Networks:
-    """Handler of ``overswarm.v1.Networks``."""
+    """Changes the subnets and policies of networks (``overswarm.v1.Networks``)."""
 
     def __init__(self, client: StoreClient) -> None:
         self._client = client
@@ -47,7 +47,7 @@ class Networks:
 
 
 class AttachableNetworks:
-    """Handler of ``overswarm.v1.AttachableNetworks``."""
+    """Streams the attachable networks to nodes (``overswarm.v1.AttachableNetworks``)."""
 
     def __init__(self, client: StoreClient) -> None:
         self._client = client

@@ -21,7 +21,7 @@ from swarm.model import EncryptionKey, NodeRole
 
 
 class NodeMove:
-    """Handler of ``overswarm.v1.NodeMove``."""
+    """Serves the steps of a node's migration (``overswarm.v1.NodeMove``)."""
 
     def __init__(self, client: StoreClient, dispatcher: Dispatcher) -> None:
         self._client = client

@@ -17,7 +17,7 @@ from swarm.specs import container_of
 
 
 class Policies:
-    """Handler of ``overswarm.v1.Policies``."""
+    """Streams network policies and published ports to nodes (``overswarm.v1.Policies``)."""
 
     def __init__(self, client: StoreClient) -> None:
         self._client = client

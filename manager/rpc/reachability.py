@@ -17,7 +17,7 @@ CONNECT_SECONDS: Final = 3.5
 
 
 class Reachability:
-    """Handler of ``overswarm.v1.Reachability``.
+    """Tests whether a node accepts connections (``overswarm.v1.Reachability``).
 
     It only opens a connection to the gossip port, and sends nothing.
     """

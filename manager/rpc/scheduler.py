@@ -52,7 +52,7 @@ class _RollbackError(Exception):
 
 
 class Scheduler:
-    """Handler of ``overswarm.v1.Scheduler``."""
+    """Serves external schedulers (``overswarm.v1.Scheduler``)."""
 
     def __init__(self, client: StoreClient) -> None:
         self._client = client

@@ -239,7 +239,7 @@ class RpcServer:
 
 
 async def serve(server: grpc.aio.Server, started: asyncio.Event) -> None:
-    """Serve until cancelled."""
+    """Run a gRPC server until cancelled, and set ``started`` once it accepts calls."""
     await server.start()
     started.set()
     try:

@@ -16,7 +16,7 @@ from swarm.model import Network, Service
 
 
 class ServiceNames:
-    """Handler of ``overswarm.v1.ServiceNames``."""
+    """Streams service names and virtual addresses to nodes (``overswarm.v1.ServiceNames``)."""
 
     def __init__(self, client: StoreClient) -> None:
         self._client = client

@@ -15,7 +15,7 @@ from swarm.identity.ids import new_id
 
 
 class Slots:
-    """Handler of ``overswarm.v1.Slots``."""
+    """Moves a service's replicas between nodes (``overswarm.v1.Slots``)."""
 
     def __init__(self, client: StoreClient, clock: Clock) -> None:
         self._now = clock.wall

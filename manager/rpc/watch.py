@@ -266,7 +266,7 @@ def _changed_usage(commit: Commit, view: View) -> list[Allocation]:
 
 
 def _addresses(item: object) -> dict[str, object]:
-    """Return the addresses that an object occupies, by network id."""
+    """Return the addresses that an object occupies, by network ID."""
     match item:
         case Task() if holds_addresses(item):
             return {attachment.network.id: attachment.addresses for attachment in item.networks}

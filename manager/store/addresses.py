@@ -33,7 +33,7 @@ def parse_address(text: str) -> Address:
     """Parse an IP address with an optional prefix length, such as ``10.0.0.2/24``.
 
     Raises:
-        InvalidArgumentError: malformed.
+        InvalidArgumentError: the input is malformed.
     """
     bare, slash, length = text.partition("/")
     try:

@@ -51,7 +51,7 @@ def check_size(
     Args:
         transaction: the encoded transaction.
         state: the size of the state before the transaction, in bytes.
-        size_of: returns the size of a stored object, by table and id.
+        size_of: returns the size of a stored object, by table and ID.
 
     Raises:
         TooLargeError: the transaction is too large.

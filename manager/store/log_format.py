@@ -5,7 +5,7 @@ them.
 
 The tasks of a service have the same spec, endpoint and so on, and each task contains complete
 copies, because the agents need them. Here such parts are written once per transaction, read once,
-and shared in memory; the networks of tasks and nodes are written as ids.
+and shared in memory; the networks of tasks and nodes are written as IDs.
 
 A change of a node contains only the changed fields. The others are 2 kB, mainly its certificate,
 and one request may give an address to every node.
@@ -423,11 +423,11 @@ def read_object(
         data: its bytes, which contain all parts if it comes from a snapshot.
         parts: its shared parts, if it comes from a log entry.
         meta: its version and times.
-        network_of: finds the networks that are written as ids.
+        network_of: finds the networks that are written as IDs.
         unchanged: attributes of a node that need not be read again.
 
     Raises:
-        WireError: malformed.
+        WireError: the input is malformed.
     """
     match table:
         case TableId.CLUSTER:
@@ -461,7 +461,7 @@ def updated_node(old: bytes, change: StoreChange) -> bytes:
     """Apply a partial update to an encoded node, and return the new encoding.
 
     Raises:
-        WireError: malformed.
+        WireError: the input is malformed.
     """
     node = _parse(objects_pb2.Node(), old)
     for number in change.fields:

@@ -54,11 +54,11 @@ Larger transactions keep none, to limit memory use. Their callers derive the IDs
 
 
 class RepeatedError(ConflictError):
-    """A request with this id was already applied, so this one had no effect.
+    """A request with this ID was already applied, so this one had no effect.
 
     Attributes:
         index: version of the objects that it wrote.
-        created: (noun, id) of the objects that it created, so that a repeated request can return
+        created: (noun, ID) of the objects that it created, so that a repeated request can return
             them; empty if there were more than ``MAX_REMEMBERED_IDS``.
     """
 
@@ -314,7 +314,7 @@ class StoreMachine:
                 )
 
     def restore(self, index: int, data: bytes) -> None:
-        """Replace the state by a snapshot that was taken at ``index``.
+        """Replace the state with a snapshot that was taken at ``index``.
 
         Raises:
             WireError: malformed, or its objects conflict with each other; nothing has changed.

@@ -53,7 +53,7 @@ class StoreState:
     """All of the cluster's objects, and the resources allocated to them.
 
     Attributes:
-        pools: network id to its address pools, one per subnet.
+        pools: network ID to its address pools, one per subnet.
         subnets: the subnets of all networks.
         last_vni: the last VNI that was allocated in order, or 0.
         last_ports: protocol (``tcp``) to the last published port that was allocated in order.
@@ -151,7 +151,7 @@ class StoreState:
 
         Raises:
             ConflictError: another object has one of them.
-            InvalidArgumentError: malformed.
+            InvalidArgumentError: the input is malformed.
         """
         before = claims_of(self.table_of(item).get(item.id))
         after = claims_of(item)

@@ -299,7 +299,7 @@ class Store:
         return self._machine.capture()
 
     def restore(self, index: int, data: bytes) -> None:
-        """Replace the state by a snapshot. Every watch gets StaleError.
+        """Replace the state with a snapshot. Every watch gets StaleError.
 
         Raises:
             WireError: not a snapshot; nothing has changed.

@@ -72,7 +72,7 @@ class ObjectTable(Generic[T]):
         self._ids: list[str] = []
         """The IDs of all objects, sorted."""
         self._names: list[tuple[str, str]] = []
-        """The name and id of every object that has a name, sorted."""
+        """The name and ID of every object that has a name, sorted."""
         self._index: dict[IndexKey, set[str]] = {}
 
     def __len__(self) -> int:
@@ -85,11 +85,11 @@ class ObjectTable(Generic[T]):
         return object_id in self._objects
 
     def get(self, object_id: str) -> T | None:
-        """Return the object with this id, or None."""
+        """Return the object with this ID, or None."""
         return self._objects.get(object_id)
 
     def require(self, object_id: str) -> T:
-        """Return the object with this id.
+        """Return the object with this ID.
 
         Raises:
             NotFoundError: there is none.
@@ -308,7 +308,7 @@ class ServiceTable(ObjectTable[Service]):
         return self._select(("host port", protocol, port))
 
     def by_network(self, network: Network) -> tuple[Service, ...]:
-        """Return the services that use a network, by id or name, or have a virtual IP on it."""
+        """Return the services that use a network, by ID or name, or have a virtual IP on it."""
         return self._select(("network", network.id), ("network", network.spec.annotations.name))
 
     def using_files(self, file_ids: Collection[str]) -> tuple[Service, ...]:
@@ -390,11 +390,11 @@ class TaskTable(ObjectTable[Task]):
     id = TableId.TASK
 
     def by_node(self, node_id: str) -> tuple[Task, ...]:
-        """Return the tasks of a node; with an empty id, the tasks without a node."""
+        """Return the tasks of a node. An empty ID selects the unassigned tasks."""
         return self._select(("node", node_id))
 
     def by_service(self, service_id: str) -> tuple[Task, ...]:
-        """Return the tasks of a service; with an empty id, the tasks without a service."""
+        """Return the tasks of a service. An empty ID selects the tasks without a service."""
         return self._select(("service", service_id))
 
     def using_file(self, file_id: str) -> tuple[Task, ...]:

@@ -167,8 +167,8 @@ class Transaction(View):
         """Add an object and return it as stored.
 
         Raises:
-            ConflictError: the id, or something that the object claims, is taken.
-            InvalidArgumentError: it has no id, or is malformed.
+            ConflictError: the ID, or something that the object claims, is taken.
+            InvalidArgumentError: it has no ID, or is malformed.
             NotFoundError: it has an address on an unknown network.
         """
         if not item.id or len(item.id.encode()) > MAX_ID_BYTES:
@@ -192,7 +192,7 @@ class Transaction(View):
             NotFoundError: there is no such object, or it has an address on an unknown network.
             ConflictError: something that it claims is taken.
             PreconditionError: the subnets of a network change while it is in use.
-            InvalidArgumentError: malformed.
+            InvalidArgumentError: the input is malformed.
         """
         table: ObjectTable[T] = self._state.table_of(item)
         old = table.require(item.id)

@@ -64,7 +64,7 @@ def plan(
         cluster: the last known state of the cluster.
         service: a replicated or global service. Other modes get an empty plan.
         now: wall time, nanoseconds.
-        avoid: ids of nodes that refused its tasks lately.
+        avoid: IDs of nodes that refused its tasks lately.
     """
     replicated = service.spec.replicated
     if replicated is None and service.spec.global_ is None:

@@ -64,7 +64,7 @@ class NodeReport:
 
     Attributes:
         error: why it did not answer.
-        containers: names by id.
+        containers: names by ID.
         peers: the nodes with which it shares a network.
     """
 
