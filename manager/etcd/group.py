@@ -278,4 +278,4 @@ class Group:
             self.term = None
             self.refresh()
             return raft_id
-        raise PreconditionError("No other manager is reachable that could take over.")
+        raise PreconditionError("No other manager is available to take over as leader.")

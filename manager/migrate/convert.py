@@ -409,7 +409,7 @@ class _Conversion:
             advice = f"wait until it has finished: see 'docker service ps {name}'"
         elif count := self._tasks_to_stop(service):
             code = Code.UNSETTLED
-            problem = f"our scheduler would stop {count} of its tasks"
+            problem = f"Overswarm's scheduler would stop {count} of its tasks"
             advice = (
                 f"try again in a moment; if this persists: docker service update --force {name}"
             )

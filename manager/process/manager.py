@@ -202,7 +202,7 @@ class Manager:
         identity = None if credentials is None else credentials.identity
         if credentials is None or identity is None or identity.role is not Role.MANAGER:
             raise PreconditionError(
-                f"there is no manager's certificate in {self._keystore.directory}"
+                f"there is no manager certificate in {self._keystore.directory}"
             )
         self._dialer.reload(credentials)
         async with serve_health(
@@ -434,7 +434,7 @@ class Manager:
             except grpc.aio.AioRpcError as error:
                 raise UnavailableError(explain(error, "this manager")) from error
         if status.certificate.csr != csr:
-            raise UnavailableError("another certificate was requested meanwhile")
+            raise UnavailableError("another certificate was requested concurrently")
         return status.certificate.certificate
 
     async def _update_listener(self, listener: Listener) -> None:

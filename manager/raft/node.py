@@ -342,7 +342,7 @@ class RaftNode:
             )
         elif isinstance(event, StateOutdated):
             raise _old_copy(
-                f"this is start {event.incarnation} of it, and others heard start {event.seen}"
+                f"its start count is {event.incarnation}, but other managers have seen {event.seen}"
             )
 
     def _log_event(self, event: RaftEvent) -> None:
@@ -585,7 +585,7 @@ def _outcome_unknown() -> QuorumLostError:
 def _old_copy(why: str) -> StateLostError:
     return StateLostError(
         f"This manager's raft state was restored from an old copy ({why}). It is not used, because "
-        "it lacks what this manager confirmed to the others. Remove it and join again."
+        "it lacks entries that this manager has acknowledged. Remove it and join again."
     )
 
 

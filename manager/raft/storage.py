@@ -462,5 +462,5 @@ def _translate_errors(path: Path) -> Iterator[None]:
 def _corrupt(path: Path, detail: str) -> CorruptStateError:
     return CorruptStateError(
         f"The raft state in {path} is damaged ({detail}). It is not used, because a manager that "
-        f"forgets what it confirmed endangers the others. {remedy(path)}"
+        f"has lost acknowledged entries endangers the others. {remedy(path)}"
     )

@@ -166,7 +166,7 @@ class Exec:
         first = await anext(requests, pb.ServeExecRequest())
         command = self._commands.get(caller.node_id, {}).get(first.id)
         if command is None or command.is_accepted or command.result.WhichOneof("kind"):
-            raise NotFoundError("no client waits for this command")
+            raise NotFoundError("no client is waiting for this command")
         command.is_accepted = True
         try:
             with _running(_copy_output(requests, command)):

@@ -47,7 +47,7 @@ class Slots:
                 moves = await self._client.transact(caller, build)
             except RepeatedError as error:
                 raise PreconditionError(
-                    f"the rebalance of service {name} has begun already: see 'swarm service ps'"
+                    f"the rebalance of service {name} has already begun: see 'swarm service ps'"
                 ) from error
         return pb.RebalanceResponse(
             moves=[
