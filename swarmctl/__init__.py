@@ -1,4 +1,4 @@
-"""The clients of the daemon.
+"""The daemon's clients: the command line, the Docker API process, the web UI and the lab.
 
 - ``cli``: the ``swarm`` command.
 - ``engineapi``: the API process, which serves Docker's Engine API.

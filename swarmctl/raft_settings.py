@@ -12,11 +12,11 @@ _SETTINGS: Final = {
     "HeartbeatTick": (1, _TIMING),
     "ElectionTick": (10, _TIMING),
 }
-"""Docker's default, and why another value has no effect."""
+"""For each unused Raft setting, Docker's default and the reason why changing it has no effect."""
 
 
 def ineffective_settings(raft: Mapping[str, object]) -> list[str]:
-    """Return a warning for each setting in the Engine API's ``Raft`` object that is neither unset nor the default."""
+    """Return a warning for each unused setting that the API's ``Raft`` object customises."""
     return [
         f"the Raft setting {key} has no effect: {reason}"
         for key, (default, reason) in _SETTINGS.items()

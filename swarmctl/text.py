@@ -10,19 +10,19 @@ MAX_LISTED: Final = 5
 
 
 def printable(text: str) -> str:
-    """Replace control characters, with which another node could change the terminal."""
+    """Replace control characters with ``?``, so that untrusted text cannot affect the terminal."""
     return "".join(each if each.isprintable() else "?" for each in text)
 
 
 def listed(names: Iterable[str]) -> str:
-    """Join the first few names, and count the others."""
+    """Format names as a sorted list, abbreviating a long one with "and N more"."""
     ordered = sorted(names, key=natural)
     more = f" and {len(ordered) - MAX_LISTED} more" if ordered[MAX_LISTED:] else ""
     return ", ".join(ordered[:MAX_LISTED]) + more
 
 
 def go_time(text: str) -> str:
-    """Convert a time of Docker's JSON, which is in UTC, to the form in which docker's templates print it."""
+    """Convert a UTC timestamp from Docker's JSON to the format that Go templates print."""
     return text.replace("T", " ").replace("Z", " +0000 UTC")
 
 

@@ -1,4 +1,7 @@
-"""Combines the flows of all nodes. Each connection is recorded by one node, so their counts add up."""
+"""Combines the flows of all nodes.
+
+Each connection is recorded by one node, so their counts add up.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from swarmctl.diagnose.nodes import TIMEOUT, Answer, Nodes
 from swarmctl.text import natural, printable
 
 FULL_INTERVAL: Final = 60.0
-"""Seconds after which a repeated poll asks for all flows again, and not only for those that have changed."""
+"""Seconds between full polls. The polls in between fetch only the flows that have changed."""
 
 _OVERLAP: Final = (
     5.0  # seconds; the kernel's times are rounded, and a question takes a while to arrive
@@ -31,7 +34,8 @@ class Gap:
     Attributes:
         text: for the user, without a full stop.
         network_id: the network that is affected; None for all, and empty for outbound connections.
-        until: when the latest missing connection was made, in nanoseconds since the epoch; None if unknown.
+        until: when the latest missing connection was made, in nanoseconds since the epoch; None if
+            unknown.
     """
 
     text: str
@@ -41,7 +45,7 @@ class Gap:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observed:
-    """The flows of a cluster.
+    """The flows recorded in a cluster, with any known gaps in the record.
 
     Attributes:
         flows: all of them, in the order for display.
@@ -58,7 +62,7 @@ class Observed:
     gaps: tuple[Gap, ...] = ()
 
     def only(self, network_ids: Iterable[str] | None = None, since: int = 0) -> Observed:
-        """Return the part that concerns these networks (None for all) and the time from ``since`` on."""
+        """Return a copy limited to the given networks (None for all) and to times from ``since``."""
         wanted = None if network_ids is None else set(network_ids)
 
         def is_wanted(flow: FlowFacts) -> bool:
@@ -75,7 +79,7 @@ class Observed:
 
 
 class Collector:
-    """Polls the nodes. A node that stops answering keeps the flows that it has reported."""
+    """Polls the nodes for flows, keeping the last report of any node that stops responding."""
 
     def __init__(self) -> None:
         self._flows: dict[str, dict[FlowKey, FlowFacts]] = {}  # by node id
@@ -83,7 +87,7 @@ class Collector:
         self._next_full = 0.0
 
     def poll(self, client: Client, timeout: float = TIMEOUT) -> Observed:
-        """Ask all nodes, or only this one if it is a worker. Raises SwarmError."""
+        """Fetch the flows of all nodes, or only the local ones on a worker. Raises SwarmError."""
         nodes, now = Nodes(client), time.monotonic()
         is_full = now >= self._next_full
         question = FlowsQuestion(within=0 if is_full else now - self._last_poll + _OVERLAP)
@@ -110,7 +114,7 @@ class Collector:
         networks: tuple[Network, ...] | None = None,
         gaps: Iterable[Gap] = (),
     ) -> Observed:
-        """Add the answers of one poll; unless ``is_full``, they have only the flows that have changed."""
+        """Merge the answers to one poll. Unless ``is_full``, they contain only changed flows."""
         answers = sorted(answers, key=lambda answer: natural(answer.node))
         new = [flow for answer in answers for flow in self._update(answer, is_full=is_full)]
         self._flows = {
@@ -137,14 +141,14 @@ class Collector:
         )
 
     def _update(self, answer: Answer, *, is_full: bool) -> list[FlowFacts]:
-        """Store a node's flows, and return their new connections; those of the first poll are not new."""
+        """Store a node's flows, and return the connections made since the previous poll."""
         if answer.error:
             return []
         before = self._flows.get(answer.node_id)
         reported = {flow.key: flow for flow in answer.facts.flows}
         self._flows[answer.node_id] = reported if is_full else {**(before or {}), **reported}
         if before is None:
-            return [] if is_full else list(reported.values())  # it has just joined
+            return [] if is_full else list(reported.values())  # the node has just joined
         new = []
         for key, flow in reported.items():
             old = before.get(key)
@@ -155,23 +159,26 @@ class Collector:
 
 
 def port_text(key: FlowKey) -> str:
-    """Return ``5432/tcp``, or the protocol alone if it has no ports."""
+    """Format a flow's port as ``5432/tcp``, or as just the protocol if that has no ports."""
     return f"{key.port}/{key.protocol}" if key.port else key.protocol
 
 
 def server_text(key: FlowKey) -> str:
-    """Return the host names of a server outside if the client has looked it up; otherwise the server as it is."""
+    """Return a flow's server for display, preferring the hostnames that the client looked up."""
     return ", ".join(key.server_names) or key.server
 
 
 def by_name(flows: Iterable[FlowFacts], names: Mapping[str, str]) -> tuple[FlowFacts, ...]:
-    """Return one flow for all addresses of a host name; ``names`` are those of the networks."""
+    """Merge the flows to different addresses of one hostname.
+
+    ``names`` maps network IDs to names.
+    """
     named = (replace(each, key=replace(each.key, server=server_text(each.key))) for each in flows)
     return _summed(named, names)
 
 
 def _summed(flows: Iterable[FlowFacts], names: Mapping[str, str]) -> tuple[FlowFacts, ...]:
-    """Return one flow for each key, sorted, without those of unknown networks."""
+    """Merge flows with the same key and sort them, dropping those on unknown networks."""
     sums: dict[FlowKey, FlowFacts] = {}
     for flow in flows:
         if flow.key.network_id in names:
@@ -217,7 +224,7 @@ def _has(node: Node, feature: Feature) -> bool:
 
 
 def _unrecorded(client: Client, nodes: Nodes, networks: Iterable[Network]) -> Iterator[Gap]:
-    """Yield a gap for each node that cannot record all flows, but has containers on a network with a policy."""
+    """Yield a gap for each node that uses a network with a policy but cannot record all flows."""
     unable = {
         node.id: "allowed multicast or broadcast packets" if _has(node, Feature.POLICY) else "flows"
         for node in nodes.all

@@ -1,4 +1,4 @@
-"""Prints a suggestion as YAML that ``docker stack deploy`` can merge into a stack file."""
+"""Formats suggested rules as YAML that ``docker stack deploy`` can merge into a stack file."""
 
 from __future__ import annotations
 
@@ -12,13 +12,16 @@ from swarmctl.flows.suggest import ServiceLabels, Suggestion
 from swarmctl.text import printable
 
 MAX_COMMENTS: Final = 20
-"""Lines of a list in a comment."""
+"""Maximum number of items listed in one YAML comment."""
 
 _YAML_WORDS: Final = frozenset({"y", "n", "yes", "no", "on", "off", "true", "false", "null"})
 
 
 def lines(suggestion: Suggestion, version: str = "") -> Iterator[str]:
-    """Yield one document for each stack. What belongs to no stack follows as commands in comments."""
+    """Yield the lines of one YAML document per stack.
+
+    Rules for servers outside any stack follow as commented-out commands.
+    """
     yield f"# These labels allow the connections that were observed on {suggestion.network}."
     yield from _comments("INCOMPLETE:", suggestion.gaps)
     if suggestion.keeps_rules:

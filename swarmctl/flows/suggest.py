@@ -1,7 +1,7 @@
 """Derives the narrowest rules that allow the observed flows.
 
-Traffic that passes today must still pass with them. So a flow that no rule describes exactly gets a wider one, and no
-present rule is dropped while anything is unknown.
+Traffic that passes today must still pass with them. So a flow that no rule describes exactly gets a
+wider one, and no present rule is dropped while anything is unknown.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _LINK_LOCAL: Final = ipaddress.ip_network("fe80::/10")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceLabels:
-    """The labels for a service; ``replaces`` has the present values of those that change."""
+    """The suggested labels for a service. ``replaces`` holds the current values that change."""
 
     service: str
     stack: str
@@ -61,7 +61,7 @@ class ServiceLabels:
 
 @dataclass(slots=True, kw_only=True)
 class Suggestion:
-    """Rules for a network.
+    """The suggested policy rules for a network, with notes on their limits.
 
     Attributes:
         network: its name.
@@ -92,11 +92,12 @@ def suggest(
     include_refused: bool = False,
     since: int = 0,
 ) -> Suggestion:
-    """Return the rules for the servers on a network.
+    """Suggest policy rules for the servers on a network, based on the observed flows.
 
-    A service has the same rules on all its networks, so its flows on the others count, too. Outbound rules are
-    suggested only for services that have some, because the others' outbound connections are not recorded. Flows
-    whose last connection began before ``since``, in nanoseconds since the epoch, are left out.
+    A service has the same rules on all its networks, so its flows on the others count, too.
+    Outbound rules are suggested only for services that have some, because the others' outbound
+    connections are not recorded. Flows whose last connection began before ``since``, in nanoseconds
+    since the epoch, are left out.
     """
     networks = observed.networks or (network,)
     members = [each for each in services if network.id in _network_ids(each, networks)]
@@ -151,7 +152,11 @@ def _is_relevant(key: FlowKey, network_id: str, members: Collection[str]) -> boo
 
 
 class _Writer:
-    """Adds rules to a suggestion. Names come from other nodes, so everything must parse back to what it stands for."""
+    """Adds rules to a suggestion.
+
+    Names come from other nodes and are untrusted, so each selector is parsed again to confirm its
+    meaning.
+    """
 
     def __init__(self, result: Suggestion, services: Iterable[Service], observed: Observed) -> None:
         self._result = result
@@ -163,7 +168,7 @@ class _Writer:
         }
 
     def why_inexpressible(self, key: FlowKey) -> str:
-        """Return why no rule can name the ends of a flow; nothing if one can."""
+        """Return the reason why no rule can describe a flow's client or server, or "" if one can."""
         try:
             if key.server_kind == OUTSIDE:
                 _destination(key)
@@ -208,7 +213,11 @@ class _Writer:
         return self._checked(server, (*kept, *rules), parse_allow)
 
     def _outbound(self, client: str, present: str, outgoing: list[FlowKey]) -> str:
-        """Name the hosts that were looked up, because their addresses change. A wildcard in use stays."""
+        """Return a service's suggested outbound rules.
+
+        They prefer hostnames, because addresses change, and keep existing wildcards that are in
+        use.
+        """
         old = _parsed(present, parse_outbound)
         wildcards = sorted(name for name in names_in(old) if name.startswith("*"))
         named = [
@@ -228,7 +237,11 @@ class _Writer:
     def _checked(
         self, owner: str, rules: Iterable[_Rule], parse: Callable[[str], tuple[_Rule, ...]]
     ) -> str:
-        """Return the value of a label; nothing if managers would refuse it, so that the present one stays."""
+        """Format rules as a label value.
+
+        If the managers would reject it, note a gap and return an empty string, which leaves the
+        current label unchanged.
+        """
         text = format_rules(dict.fromkeys(rules))
         try:
             parse(text)
@@ -240,7 +253,10 @@ class _Writer:
     def _grouped(
         self, keys: Iterable[FlowKey], peer: Callable[[FlowKey], _Peer]
     ) -> Iterator[tuple[tuple[Ports, ...], tuple[_Peer, ...]]]:
-        """Yield the ports and peers of each rule: ports with the same peers share one."""
+        """Group flows into (ports, peers) pairs, one per rule.
+
+        Ports with the same peers are merged.
+        """
         peers: dict[Ports, set[_Peer]] = defaultdict(set)
         for key in keys:
             peers[_ports(key)].add(peer(key))
@@ -284,7 +300,7 @@ class _Writer:
         raise InvalidArgumentError("rules cannot express this name")
 
     def _routed(self, network_id: str, address: str) -> IPNetwork:
-        """Return an address as a prefix, unless the network may give it to another container."""
+        """Convert an address to a prefix, rejecting one that the network could reassign."""
         prefix = _prefix(address)
         if any(prefix.network_address in subnet for subnet in self._subnets.get(network_id, ())):
             raise InvalidArgumentError(f"the owner of {prefix.network_address} is unknown")
@@ -292,7 +308,7 @@ class _Writer:
 
 
 def _parsed(text: str, parse: Callable[[str], tuple[_Rule, ...]]) -> tuple[_Rule, ...]:
-    """Parse present rules. Invalid ones, which an earlier release has stored, allow nothing."""
+    """Parse existing rules. Invalid ones, which an earlier release may have stored, yield none."""
     try:
         return parse(text)
     except InvalidArgumentError:
@@ -300,7 +316,10 @@ def _parsed(text: str, parse: Callable[[str], tuple[_Rule, ...]]) -> tuple[_Rule
 
 
 def _by_label(rules: Iterable[Rule], incoming: Iterable[FlowKey]) -> Iterator[Rule]:
-    """Yield the rules that may have allowed a standalone container by its label: the next one may have another name."""
+    """Yield the label rules that may have admitted a standalone container.
+
+    They are kept because the next such container may have a different name.
+    """
     used = {
         (key.protocol, key.port)
         for key in incoming
@@ -314,7 +333,7 @@ def _by_label(rules: Iterable[Rule], incoming: Iterable[FlowKey]) -> Iterator[Ru
 
 
 def _by_name(rules: Sequence[OutboundRule], bare: Iterable[FlowKey]) -> Iterator[OutboundRule]:
-    """Yield the rules with names that may have allowed a flow whose name was not recorded."""
+    """Yield the hostname rules that may have allowed a flow whose hostname was not recorded."""
     used = set()
     for key in bare:
         address = _destination(key).network_address
@@ -358,7 +377,7 @@ def _ports(key: FlowKey) -> Ports:
 
 
 def _ranges(ports: Iterable[Ports]) -> tuple[Ports, ...]:
-    """Join consecutive ports; they must be sorted."""
+    """Merge consecutive ports into ranges. The input must be sorted."""
     ranges: list[Ports] = []
     for each in ports:
         if ranges and (ranges[-1].protocol, ranges[-1].last + 1) == (each.protocol, each.first):

@@ -1,17 +1,15 @@
 """``swarm migrate``: takes over a Docker swarm, moves its nodes to our agent, and can undo both.
 
-Each command resumes where an interrupted one left off: ``journal`` records what is needed for that, beside Docker's
-own directory. ``docs/start/migrate.md`` describes the procedure.
+Start reading at ``forward``, which runs the steps in order. An interrupted command can be resumed,
+because ``journal`` records its progress. ``docs/start/migrate.md`` describes the procedure.
 
-- ``check``: what a takeover would find; the conversion itself is :mod:`manager.migrate`, run by ``converter``;
-- ``status``: how far a host is, for the playbook and other tools;
-- ``plan``: whether this host's tasks can be adopted, and what is interrupted;
-- ``forward``: the steps, which are in ``takeover`` for a Docker manager and in ``worker`` for any other node;
-- ``adoption``, ``dockerd``, ``leftovers``: how Docker leaves swarm mode without stopping its tasks;
-- ``inventory``, ``probes``, ``verify``: what ran and answered before, and whether it still does;
-- ``undo``: reverts either kind of migration;
-- ``host``: what these share;
-- ``docker``, ``drain``: calls to the engine and to the managers;
-- ``attached``, ``plain_docker``, ``pauses``: standalone containers, the default socket, and tasks on other nodes;
-- ``changes``, ``network_keys``: what an undo loses, and how it keeps the nodes connected.
+- ``check``, ``status`` and ``plan`` examine the host without changing it.
+- ``takeover`` has the steps for a Docker manager, ``worker`` those for any other node, and ``host``
+  the steps that they share. ``converter`` runs :mod:`manager.migrate` to convert Docker's state.
+- ``adoption``, ``dockerd`` and ``leftovers`` end swarm mode without stopping the tasks.
+- ``attached`` reconnects standalone containers, ``plain_docker`` redirects Docker's socket, and
+  ``pauses`` keeps the tasks on other nodes in place.
+- ``inventory``, ``probes`` and ``verify`` check that everything still works afterwards.
+- ``undo`` reverts a migration. ``changes`` lists the losses, and ``network_keys`` reverts the keys.
+- ``docker`` calls the engine, and ``drain`` calls the managers.
 """

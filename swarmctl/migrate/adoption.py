@@ -1,4 +1,7 @@
-"""Takes Docker out of swarm mode while its tasks keep running. Our agent then finds them by their labels."""
+"""Takes Docker out of swarm mode while its tasks keep running.
+
+Our agent then adopts the containers, which it finds by their labels.
+"""
 
 from __future__ import annotations
 
@@ -16,22 +19,28 @@ from swarmctl.migrate.host import Host
 from swarmctl.migrate.journal import Plan, Record
 
 POLL_SECONDS: Final = 0.02
-"""The containers are off their networks meanwhile."""
+"""Polling interval while Docker restarts. It is short because containers are offline then."""
 
 SETTLE_SECONDS: Final = 3.0
-"""The gateway endpoint of a container that starts or stops is briefly without an owner, too."""
+"""How long a gateway endpoint must stay unowned before it is considered leaked.
+
+The endpoint of a starting or stopping container is also briefly unowned.
+"""
 
 
 def kill_engine(host: Host, record: Record, config: Config) -> None:
-    """End Docker's swarm mode, unless that is done. Its files do not change after this."""
-    # In this order, because Docker does not start with both live-restore and a swarm.
+    """Kill Docker and restart it outside swarm mode, unless that has already happened.
+
+    Docker's swarm files do not change after this.
+    """
+    # The order matters: Docker refuses to start with both live-restore and a swarm.
     if host.move_files_aside(record):
         config.set_live_restore(value=True)
         _restart_engine(host)
 
 
 def release_containers(host: Host, plan: Plan) -> None:
-    """Wait for Docker, and free the tasks' containers from what is left of its overlay networks."""
+    """Wait for Docker, then disconnect containers from the remains of its overlay networks."""
     docker = host.docker
     _await_engine(host)
     dockerd = Dockerd(docker)
@@ -46,7 +55,7 @@ def release_containers(host: Host, plan: Plan) -> None:
         ]
         for each in work:
             each.result()
-    # Docker cannot rename a container that is on a network which it does not know.
+    # Rename last: Docker cannot rename a container that is connected to a missing network.
     names = {each["Id"]: each["Names"] for each in running}
     for task in plan.before.tasks:
         if task.has_socket and f"/{task.name}" in names.get(task.id, ()):
@@ -69,7 +78,7 @@ def free_leaked_ports(host: Host, plan: Plan, config: Config) -> None:
         ]
         return f"{', '.join(sorted(names))} to be connected" if names else ""
 
-    with contextlib.suppress(DeadlineError):  # the comparison reports it
+    with contextlib.suppress(DeadlineError):  # the final verification reports this
         host.wait(unconnected)
     if publishers and (leaked := _unowned_gateways(host)):
         time.sleep(SETTLE_SECONDS)
@@ -113,7 +122,7 @@ def restore_config(host: Host, config: Config) -> None:
 
 
 def restart_socket_holders(host: Host, plan: Plan) -> None:
-    """Restart the standalone containers that still have the socket of the earlier engine."""
+    """Restart the standalone containers that still have the old engine's socket mounted."""
     for each in plan.before.containers:
         if each.has_socket and not each.task_id:
             try:

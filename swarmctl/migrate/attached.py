@@ -1,4 +1,4 @@
-"""Connects standalone containers again to the networks that a migration or an undo takes away."""
+"""Reconnects standalone containers to their networks after a migration or an undo."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ from swarmctl.migrate.inventory import TASK_LABEL
 from swarmctl.migrate.journal import Record
 
 CONNECT_TIMEOUT: Final = 60.0
-"""Seconds for a network to become known to the engine, and for the managers to free a fixed address."""
+"""Timeout for reconnecting a container, in seconds.
+
+The network must first appear in the engine, and the managers may have to release a fixed address.
+"""
 
 POLL_SECONDS: Final = 0.1
 NOT_FOUND: Final = 404
@@ -28,9 +31,10 @@ _OVERLAY_DRIVERS: Final = frozenset({"overlay", "overswarm"})
 
 
 def dropped_on_leave(docker: Docker) -> set[str]:
-    """Name the local networks from which ``docker swarm leave`` disconnects all containers.
+    """Return the local networks from which ``docker swarm leave`` disconnects all containers.
 
-    It takes every attachable network for a swarm's, and Compose 1 makes its bridges attachable.
+    Docker assumes that every attachable network belongs to the swarm, but Compose 1 also makes its
+    bridge networks attachable.
     """
     return {
         network["Name"]
@@ -42,7 +46,7 @@ def dropped_on_leave(docker: Docker) -> set[str]:
 
 
 def remember(host: Host, record: Record) -> None:
-    """Add the connections of running and stopped containers to the record."""
+    """Record the network connections of standalone containers, so that they can be restored."""
     networks = host.docker.call("GET", "/networks")
     others = {each["Name"] for each in networks if each["Driver"] not in _OVERLAY_DRIVERS}
     overlays = {network["Name"] for network in networks if network["Driver"] == "overlay"}
@@ -75,9 +79,9 @@ def remember(host: Host, record: Record) -> None:
 
 
 def reconnect(host: Host, record: Record) -> None:
-    """Connect the recorded containers again, with their aliases and, if possible, their addresses.
+    """Reconnect the recorded containers with their aliases and, if possible, their addresses.
 
-    Those that fail stay in the record, for the next run.
+    Connections that fail stay in the record and are retried by the next run.
     """
     by_network = defaultdict(list)
     for connection in sorted(record.attached, key=_address_order):
@@ -103,7 +107,11 @@ def reconnect(host: Host, record: Record) -> None:
 
 
 def _keep_mac(settings: dict[str, Any], endpoint: dict[str, Any]) -> None:
-    """A derived address must not be fixed: the IP address may go to another container later."""
+    """Update endpoint settings so that the container keeps its MAC address.
+
+    A MAC that Docker derived from the IP address is not pinned, because another container may get
+    that IP address later.
+    """
     derived = "02:42:" + ipaddress.ip_address(endpoint["IPAddress"]).packed.hex(":")
     if endpoint["MacAddress"] == derived:
         settings["DriverOpts"] = {**(settings["DriverOpts"] or {}), DERIVED_MAC_OPTION: "true"}
@@ -112,12 +120,18 @@ def _keep_mac(settings: dict[str, Any], endpoint: dict[str, Any]) -> None:
 
 
 def _address_order(connection: dict[str, Any]) -> list[int]:
-    """Docker gives out the lowest free address of a local network."""
+    """Return a sort key that reconnects containers in the order of their addresses.
+
+    Docker assigns the lowest free address of a local network, so this tends to preserve them.
+    """
     return [int(ipaddress.ip_address(address)) for address in connection.get("Addresses", ())]
 
 
 def _is_dynamic(host: Host, container_id: str, network: str) -> bool:
-    """In swarm mode, Docker's API shows an address that the managers chose like one from ``--ip``."""
+    """Return whether the managers chose a container's address, rather than ``--ip``.
+
+    Docker's API does not distinguish the two, so this reads the container's configuration file.
+    """
     try:
         saved = read_json(host.journal.root / "containers" / container_id / "config.v2.json")
         return bool(saved["NetworkSettings"]["Networks"][network]["IPAMOperational"])
@@ -126,6 +140,7 @@ def _is_dynamic(host: Host, container_id: str, network: str) -> bool:
 
 
 def _connect(host: Host, connection: dict[str, Any], *, is_ours: bool) -> str:
+    """Try to restore a connection. Return the thing to wait for, or "" when done."""
     docker, network, name = host.docker, connection["Network"], connection["Container"]
     settings, is_local = connection["EndpointConfig"], connection.get("IsLocal", False)
     try:

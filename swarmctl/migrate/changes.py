@@ -1,4 +1,4 @@
-"""What has changed since the takeover, and is therefore lost when Docker continues with its old files."""
+"""Lists the changes since the takeover, which an undo loses by restoring Docker's old files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from swarm.contract import PREDEFINED_LABEL
 from swarm.model import TaskState
 
 Inventory: TypeAlias = dict[str, Any]
-"""For each kind of object, the name and a digest by id; and digests of the cluster's keys and settings."""
+"""A fingerprint of the swarm, for detecting changes.
+
+It has each object's name and digest by kind and ID, and digests of the cluster's keys and settings.
+"""
 
 _CONSEQUENCES: Final = {
     "service": ("is removed", "returns", "gets its earlier spec back"),
@@ -25,7 +28,7 @@ _CONSEQUENCES: Final = {
         "gets its earlier labels and availability back",
     ),
 }
-"""What becomes of an object that was created, removed or changed."""
+"""For each kind of object, the effect of an undo on one that was (created, removed, changed)."""
 
 _CLUSTER: Final = {
     "settings": "the swarm's settings were changed: the earlier ones apply again",
@@ -36,7 +39,7 @@ _CLUSTER: Final = {
 
 
 def inventory(daemon: Client) -> Inventory:
-    """Describe the swarm of our manager."""
+    """Return a fingerprint of the swarm's current objects, keys and settings."""
     control = daemon.control
     services = control.ListServices(control_pb2.ListServicesRequest()).services
     networks = control.ListNetworks(control_pb2.ListNetworksRequest()).networks
@@ -67,7 +70,7 @@ def inventory(daemon: Client) -> Inventory:
 
 
 def lost_changes(before: Inventory, now: Inventory) -> list[str]:
-    """Return a sentence for each change."""
+    """Compare two fingerprints of the swarm, and describe each change that an undo would lose."""
     lines = []
     for kind, (created, removed, changed) in _CONSEQUENCES.items():
         old, new = before[kind], now[kind]

@@ -1,4 +1,4 @@
-"""``swarm migrate check``: what a takeover would find. Nothing here changes anything."""
+"""The read-only checks of ``swarm migrate check``, which find obstacles to a takeover."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MOUNT_ADVICE: Final = "stop Docker, and replace the mount by a directory or a sy
 
 
 class CheckFailedError(PreconditionError):
-    """The check has found errors, which are in ``report``."""
+    """Raised when the migration check finds errors. ``report`` lists them."""
 
     def __init__(self, report: Report) -> None:
         super().__init__("the check failed: resolve the errors above, and try again")
@@ -30,7 +30,7 @@ class CheckFailedError(PreconditionError):
 
 
 def check_files(directory: Path, ask_key: Callable[[], str]) -> Report:
-    """Check a manager's directory. ``ask_key`` is called if it is locked."""
+    """Check a Docker manager's state directory, calling ``ask_key`` if it needs an unlock key."""
     try:
         report, _ = convert(directory, "")
     except PermissionDeniedError:
@@ -39,13 +39,17 @@ def check_files(directory: Path, ask_key: Callable[[], str]) -> Report:
 
 
 def check_swarm(docker: Docker, ask_key: Callable[[], str], plan: Plan, *, force: bool) -> Report:
-    """Check the swarm that the engine of this host manages; with ``force``, a drain may strand data."""
+    """Check whether the swarm that this host's engine manages can be taken over.
+
+    With ``force``, data that a drain would strand is a warning instead of an error.
+    """
     swarm = docker.swarm()
     require_active(swarm)
     if not swarm["ControlAvailable"]:
         managers = ", ".join(peer["Addr"] for peer in swarm.get("RemoteManagers") or ())
         raise PreconditionError(f"this host is a worker: run the check on a manager ({managers})")
-    nodes = docker.nodes()  # fails without a leader, whose files may be out of date
+    # Fails if there is no leader, in which case the files may be out of date.
+    nodes = docker.nodes()
     own = next(node for node in nodes if node["ID"] == swarm["NodeID"])
     directory = docker.root() / SWARM_DIR
     report = check_files(directory, ask_key)
@@ -62,7 +66,7 @@ def check_swarm(docker: Docker, ask_key: Callable[[], str], plan: Plan, *, force
 
 
 def check_host(docker: Docker, plan: Plan) -> Report:
-    """Check only what concerns this host, which needs no manager."""
+    """Run only the checks of this host, which do not need a manager."""
     findings = list(_host_findings(_own_node(docker), plan, docker.root() / SWARM_DIR))
     findings += firewall_findings(docker)
     return _concluded({"Findings": findings, "Plan": list(announce(plan))})
@@ -82,7 +86,7 @@ def _host_findings(own: dict[str, Any], plan: Plan, directory: Path) -> Iterator
 
 
 def firewall_findings(docker: Docker) -> Iterator[dict[str, str]]:
-    """Warn of this host's rules whose effect changes with the migration."""
+    """Yield warnings about local firewall rules that will act differently after the migration."""
     for check in check_firewall():
         if check.status is not Status.OK:
             advice = check.fix or "look for rules that name docker_gwbridge or its subnet"
@@ -91,14 +95,14 @@ def firewall_findings(docker: Docker) -> Iterator[dict[str, str]]:
 
 
 def immovable(directory: Path) -> str:
-    """Say why Docker's directory cannot be moved aside; empty if it can."""
+    """Return the reason why Docker's directory cannot be renamed, or "" if it can."""
     return (
         f"{directory} is a mount point, and cannot be renamed" if is_mount_point(directory) else ""
     )
 
 
 def require_active(swarm: dict[str, Any]) -> None:
-    """Raise PreconditionError unless Docker takes part in a swarm, according to :meth:`Docker.swarm`."""
+    """Raise PreconditionError unless Docker's swarm status shows an active member."""
     match swarm["LocalNodeState"]:
         case "active":
             return
@@ -127,7 +131,10 @@ def _unreachable_managers(nodes: list[dict[str, Any]]) -> Iterator[dict[str, str
 def _election_stops_tasks(
     docker: Docker, own: dict[str, Any], nodes: list[dict[str, Any]]
 ) -> Iterator[dict[str, str]]:
-    """A new leader of Docker applies the constraints of global services even to paused nodes."""
+    """Yield an error if demoting Docker's leader would stop tasks of global services.
+
+    A new leader enforces their ``node.role`` constraints even on paused nodes.
+    """
     leader = next((each for each in nodes if each.get("ManagerStatus", {}).get("Leader")), own)
     services = [each for each in role_bound_services(docker) if "Global" in each["Spec"]["Mode"]]
     if leader is not own and services:

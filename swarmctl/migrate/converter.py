@@ -1,4 +1,4 @@
-"""Runs :mod:`manager.migrate`, which has the managers' validation and their store."""
+"""Runs :mod:`manager.migrate` in a subprocess to validate and convert Docker's swarm state."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from typing import Any, TypeAlias
 from swarm.errors import HostError, error_of
 
 Report: TypeAlias = dict[str, Any]
-"""See :func:`manager.migrate.report.describe`."""
+"""The JSON report of a migration check. See :func:`manager.migrate.report.describe`."""
 
 
 def convert(
     directory: Path, unlock_key: str, *, state: bool = False, drained: Iterable[str] = ()
 ) -> tuple[Report, bytes]:
-    """Return the report on a Docker manager's directory and, if asked for, the state to restore.
+    """Check a Docker manager's directory. Return the report and, optionally, the converted state.
 
     ``drained`` are ids of tasks that must be replaced, whatever their restart condition.
 

@@ -16,13 +16,15 @@ from swarm.errors import InvalidArgumentError, UnavailableError
 
 DEFAULT_SOCKET: Final = "/run/docker.sock"
 MOVED_SOCKET: Final = "/run/docker-engine.sock"
-"""Where the engine is while our daemon has its default socket."""
+"""Path of the engine's socket while our daemon occupies the default path."""
 
 CALL_TIMEOUT: Final = 90.0
 
 
 class Docker:
-    """The engine of this host. Its methods raise as :class:`swarm.docker.client.Engine`.
+    """A synchronous client for this host's Docker engine.
+
+    Its methods raise the same errors as :class:`swarm.docker.client.Engine`.
 
     Args:
         socket: a path or ``unix://PATH``; by default ``DOCKER_HOST``, or Docker's usual socket.
@@ -39,7 +41,7 @@ class Docker:
     def call(
         self, method: str, path: str, body: object = None, query: Mapping[str, str] | None = None
     ) -> Any:
-        """Return the JSON that the engine answers."""
+        """Send a request to the engine and return the JSON response."""
 
         async def call() -> Any:
             engine = Engine(self.path, timeout=CALL_TIMEOUT)
@@ -58,14 +60,14 @@ class Docker:
         return True
 
     def is_own_socket(self, path: str) -> bool:
-        """Return whether a path is one by which programs reach this engine, or our API in its place."""
+        """Return whether ``path`` is this engine's socket, or our API socket that replaces it."""
         own = {_canonical(str(self.path))}
         if own <= {DEFAULT_SOCKET, MOVED_SOCKET}:
             own = {DEFAULT_SOCKET, MOVED_SOCKET, f"{RUN_DIR}/{DOCKER_SOCKET}"}
         return _canonical(path) in own
 
     def containers(self, *, stopped: bool = False) -> list[dict[str, Any]]:
-        """Inspect the running containers, or all."""
+        """Return the details of all running containers, and optionally of the stopped ones too."""
         found = []
         for listed in self.call("GET", "/containers/json", query={"all": str(int(stopped))}):
             with contextlib.suppress(EngineError):  # it has been removed
@@ -73,7 +75,7 @@ class Docker:
         return found
 
     def disconnect(self, container: str, network: str) -> None:
-        """Disconnect a container, also from a network that no longer exists."""
+        """Disconnect a container from a network, even if the network no longer exists."""
         self.call(
             "POST", f"/networks/{network}/disconnect", {"Container": container, "Force": True}
         )
@@ -83,7 +85,7 @@ class Docker:
         return Path(self.call("GET", "/info")["DockerRootDir"])
 
     def swarm(self) -> dict[str, Any]:
-        """Return what ``docker info`` says about swarm mode."""
+        """Return the swarm section of ``docker info``."""
         swarm: dict[str, Any] = self.call("GET", "/info").get("Swarm") or {}
         return {"LocalNodeState": "inactive", "NodeID": "", "ControlAvailable": False, **swarm}
 

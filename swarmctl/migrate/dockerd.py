@@ -1,7 +1,8 @@
 """Restarts ``dockerd`` without stopping its containers.
 
-Leaving a swarm removes the node's tasks, and so does a clean stop. After SIGKILL they go on, and a ``dockerd`` with
-``live-restore`` and without the swarm's files takes them back as ordinary containers.
+Both leaving a swarm and a clean shutdown remove the node's tasks, but they survive SIGKILL. A
+``dockerd`` that then starts with ``live-restore`` and without the swarm's files treats them as
+ordinary containers.
 
 Source: moby ``daemon/cluster/swarm.go`` and ``daemon/daemon.go``.
 """
@@ -37,7 +38,7 @@ _SUPERVISORS: Final = frozenset({"runsv", "s6-supervise", "supervisord", "superv
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """Docker's configuration file; ``original`` is its content, or None if there was none."""
+    """Docker's configuration file. ``original`` is its initial content, or None if absent."""
 
     path: str
     original: str | None
@@ -47,7 +48,7 @@ class Config:
         self._write(json.dumps(settings, indent=2) + "\n")
 
     def put_back(self) -> None:
-        """Restore the file, unless somebody has changed other settings in it since."""
+        """Restore the original file, unless settings other than live-restore have changed since."""
         ignored = {LIVE_RESTORE: False}
         if parse_settings(_read(self.path)) | ignored != parse_settings(self.original) | ignored:
             return
@@ -64,7 +65,7 @@ class Config:
 
 
 class Dockerd:
-    """The process that serves an engine's socket now. Its methods raise HostError.
+    """The running ``dockerd`` process behind an engine's socket. Methods raise HostError.
 
     Attributes:
         root: its root directory, as this process sees it.
@@ -87,13 +88,13 @@ class Dockerd:
         return Config(path=path, original=_read(path))
 
     def netns_dir(self) -> str:
-        """Return where it keeps network namespaces, below :attr:`root`."""
+        """Return the directory of dockerd's network namespaces, relative to :attr:`root`."""
         chosen = self._flag("exec-root") or parse_settings(self.config().original).get("exec-root")
-        # Below another root, /var/run would lead back to ours.
+        # Avoid /var/run: it is an absolute symlink, which would resolve outside dockerd's root.
         return f"{chosen or '/run/docker'}/netns".replace("/var/run/", "/run/", 1)
 
     def obstacles(self) -> Iterator[str]:
-        """Say why it cannot be restarted safely, if so."""
+        """Yield the reasons why dockerd cannot be restarted safely."""
         if self._program.name.endswith(" (deleted)"):
             yield "Docker has been upgraded since it started"
         elif not self._program.name.startswith("dockerd"):
@@ -117,7 +118,7 @@ class Dockerd:
             yield f"{config.path} cannot be replaced"
 
     def dependents(self) -> list[str]:
-        """Return the active units that systemd may restart together with it."""
+        """Return the active units that systemd may restart together with dockerd."""
         if not self.unit:
             return []
         names = _show(self.unit, "RequiredBy,BoundBy,ConsistsOf").split()
@@ -129,7 +130,10 @@ class Dockerd:
             os.kill(self.pid, signal.SIGHUP)
 
     def restart(self, wait: Callable[[Callable[[], str]], None]) -> None:
-        """Kill it and begin to start it again; ``wait`` is :meth:`Host.wait`."""
+        """Kill dockerd and start it again, without waiting until it is ready.
+
+        ``wait`` is :meth:`Host.wait`.
+        """
         with _errors("restart Docker"), contextlib.ExitStack() as stack:
             start = self._systemd_start if self.unit else self._own_start(stack)
             os.kill(self.pid, signal.SIGKILL)
@@ -149,7 +153,10 @@ class Dockerd:
             raise HostError(f"cannot start {self.unit}: {result.stderr.strip()}")
 
     def _own_start(self, stack: contextlib.ExitStack) -> Callable[[], None]:
-        """Return a function that starts it with the same arguments, environment, namespaces and log file."""
+        """Return a function that restarts dockerd without systemd.
+
+        It reuses the current arguments, environment, namespaces and log file.
+        """
         command, descriptors = ["nsenter"], []
         directory = (self._proc / "cwd").readlink()
         for kind, option in _NAMESPACES.items():
@@ -187,7 +194,10 @@ class Dockerd:
 
 
 def is_mount_point(path: Path) -> bool:
-    """Unlike :func:`os.path.ismount`, this also finds a bind mount within one file system."""
+    """Return whether ``path`` is a mount point.
+
+    Unlike :func:`os.path.ismount`, this detects bind mounts within one file system.
+    """
     escaped = str(path.parent.resolve() / path.name).replace(" ", r"\040")
     lines = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
     return any(line.split()[4] == escaped for line in lines)

@@ -1,4 +1,4 @@
-"""Asks our managers about this node and to drain it, with the certificate that it has from Docker."""
+"""Calls our managers to inspect or drain this node, using its certificate from Docker."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ def worker_credentials(directory: Path) -> Credentials:
 def inspect(
     managers: Sequence[str], credentials: Credentials, service_ids: Iterable[str]
 ) -> migration_pb2.InspectSelfResponse:
-    """Return how many tasks of services run, and what a drain risks; raise UnimplementedError for Docker's managers."""
+    """Fetch the services' running task counts and the risks of draining this node.
+
+    Raises UnimplementedError if the managers are still Docker's.
+    """
     request = migration_pb2.InspectSelfRequest(service_ids=service_ids)
     answer: migration_pb2.InspectSelfResponse = asyncio.run(
         _call(managers, credentials, "InspectSelf", request)
@@ -79,7 +82,7 @@ def drain(host: Host, managers: Sequence[str], credentials: Credentials, *, forc
 
 
 def resume(host: Host, managers: Sequence[str], credentials: Credentials) -> None:
-    """Give this node the availability that it had before :func:`drain`."""
+    """Restore the availability that this node had before :func:`drain`."""
 
     def pending() -> str:
         asyncio.run(_call(managers, credentials, "ResumeSelf", migration_pb2.ResumeSelfRequest()))
@@ -89,7 +92,7 @@ def resume(host: Host, managers: Sequence[str], credentials: Credentials) -> Non
 
 
 async def _call(managers: Sequence[str], credentials: Credentials, name: str, request: Any) -> Any:
-    """Make a call at the first manager that answers."""
+    """Call an RPC on each manager in turn until one responds."""
     failure: SwarmError = UnavailableError("this node does not know any manager")
     with tempfile.TemporaryDirectory(prefix="swarm-migrate-") as directory:
         dialer = TlsDialer(directory=Path(directory), credentials=credentials)

@@ -1,4 +1,4 @@
-"""``swarm migrate``: the order of the steps on one host, and what comes next on the others."""
+"""Runs the steps of ``swarm migrate`` on one host, and lists those left for the other hosts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ UNDOING: Final = "this host is going back to Docker: run 'swarm migrate undo' to
 
 
 def migrate(host: Host, *, drain: bool, force: bool, accept: bool = False) -> Record:
-    """Migrate this host, or continue with that.
+    """Migrate this host, or resume an interrupted migration.
 
     Args:
         host: this host.
@@ -73,7 +73,7 @@ def migrate(host: Host, *, drain: bool, force: bool, accept: bool = False) -> Re
 
 
 def next_steps(nodes: list[Node], record: Record) -> list[tuple[str, str, str]]:
-    """Return what is left to do after a takeover: where, which command, and why."""
+    """Return the steps that remain after a takeover, as (host, command, purpose)."""
     here = next((name_of(node) for node in nodes if node.id == record.node_id), "a manager")
     steps = []
     for node in sorted(nodes, key=lambda node: (node.id not in record.demoted, name_of(node))):
@@ -115,7 +115,7 @@ def _prepare(host: Host, earlier: Record | None, *, drain: bool, force: bool) ->
             host.progress.warn(f"{finding['Problem']}; {finding['Advice']}")
     plan.before = with_answers(host.docker, plan, swarm["NodeAddr"])
     if earlier is not None and earlier.node_id == record.node_id:
-        # Docker no longer knows what an interrupted attempt has changed.
+        # Keep the original values: an interrupted attempt may have changed them in Docker.
         record.availability, record.demoted = earlier.availability, earlier.demoted
         record.attached = earlier.attached
         attempt = host.journal.load_plan()
@@ -167,7 +167,7 @@ def _change_sides(host: Host, record: Record, plan: Plan) -> None:
 
 
 def _finish(host: Host, record: Record, plan: Plan) -> None:
-    """Take the steps that follow once our daemon is the node, the urgent ones first."""
+    """Run the steps that remain after our daemon has joined, the most urgent first."""
     record.joined = True
     host.journal.save(record)
     if not record.manager and not plan.adopts:
@@ -184,7 +184,10 @@ def _finish(host: Host, record: Record, plan: Plan) -> None:
 
 
 def _renew_socket_holders(host: Host, plan: Plan, *, accept: bool) -> None:
-    """Finish after the promotion. The agent replaces the tasks among them by itself."""
+    """After the promotion, restart the standalone containers that mount Docker's socket.
+
+    The agent replaces such tasks on its own.
+    """
     adoption.restart_socket_holders(host, plan)
     if not accept:
         holders = tuple(container for container in plan.before.containers if container.has_socket)

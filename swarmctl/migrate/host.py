@@ -1,4 +1,4 @@
-"""The host that is being migrated: its engine, our daemon, and the steps that managers and workers share."""
+"""The host being migrated, and the migration steps that managers and workers share."""
 
 from __future__ import annotations
 
@@ -18,11 +18,14 @@ from swarmctl.migrate.journal import Journal, Record
 
 POLL_SECONDS: Final = 0.5
 ENTER_TIMEOUT: Final = 180.0
-"""Seconds for our daemon to enter or leave the swarm, besides three steps that may each take ``--timeout``."""
+"""Base timeout for our daemon to join or leave the swarm, in seconds.
+
+Three times ``--timeout`` is added, for the steps that this involves.
+"""
 
 
 class Progress(Protocol):
-    """Tells the user what is going on."""
+    """Reports a migration's steps and warnings to the user."""
 
     def step(self, text: str) -> None: ...
     def detail(self, text: str) -> None: ...
@@ -31,7 +34,7 @@ class Progress(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Host:
-    """This host.
+    """The host being migrated, with clients for its Docker engine and our daemon.
 
     Attributes:
         run_dir: our daemon's run directory.
@@ -54,12 +57,10 @@ class Host:
         timeout: float | None = None,
         pause: float = POLL_SECONDS,
     ) -> None:
-        """Wait until ``pending`` returns nothing, and show what it is waiting for.
+        """Poll ``pending``, which describes the awaited event, until it returns an empty string.
 
-        Errors that a change of leader causes are waited out, too.
-
-        Raises:
-            DeadlineError: the time is up.
+        Each new description is shown to the user. Transient errors, such as those during a leader
+        election, are retried. Raises DeadlineError on timeout.
         """
         seconds = self.timeout if timeout is None else timeout
         deadline, shown = time.monotonic() + seconds, ""
@@ -84,7 +85,10 @@ class Host:
         return ENTER_TIMEOUT + 3 * self.timeout
 
     def set_notice(self, notice: str) -> None:
-        """Let our daemon answer commands with this while it is not part of the swarm; empty to end that."""
+        """Set the message that our daemon returns for commands while it is outside the swarm.
+
+        An empty string clears it.
+        """
         request = local_pb2.SetMigrationRequest(
             notice=notice, timeout=int(self.timeout) if notice else 0
         )
@@ -96,10 +100,13 @@ class Host:
         self.wait(pending)
 
     def is_member(self, record: Record) -> bool:
-        """Return whether our daemon is the node of the record, or in no swarm; raise PreconditionError otherwise."""
+        """Return whether our daemon has joined the swarm as the recorded node.
+
+        Raises PreconditionError if it is in a swarm as a different node.
+        """
 
         def changing() -> str:
-            # The daemon may still be undoing what an interrupted run has asked of it.
+            # The daemon may still be rolling back a request from an interrupted run.
             pending = self.daemon.info().lifecycle == local_pb2.NODE_LIFECYCLE_PENDING
             busy = pending and not record.joined
             return "the daemon to finish an earlier request" if busy else ""
@@ -113,7 +120,7 @@ class Host:
         return bool(node_id)
 
     def new_record(self, swarm: dict[str, Any]) -> Record:
-        """Return the record of this host's Docker node; ``swarm`` is :meth:`Docker.swarm`."""
+        """Create this host's migration record from the result of :meth:`Docker.swarm`."""
         path = self.journal.swarm_dir / "docker-state.json"
         saved = read_json(path)
         if not isinstance(saved, dict):
@@ -129,14 +136,15 @@ class Host:
     def leave_swarm_mode(self, record: Record) -> None:
         """Move Docker's files aside, and take the engine out of swarm mode.
 
-        Leaving deletes the directory's content, so the files are moved first. Docker finishes its log through the
-        descriptor that it has open. The engine keeps running, and so do containers that are not tasks.
+        Leaving deletes the directory's content, so the files are moved first. Docker finishes its
+        log through the descriptor that it has open. The engine keeps running, and so do containers
+        that are not tasks.
         """
         if self.move_files_aside(record):
             self.docker.call("POST", "/swarm/leave", query={"force": "1"})
 
     def move_files_aside(self, record: Record) -> bool:
-        """Do that unless it is done; return whether Docker is still in swarm mode."""
+        """Move Docker's swarm files aside if needed. Return whether it is still in swarm mode."""
         swarm = self.docker.swarm()
         active: bool = swarm["LocalNodeState"] != "inactive"
         has_files = (self.journal.swarm_dir / "certificates").exists()

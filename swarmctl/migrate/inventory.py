@@ -1,4 +1,4 @@
-"""What runs before a migration or an undo, and what differs afterwards."""
+"""Records the workloads before a migration or an undo, and finds differences afterwards."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ TASK_LABEL: Final = "com.docker.swarm.task.id"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Container:
-    """A running container.
+    """A snapshot of a running container, for comparison after a migration.
 
     Attributes:
         task_id: empty for a standalone container.
         networks: its addresses by the name of the network, except for the ingress network.
         ports: the ports that it publishes on this host, such as ``8080->80/tcp``.
-        listens: where the fixed TCP ports among them can be reached; without a host, on any address.
+        listens: where the fixed TCP ports among them can be reached; without a host, on any
+            address.
         volumes: names of volumes, and sources of other mounts.
         has_socket: it has mounted the engine's socket.
         netns: the path of its network namespace, below the engine's root.
@@ -46,7 +47,10 @@ class Container:
 
     @property
     def key(self) -> str:
-        """Stays the same when a task gets a new container."""
+        """The task ID if there is one, otherwise the container ID.
+
+        It stays the same when a task gets a new container.
+        """
         return self.task_id or self.id
 
     @property
@@ -57,7 +61,10 @@ class Container:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OverlayPath:
-    """From the container with the key ``source`` to the addresses ``peers`` on another node."""
+    """A route to probe, from a local container to containers on another node.
+
+    ``source`` is the local container's key, and ``peers`` are the remote addresses.
+    """
 
     source: str
     network: str
@@ -67,7 +74,7 @@ class OverlayPath:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Inventory:
-    """One host and, as far as it may know, its swarm.
+    """A snapshot of the containers, reachable ports and services that one host can see.
 
     Attributes:
         open_ports: published TCP ports that answer: this host's, and the mesh's on other nodes.
@@ -90,20 +97,20 @@ class Inventory:
 
 
 class Promise(Enum):
-    """What a step does to the containers of this host."""
+    """The expected effect of a migration or an undo on this host's containers."""
 
     ADOPT = auto()
-    """They keep running, except for those with the engine's socket."""
+    """Containers keep running, except for those that mount the engine's socket."""
     AWAIT_PROMOTION = auto()
-    """Those with the socket keep running, too, until the node is a manager again."""
+    """All containers keep running. Those with the engine's socket restart after the promotion."""
     DRAIN = auto()
-    """Tasks are replaced, and the others keep running."""
+    """Tasks are replaced, and standalone containers keep running."""
     RESTART = auto()
-    """All of them restart."""
+    """All containers restart."""
 
 
 class Difference(NamedTuple):
-    """Something that is not as it was; ``is_final`` if waiting cannot help."""
+    """An unexpected change and its remedy. ``is_final`` means that waiting will not fix it."""
 
     problem: str
     repair: str
@@ -117,7 +124,10 @@ def read_containers(docker: Docker) -> tuple[Container, ...]:
 
 
 def docker_tasks(docker: Docker, node_id: str) -> tuple[dict[str, int], dict[str, str]]:
-    """Return ``running`` and ``elsewhere`` of an inventory, from Docker's manager."""
+    """Fetch the running task counts and the tasks on other nodes from Docker's manager.
+
+    They correspond to ``running`` and ``elsewhere`` in :class:`Inventory`.
+    """
     names = {
         each["ID"]: each["Spec"]["Name"]
         for each in docker.call("GET", "/services")
@@ -135,7 +145,7 @@ def docker_tasks(docker: Docker, node_id: str) -> tuple[dict[str, int], dict[str
 def our_tasks(
     services: Iterable[Service], tasks: Iterable[Task], node_id: str
 ) -> tuple[dict[str, int], dict[str, str]]:
-    """The same from our manager's objects."""
+    """Compute the running task counts and the tasks on other nodes from our manager's objects."""
     names = {each.id: each.spec.annotations.name for each in services if each.job_status is None}
     running = [
         (task.id, names[task.service_id], task.node_id)
@@ -146,7 +156,10 @@ def our_tasks(
 
 
 def differences(before: Inventory, now: Inventory, promise: Promise) -> list[Difference]:
-    """Return what breaks a promise. Anything additional is no difference."""
+    """Return the changes between two inventories that ``promise`` does not allow.
+
+    New containers, tasks and ports are ignored.
+    """
     found: list[Difference] = []
     current = {container.key: container for container in now.containers}
     for old in before.containers:
@@ -221,6 +234,7 @@ def _compare(old: Container, new: Container | None, promise: Promise) -> Iterato
 
 
 def _stranded(before: Inventory, now: Inventory) -> Iterator[Difference]:
+    """Yield a difference for each local volume that its service no longer uses."""
     in_use = {volume for task in now.tasks for volume in task.named_volumes}
     used = {(task.service, volume) for task in before.tasks for volume in task.named_volumes}
     for service, volume in sorted(used):
@@ -274,12 +288,12 @@ def _container(found: Mapping[str, Any], docker: Docker, ingress: set[str]) -> C
             if each.get("Type") == "volume" and each.get("Source")
         ),
         has_socket=bool(sockets),
-        # Below another root, /var/run would lead back to ours.
+        # Avoid /var/run: it is an absolute symlink, which would resolve outside dockerd's root.
         netns=settings["SandboxKey"].replace("/var/run/", "/run/", 1),
     )
 
 
 def _probed_host(address: str) -> str:
-    if address in {"", "0.0.0.0", "::"}:  # nothing is bound
+    if address in {"", "0.0.0.0", "::"}:  # a wildcard address
         return ""
     return f"[{address}]" if ":" in address else address

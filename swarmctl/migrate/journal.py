@@ -1,7 +1,7 @@
-"""The state of a migration, and the location of Docker's files during it. Both are in Docker's data directory.
+"""Stores a migration's progress and Docker's original swarm files in Docker's data directory.
 
-The rename of Docker's directory is the commit point of the migration. Before it, a repeated command starts over;
-after it, the command continues.
+The rename of Docker's directory is the commit point of the migration. Before it, a repeated command
+starts over; after it, the command continues.
 
 Uninstalling leaves these files in place. If Docker later enters another swarm, the next migration
 renames the saved directory and starts afresh.
@@ -32,7 +32,7 @@ PLAN_FILE: Final = "overswarm-migration-plan.json"
 
 @dataclass(slots=True, kw_only=True)
 class Record:
-    """The migration of one host. It contains no keys.
+    """The persistent progress of one host's migration. It contains no secret keys.
 
     Attributes:
         manager: the host takes the swarm over; otherwise it moves as a worker.
@@ -63,14 +63,19 @@ class Record:
     undoing: bool = False
 
     def is_obsolete(self, swarm: dict[str, Any]) -> bool:
-        """Return whether Docker has entered a swarm since; ``swarm`` is :meth:`Docker.swarm`."""
+        """Return whether Docker has joined a swarm again since this migration.
+
+        ``swarm`` is the result of :meth:`Docker.swarm`.
+        """
         is_going_back = self.undoing and swarm["NodeID"] == self.node_id
         return self.joined and swarm["LocalNodeState"] == "active" and not is_going_back
 
 
 @dataclass(slots=True, kw_only=True)
 class Plan:
-    """How a host is migrated, and what it had before. Releases that know only the record do not read its file.
+    """The method of migrating a host, and its inventory beforehand.
+
+    It is stored separately from the record, so that older releases can still read the record.
 
     Attributes:
         before: at the start of the migration.
@@ -108,7 +113,7 @@ class Journal:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Keep a second migration from running on this host."""
+        """Hold a lock that prevents concurrent migrations on this host."""
         with _errors(f"open {self.root}"):
             descriptor = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
@@ -146,7 +151,7 @@ class Journal:
             self._path.unlink(missing_ok=True)
 
     def retire(self) -> Path | None:
-        """Make way for another migration; return where the earlier swarm's files are now."""
+        """Archive an obsolete migration, and return the new path of its swarm files, if any."""
         kept = None
         with _errors(f"rename {self.aside}"):
             if self.aside.exists():
@@ -155,7 +160,10 @@ class Journal:
         return kept
 
     def move_aside(self) -> None:
-        """Give Docker an empty directory instead of its own, unless that has been done."""
+        """Rename Docker's swarm directory and leave an empty one in its place.
+
+        This is idempotent.
+        """
         with _errors(f"move {self.swarm_dir} to {self.aside}"):
             if not self.aside.exists():
                 self.swarm_dir.rename(self.aside)
@@ -163,7 +171,7 @@ class Journal:
             sync_directory(self.root)
 
     def move_back(self) -> None:
-        """Replace the empty directory by Docker's own."""
+        """Move Docker's original swarm directory back into place."""
         with _errors(f"move {self.aside} to {self.swarm_dir}"):
             self.aside.rename(self.swarm_dir)
             sync_directory(self.root)

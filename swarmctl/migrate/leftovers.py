@@ -1,4 +1,4 @@
-"""The kernel objects of Docker's overlay networks, which stay when ``dockerd`` is killed.
+"""Removes the kernel objects that Docker's overlay networks leave when ``dockerd`` is killed.
 
 They hold the VNIs and the published ports that our data plane needs.
 
@@ -35,12 +35,15 @@ def mesh_ports() -> list[str]:
 
 
 def remove(dockerd: Dockerd) -> None:
-    """Remove them, given the ``dockerd`` that runs outside swarm mode now. This can be repeated."""
+    """Remove Docker's overlay namespaces, routing mesh rules and IPsec state.
+
+    ``dockerd`` is the restarted process, outside swarm mode. This is idempotent.
+    """
     directory = dockerd.netns_dir()
     folder = dockerd.root / directory.lstrip("/")
     paths = [each for each in folder.glob("*") if _NAMESPACE.fullmatch(each.name)]
     for path in filter(netns_exists, paths):
-        # The kernel destroys a namespace later, but the VNI has to be free now.
+        # Delete the links to free the VNI now: the kernel destroys namespaces asynchronously.
         with in_netns(path):
             links = [name for _, name in socket.if_nameindex() if _LINK.fullmatch(name)]
             script = "".join(f"link set dev {name} group 1\n" for name in links)
@@ -79,7 +82,10 @@ def _remove_encryption() -> None:
 
 
 def _run(*command: str, stdin: str = "") -> str:
-    """Return a command's output. It fails if there is nothing to remove, and the inventory shows any other failure."""
+    """Run a command and return its output, ignoring failure.
+
+    Commands fail when there is nothing to remove. The final verification catches real failures.
+    """
     try:
         return subprocess.run(
             command, input=stdin, capture_output=True, text=True, check=False

@@ -1,4 +1,7 @@
-"""Reverts the nodes to the network keys in Docker's files; our managers have since rotated the keys every 12 hours."""
+"""Reverts the nodes to the network keys in Docker's files, in preparation for an undo.
+
+Our managers have rotated the keys every 12 hours since the takeover.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,14 @@ from swarmctl.migrate.host import Host
 
 CALL_TIMEOUT: Final = 15.0
 STEP_SECONDS: Final = 10.0
-"""Time for a key to reach every node before it is used, as between two rotations."""
+"""Pause between key changes, so that every node has a key before it is used."""
 
 
 def rewind_keys(host: Host, state: bytes) -> None:
-    """Step back until the nodes can follow Docker's manager; ``state`` is what the converter returns.
+    """Rotate the network keys backwards until they are compatible with Docker's saved keys.
 
-    Keys do not belong on the daemon's socket, so this uses the manager's own, which only root can open.
+    ``state`` is the converter's output. To keep the keys off the daemon's socket, this uses the
+    manager's own socket, which only root can open.
     """
     snapshot = backup_pb2.ClusterState.FromString(zlib.decompress(state)).snapshot
     records = store_pb2.StoreSnapshot.FromString(snapshot).records

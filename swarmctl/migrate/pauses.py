@@ -1,8 +1,8 @@
 """Pauses Docker's other nodes during a takeover, so that no task moves.
 
-Docker does not enforce constraints on a paused node, so tasks with ``node.role==manager`` outlast a demotion. And as
-its files have the nodes paused, the tasks of this host return to it, and to their volumes, after an undo. The
-conversion resumes the nodes in our copy of the state.
+Docker does not enforce constraints on a paused node, so tasks with ``node.role==manager`` outlast a
+demotion. And as its files have the nodes paused, the tasks of this host return to it, and to their
+volumes, after an undo. The conversion resumes the nodes in our copy of the state.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ def role_bound_services(docker: Docker) -> list[dict[str, Any]]:
 
 
 def pause(host: Host, record: Record, *, everyone: bool) -> None:
-    """Mark the managers that will be demoted; pause them if their role matters, or ``everyone``."""
+    """Label the managers to be demoted, and pause them if a service constrains ``node.role``.
+
+    With ``everyone``, pause all other nodes regardless.
+    """
     role_matters = bool(role_bound_services(host.docker))
     for node in host.docker.nodes():
         is_manager = node["ID"] in record.demoted

@@ -1,4 +1,4 @@
-"""Keeps ``docker`` without options working on a migrated host, with ``swarm docker-socket``."""
+"""Redirects Docker's default socket, so that plain ``docker`` still sees the migrated swarm."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from swarmctl.migrate.docker import DEFAULT_SOCKET, MOVED_SOCKET, Docker
 
 
 def sees(docker: Docker) -> str:
-    """Return the role that plain ``docker`` sees; empty if it sees no swarm, or does not use this engine."""
+    """Return the swarm role that Docker's default socket reports: ``manager`` or ``worker``.
+
+    The result is empty if it reports no swarm, or belongs to another engine.
+    """
     if not docker.is_own_socket(DEFAULT_SOCKET):
         return ""
     try:
@@ -26,7 +29,10 @@ def sees(docker: Docker) -> str:
 
 
 def can_redirect(docker: Docker) -> bool:
-    """Return whether the socket is still the engine's, and systemd can restart our daemon to change that."""
+    """Return whether Docker's default socket can be redirected to our daemon.
+
+    It must still belong to the engine, and systemd must be able to restart our daemon.
+    """
     if not docker.is_own_socket(DEFAULT_SOCKET) or Path(MOVED_SOCKET).exists():
         return False
     command = ["systemctl", "is-active", "--quiet", "swarm.service"]
@@ -35,7 +41,10 @@ def can_redirect(docker: Docker) -> bool:
 
 
 def redirect(docker: Docker, *, on: bool) -> None:
-    """Give the socket to our daemon or back to the engine, unless that is done; ``docker`` stays with the engine."""
+    """Point Docker's default socket at our daemon, or back at the engine.
+
+    The ``docker`` client is updated so that it keeps talking to the engine.
+    """
     if Path(MOVED_SOCKET).exists() != on:
         command = [
             sys.executable,

@@ -1,4 +1,4 @@
-"""Decides how a host leaves Docker's swarm mode, and says what that interrupts. Nothing here changes anything."""
+"""Plans how a host leaves swarm mode, and describes the impact, without changing anything."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from swarmctl.migrate.journal import Plan
 
 OLDEST_ADOPTED: Final = (20, 10)
 KEEPS_TEMPORARY: Final = (24, 0, 9)
-"""Before this version, a restart with live-restore removes the containers of ``docker run --rm``."""
+"""First Docker version in which ``docker run --rm`` containers survive a live-restore restart."""
 
 
 def make_plan(docker: Docker, *, drain: bool) -> Plan:
-    """Plan for this host; with ``drain``, its tasks are replaced instead of adopted."""
+    """Plan this host's migration. With ``drain``, its tasks are replaced instead of adopted."""
     containers = inventory.read_containers(docker)
     before = Inventory(containers=containers, plain_docker=plain_docker.sees(docker))
     plan = Plan(before=before, drains=drain, redirects_socket=plain_docker.can_redirect(docker))
@@ -41,7 +41,7 @@ def make_plan(docker: Docker, *, drain: bool) -> Plan:
 
 
 def with_answers(docker: Docker, plan: Plan, address: str) -> Inventory:
-    """Return the plan's inventory with what answers now and is meant to stay."""
+    """Probe the ports and overlay paths that should survive, and add them to the inventory."""
     kept = [
         container for container in plan.before.containers if plan.adopts or not container.task_id
     ]
@@ -59,7 +59,7 @@ def with_answers(docker: Docker, plan: Plan, address: str) -> Inventory:
 
 
 def announce(plan: Plan) -> Iterator[str]:
-    """Say what will be interrupted and changed on this host."""
+    """Yield messages that describe the interruptions and changes that a plan will cause."""
     tasks, containers = plan.before.tasks, plan.before.containers
     if plan.config is not None:
         yield (
@@ -113,6 +113,6 @@ def _obstacles(docker: Docker, before: Inventory) -> Iterator[str]:
 
 
 def _names(containers: Iterable[Container]) -> str:
-    """Name containers, and tasks by their service and slot."""
+    """Return a comma-separated list of container names, showing tasks as ``service.slot``."""
     names = (each.name.rpartition(".")[0] if each.task_id else each.name for each in containers)
     return ", ".join(sorted(names))

@@ -1,4 +1,4 @@
-"""The part of the inventory that is measured: which ports and remote containers answer.
+"""Probes which published ports and remote containers are reachable.
 
 No probe sends data to an application.
 """
@@ -23,13 +23,16 @@ from swarmctl.migrate.inventory import Container, OverlayPath
 
 PROBE_SECONDS: Final = 2.0
 HANGUP_SECONDS: Final = 0.2
-"""A proxy without a backend accepts a connection, and closes it within this time."""
+"""How long a connection must stay open for its port to count as working.
+
+A proxy without a backend accepts connections but closes them at once.
+"""
 
 MAX_NODES: Final = 8
-"""Other nodes that are probed on each network."""
+"""Maximum number of other nodes to probe on each network."""
 
 MAX_PEERS: Final = 3
-"""Containers that are probed on each of them. One answer is enough: the others may have ended."""
+"""Maximum number of containers to ping per node. One reply is enough, as others may have exited."""
 
 _THREADS: Final = 32
 _ECHO_REQUEST: Final = struct.pack("!BBHHH", 8, 0, 0xF7FE, 0, 1)  # with its checksum
@@ -54,7 +57,7 @@ def mesh_nodes(docker: Docker) -> list[str]:
 
 
 def overlay_paths(docker: Docker, containers: Collection[Container]) -> list[OverlayPath]:
-    """Return the paths from containers to the other nodes that Docker's swarm mode knows."""
+    """Return the overlay paths to probe, from the given containers to peers on other nodes."""
     paths = []
     for network in docker.call("GET", "/networks"):
         name = network["Name"]
@@ -101,7 +104,7 @@ def _is_open(target: str) -> bool:
     try:
         with socket.create_connection(split_target(target), PROBE_SECONDS) as connection:
             connection.settimeout(HANGUP_SECONDS)
-            with contextlib.suppress(TimeoutError):  # it waits for a request
+            with contextlib.suppress(TimeoutError):  # the server is waiting for a request
                 return bool(connection.recv(1))
     except OSError:
         return False

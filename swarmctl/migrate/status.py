@@ -1,4 +1,4 @@
-"""``swarm migrate status``: one answer for any host at any stage, for tools that migrate them all."""
+"""The report of ``swarm migrate status``, which automation can request on any host at any time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from swarmctl.migrate.plan import make_plan
 
 
 def host_status(docker: Docker, *, drain: bool) -> Report:
-    """Say how far this host is. Check it while it is Docker's, and on the leader the swarm too."""
+    """Report this host's migration progress.
+
+    Before the migration, this also checks the host and, on the leader, the whole swarm.
+    """
     journal, swarm = Journal(docker.root()), docker.swarm()
     record = journal.load()
     if record is not None and record.is_obsolete(swarm):

@@ -1,8 +1,9 @@
 """Takes over a Docker swarm by starting our manager on one of its manager hosts.
 
-There is never more than one set of managers. Docker itself demotes the other managers first, so that this host has the
-only copy of the log. That manager then stops for good, and only after that are its files converted. Our manager starts on
-the same address with the same CA, so the other engines reconnect to it as they would after a restart.
+There is never more than one set of managers. Docker itself demotes the other managers first, so
+that this host has the only copy of the log. That manager then stops for good, and only after that
+are its files converted. Our manager starts on the same address with the same CA, so the other
+engines reconnect to it as they would after a restart.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ from swarmctl.migrate.journal import Plan, Record
 
 PROBE_TIMEOUT: Final = 2.0
 RECONNECT_TIMEOUT: Final = 60.0
-"""Seconds to wait for the nodes after the takeover. An engine tries at least every 8 s."""
+"""How long to wait for nodes to reconnect, in seconds. Docker retries at least every 8 seconds."""
 
 _ENDED: Final = frozenset({"complete", "shutdown", "failed", "rejected", "remove", "orphaned"})
 
 
 def check(host: Host, record: Record, plan: Plan, *, force: bool) -> Report:
-    """Complete the plan. Raises CheckFailedError."""
+    """Check the swarm and add its running tasks to the plan. Raises CheckFailedError."""
     host.progress.step("Checking the swarm")
     report = _checked(host, plan, force=force)
     for finding in report["Findings"]:
@@ -45,7 +46,10 @@ def check(host: Host, record: Record, plan: Plan, *, force: bool) -> Report:
 
 
 def prepare(host: Host, record: Record, plan: Plan, report: Report) -> None:
-    """Do everything that comes before Docker leaves the swarm; ``report`` is that of :func:`check`."""
+    """Demote the other managers, and drain or pause nodes, before Docker leaves the swarm.
+
+    ``report`` is the result of :func:`check`.
+    """
     nodes = host.docker.nodes()
     own = next(node for node in nodes if node["ID"] == record.node_id)
     others = [node for node in nodes if "ManagerStatus" in node and node is not own]
@@ -71,7 +75,7 @@ def prepare(host: Host, record: Record, plan: Plan, report: Report) -> None:
 
 
 def converted(host: Host, record: Record, plan: Plan) -> bytes:
-    """Return the state in the files of the stopped Docker manager."""
+    """Convert the stopped Docker manager's files to the state for our manager."""
     key = host.unlock_key() if record.autolock else ""
     tasks = plan.before.tasks if plan.drains else []
     drained = [task.task_id for task in tasks if task.service in plan.before.running]  # no jobs
@@ -88,7 +92,7 @@ def converted(host: Host, record: Record, plan: Plan) -> bytes:
 
 
 def restore(host: Host, record: Record, state: bytes) -> None:
-    """Start our manager."""
+    """Start our manager from the converted state."""
     host.progress.step(f"Starting the manager on {record.advertise_addr}")
     request = local_pb2.RestoreRequest(
         state=state,
@@ -103,7 +107,7 @@ def restore(host: Host, record: Record, state: bytes) -> None:
 
 
 def finish(host: Host, record: Record) -> None:
-    """Remember the state for an undo, and wait for the other nodes."""
+    """Record a fingerprint of the swarm for a later undo, and wait for the nodes to reconnect."""
     if not record.inventory:
         record.inventory = inventory(host.daemon)
         host.journal.save(record)
@@ -120,7 +124,7 @@ def finish(host: Host, record: Record) -> None:
 
 
 def tasks(host: Host, record: Record) -> tuple[dict[str, int], dict[str, str]]:
-    """Return ``running`` and ``elsewhere`` of the inventory, from our manager."""
+    """Fetch the running task counts and the tasks on other nodes from our manager."""
     ready = {node.id for node in host.daemon.nodes() if node.status.state is NodeState.READY}
     found = host.daemon.tasks()
     running, _ = our_tasks(
@@ -155,7 +159,10 @@ def _demote(host: Host, node: dict[str, Any]) -> str:
 
 
 def _unsettled_nodes(host: Host) -> str:
-    """Name the nodes that have not reconnected since a demotion. The others know that this is the only manager."""
+    """Describe the nodes that have yet to reconnect after a demotion, or return "" if none.
+
+    Reconnecting updates a node's list of managers.
+    """
     nodes = host.docker.nodes()
     names = [hostname(node) for node in nodes if node["Status"]["State"] not in {"ready", "down"}]
     return f"{', '.join(sorted(names))} to reconnect" if names else ""

@@ -1,7 +1,8 @@
-"""``swarm migrate undo``: returns this host to Docker, along with the swarm if this host took it over.
+"""``swarm migrate undo``: returns this host to Docker, and the swarm if this host took it over.
 
-Docker reads its files only when it starts, and restarting it stops containers that have nothing to do with the swarm.
-That step is therefore left to the user, and the command is run once before and once after it.
+Docker reads its files only when it starts, and restarting it stops containers that have nothing to
+do with the swarm. That step is therefore left to the user, and the command is run once before and
+once after it.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ PLACEMENT_SECONDS: Final = 30.0
 def undo(
     host: Host, confirm: Callable[[list[str]], None], *, force: bool, accept: bool = False
 ) -> bool:
-    """Take the next steps back; return False if Docker must be restarted before the last ones.
+    """Run the next stage of an undo. Return False if Docker must be restarted to continue.
 
     Args:
         host: this host.
@@ -101,7 +102,10 @@ def undo(
 
 
 def _inventory(host: Host, record: Record, plan: Plan) -> Inventory:
-    """Return what runs now and is to run again; services return to their size at the takeover."""
+    """Return the inventory to expect after the undo.
+
+    On a manager, task counts are capped at their values from the takeover.
+    """
     if not record.joined:
         return replace(plan.before, elsewhere={}, open_paths=())
     now = Inventory(containers=read_containers(host.docker))
@@ -122,7 +126,7 @@ def _tasks(
     if not record.manager:
         try:
             return worker.tasks(host.journal, record, before)
-        except UnimplementedError:  # Docker's managers tell a worker nothing
+        except UnimplementedError:  # Docker's managers do not report tasks to a worker
             return before.running, {}
     running, _ = docker_tasks(host.docker, record.node_id)
     return running, {}
@@ -157,7 +161,7 @@ def _start_containers(host: Host, before: Inventory) -> None:
 
 
 def _replace_local_tasks(host: Host, record: Record, before: Inventory) -> None:
-    """Wait until Docker has replaced the tasks of this host, and replace those that it never would."""
+    """Wait for Docker to replace this host's tasks, forcing it for services that never restart."""
 
     def local_tasks() -> list[dict[str, Any]]:
         return [each for each in host.docker.tasks_on(record.node_id) if each.get("ServiceID")]
@@ -172,7 +176,8 @@ def _replace_local_tasks(host: Host, record: Record, before: Inventory) -> None:
         spec = service["Spec"]
         name, template = spec["Name"], spec["TaskTemplate"]
         is_final = (template.get("RestartPolicy") or {}).get("Condition") == "none"
-        # With tasks elsewhere, the update would restart those too; the comparison then says so.
+        # Skip services with tasks elsewhere, which the update would also restart. The final
+        # verification reports them.
         if is_final and before.running.get(name) and name not in running:
             host.progress.detail(f"starting {name}, which has the restart condition none")
             template["ForceUpdate"] = template.get("ForceUpdate", 0) + 1
@@ -188,7 +193,7 @@ def _replace_local_tasks(host: Host, record: Record, before: Inventory) -> None:
         missing = wanted - {names.get(each["ServiceID"]) for each in active}
         return f"{', '.join(sorted(missing))} to return to this host" if missing else ""
 
-    with contextlib.suppress(DeadlineError):  # the comparison reports it
+    with contextlib.suppress(DeadlineError):  # the final verification reports this
         host.wait(unplaced, timeout=min(PLACEMENT_SECONDS, host.timeout))
 
 
@@ -203,7 +208,10 @@ def _check_certificate(host: Host) -> None:
 
 
 def _swarm_losses(host: Host, record: Record, *, force: bool) -> list[str]:
-    """Return what the swarm loses; raise if managers of ours might go on beside Docker's."""
+    """List the changes that undoing the takeover would lose.
+
+    Raises PreconditionError if other Overswarm managers could keep running alongside Docker's.
+    """
     if not host.is_member(record) and not record.joined:
         return []
     try:
@@ -244,7 +252,7 @@ def _swarm_losses(host: Host, record: Record, *, force: bool) -> list[str]:
 
 
 def _prepare_swarm(host: Host, record: Record, *, force: bool) -> None:
-    """Make sure that Docker can open its files, and give the nodes the network keys that are in them."""
+    """Check that Docker's saved files are readable, and revert the nodes to their network keys."""
     if not host.is_member(record):
         return
     host.progress.step("Reading Docker's files")
@@ -313,7 +321,7 @@ def _docker_starting(host: Host) -> str:
 
 
 def _restore_managers(host: Host, record: Record) -> None:
-    """Give this node its availability back, and the other managers their role."""
+    """Restore this node's availability, and promote the former managers again."""
 
     def promote(node_id: str) -> str:
         node = next((each for each in host.docker.nodes() if each["ID"] == node_id), None)

@@ -1,4 +1,4 @@
-"""The last step of a migration or an undo: waits until everything is as it was, or says what is not."""
+"""Verifies that containers, services and ports work as before a migration or an undo."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from swarmctl.migrate.inventory import Difference, Inventory, Promise
 
 
 class DiffersError(PreconditionError):
-    """All steps have been taken, but the ``differences`` remain."""
+    """Raised when a migration or an undo has completed, but left unexpected ``differences``."""
 
     def __init__(self, differences: list[Difference]) -> None:
         super().__init__(
@@ -27,7 +27,10 @@ def verify(
     promise: Promise,
     tasks: Callable[[], tuple[Mapping[str, int], Mapping[str, str]]],
 ) -> None:
-    """Raise DiffersError unless the inventory matches in time; ``tasks`` returns its ``running`` and ``elsewhere``."""
+    """Wait until the host matches the inventory ``before``, or raise DiffersError.
+
+    ``tasks`` returns the current values of the inventory's ``running`` and ``elsewhere``.
+    """
     host.progress.step("Comparing containers, services and ports with the inventory")
     found: list[Difference] = []
 

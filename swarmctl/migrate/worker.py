@@ -1,7 +1,7 @@
 """Moves a worker from Docker's swarm mode to our agent.
 
-The agent continues with the worker's own certificate. For the managers it is therefore the same node, with the same id,
-labels and addresses, and no join token is needed.
+The agent continues with the worker's own certificate. For the managers it is therefore the same
+node, with the same id, labels and addresses, and no join token is needed.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ def manager_addresses(swarm: dict[str, Any]) -> list[str]:
 
 
 def check(journal: Journal, managers: list[str], plan: Plan, *, force: bool) -> list[str]:
-    """Complete the plan, and return the risks that ``force`` has accepted. Raises PreconditionError."""
+    """Check that this worker can be migrated, and complete the plan with data from a manager.
+
+    Returns the drain risks that ``force`` overrides. Raises PreconditionError if the check fails.
+    """
     if problem := immovable(journal.swarm_dir):
         raise PreconditionError(f"{problem}: {MOUNT_ADVICE}")
     service_ids = {task.service_id for task in plan.before.tasks}
@@ -54,21 +57,21 @@ def check(journal: Journal, managers: list[str], plan: Plan, *, force: bool) -> 
 
 
 def prepare(host: Host, record: Record, plan: Plan, *, force: bool) -> None:
-    """Do everything that comes before Docker leaves the swarm."""
+    """Drain this node before Docker leaves the swarm, if the plan requires it."""
     if plan.drains:
         host.progress.step("Draining this node")
         drain(host, record.managers, worker_credentials(host.journal.swarm_dir), force=force)
 
 
 def hold_tasks(host: Host, record: Record) -> None:
-    """Let the tasks stay on this node although it is about to miss heartbeats."""
+    """Keep the managers from rescheduling this node's tasks while it misses heartbeats."""
     journal = host.journal
     directory = journal.aside if journal.aside.exists() else journal.swarm_dir
     hold(host, record.managers, worker_credentials(directory))
 
 
 def join(host: Host, record: Record) -> None:
-    """Let our daemon continue as the node that Docker was."""
+    """Join our daemon to the swarm under the Docker node's identity."""
     host.progress.step("Joining the swarm as the same node")
     credentials = worker_credentials(host.journal.aside)
     request = local_pb2.JoinRequest(
@@ -84,7 +87,10 @@ def join(host: Host, record: Record) -> None:
 
 
 def awaits_promotion(host: Host, record: Record) -> bool:
-    """Return whether this former manager is still to be promoted; wait for a promotion under way."""
+    """Return whether this former manager has yet to be promoted again.
+
+    If a promotion is in progress, wait for it.
+    """
     if not (info := host.daemon.info()).manager:
         managers = [peer.addr for peer in info.managers] or record.managers
         answer = inspect(managers, worker_credentials(host.journal.aside), ())
@@ -106,9 +112,12 @@ def make_available(host: Host, record: Record) -> None:
 def tasks(
     journal: Journal, record: Record, before: Inventory
 ) -> tuple[Mapping[str, int], Mapping[str, str]]:
-    """Return ``running`` and ``elsewhere`` for the services in an inventory; a worker cannot know the latter."""
+    """Fetch the running task counts of an inventory's services.
+
+    The second result, the tasks on other nodes, is always empty because a worker cannot list them.
+    """
     credentials = worker_credentials(journal.aside if journal.aside.exists() else journal.swarm_dir)
     service_ids = {task.service_id for task in before.tasks}
     answer = inspect(record.managers, credentials, service_ids)
-    # The managers stop telling once they have forgotten the service's last task on this node.
+    # The managers omit a service once its last task on this node has been deleted.
     return {**before.running, **answer.running}, {}

@@ -1,4 +1,4 @@
-"""Explains why a selector of clients matches nobody."""
+"""Explains why a client selector in a policy rule matches nothing."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ class AttachedService(NamedTuple):
 
 
 class Unmatched(NamedTuple):
-    """What a selector matches, and what to do. It is not ``certain`` if a standalone container may match."""
+    """The diagnosis of a selector that matches no reachable service, with a suggested fix.
+
+    ``certain`` is false if a standalone container might still match.
+    """
 
     matches: str
     fix: str
@@ -26,7 +29,7 @@ class Unmatched(NamedTuple):
 
 
 class Clients:
-    """The services that rules can select, by name."""
+    """An index of the services that policy rules can select as clients."""
 
     def __init__(self, members: Mapping[str, AttachedService]) -> None:
         self._members = members
@@ -38,7 +41,10 @@ class Clients:
     def unmatched(
         self, client: Client, stack: str, networks: Collection[str], *, attachable: bool
     ) -> Unmatched | None:
-        """Return why a selector of a server in ``stack`` matches nobody on its networks; None if it may match."""
+        """Explain why a selector matches no client on ``networks``, or return None if it may.
+
+        ``stack`` is the stack of the service that has the rule.
+        """
         if client.prefixes:
             return None
         selected = [each for tag in client.tags(stack) for each in self._tagged.get(tag, ())]
@@ -58,7 +64,7 @@ class Clients:
         return Unmatched("no service", "check its spelling, or remove it")
 
     def _container(self, name: str, stack: str, *, attachable: bool) -> Unmatched | None:
-        """Standalone containers come and go, so one that does not exist now is no mistake."""
+        """Diagnose a ``container:`` selector. The container itself need not exist yet."""
         if not Client(Kind.NAME, name).tags(stack).isdisjoint(self._tagged):
             fix = f"write {name!r} to select the service"
             return Unmatched("only a standalone container", fix, certain=not attachable)

@@ -1,4 +1,4 @@
-"""Reads the specs of a cluster."""
+"""Fetches a cluster's service and network specs for the policy checks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,11 @@ if TYPE_CHECKING:
 
 
 def read_specs(client: Client, *changed: objects_pb2.Network) -> Specs:
-    """Ask the managers, which may not list the ``changed`` networks so yet. Raises SwarmError, also on a worker."""
+    """Fetch all service and network specs from the managers.
+
+    The ``changed`` networks override the listed ones, which may be stale. Raises SwarmError on
+    failure or on a worker.
+    """
     services = client.control.ListServices(control_pb2.ListServicesRequest()).services
     networks = client.control.ListNetworks(control_pb2.ListNetworksRequest()).networks
     return Specs(

@@ -1,6 +1,7 @@
-"""Has the docker command turn stack files into specs, by deploying them to a socket that only records the requests.
+"""Converts stack files to specs by running ``docker stack deploy`` against a recording server.
 
-So files are merged, interpolated and validated exactly as in a real deployment, with any version of the command.
+The files are thus merged, interpolated and validated exactly as in a real deployment, with any
+version of the docker command.
 """
 
 from __future__ import annotations
@@ -23,17 +24,17 @@ from swarm.errors import HostError, InvalidArgumentError
 from swarmctl.policy.findings import Specs
 
 TIMEOUT: Final = 60.0
-"""Seconds for the docker command."""
+"""Timeout for the docker command, in seconds."""
 
 _API_VERSION: Final = "1.44"
-_POLL: Final = 0.02  # seconds until the server notices that it is to stop
+_POLL: Final = 0.02  # seconds between the server's checks for shutdown
 _MANAGER: Final = {"Swarm": {"LocalNodeState": "active", "ControlAvailable": True}}
 
 
 def read_stack(
     docker: str, arguments: Sequence[str], environment: Mapping[str, str], stdin: bytes = b""
 ) -> Specs:
-    """Return what ``docker stack deploy ARGUMENTS`` would create in an empty swarm.
+    """Return the specs that ``docker stack deploy ARGUMENTS`` would create in an empty swarm.
 
     Raises:
         InvalidArgumentError: the docker command refuses the arguments or the files.
@@ -76,14 +77,17 @@ def read_stack(
 
 
 def _network(body: Mapping[str, Any]) -> NetworkSpec:
-    """Return the parts of a request to create a network that the checks read."""
+    """Convert a network create request to a spec with only the fields that the checks use."""
     driver = {"Name": body.get("Driver"), "Options": body.get("Options")}
     parts = {key: body.get(key) for key in ("Name", "Labels", "Attachable")}
     return from_json(NetworkSpec, parts | {"DriverConfiguration": driver})
 
 
 class _Recorder(socketserver.UnixStreamServer):
-    """Plays the manager of an empty swarm that has every external network, secret and config."""
+    """A fake Docker API that records create requests.
+
+    It simulates an empty swarm in which every external network, secret and config exists.
+    """
 
     def __init__(self, path: str) -> None:
         super().__init__(path, _Handler)
@@ -127,4 +131,4 @@ class _Handler(BaseHTTPRequestHandler):
     do_HEAD = do_POST = do_GET  # noqa: N815
 
     def log_message(self, *_: Any) -> None:
-        """Print nothing."""
+        """Suppress the request log."""

@@ -1,4 +1,7 @@
-"""The checks of policy settings. They need only specs, so they also work on a stack that is not deployed yet."""
+"""Checks policy settings for mistakes.
+
+The checks need only specs, so they also work on a stack that is not deployed yet.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ from swarmctl.label_warnings import (
 from swarmctl.policy.clients import AttachedService, Clients
 
 MAX_LISTED: Final = 5
-"""Ports in one finding."""
+"""Maximum number of ports listed in one finding."""
 
 SERVICE: Final = "service"
 NETWORK: Final = "network"
@@ -50,7 +53,7 @@ class Fault(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """A setting that may not do what it seems to.
+    """A policy setting that may not have the intended effect.
 
     Attributes:
         fault: its kind.
@@ -94,12 +97,13 @@ class _Subject:
 
 
 class Specs:
-    """The services and networks of a cluster.
+    """The service and network specs of a cluster or stack, with the policy checks on them.
 
     Args:
         services: a later one replaces an earlier one of the same name.
         networks: by id, or by name if they have none yet.
-        unknown: the names of networks that services use, but whose settings and other members are not known.
+        unknown: the names of networks that services use, but whose settings and other members are
+            not known.
         files: the labels of a stack file's configs and secrets, by kind and name.
 
     Attributes:
@@ -121,7 +125,7 @@ class Specs:
         self.networks = {each.annotations.name: each for each in self._by_id.values()}
 
     def _deployed(self, stack: Specs) -> Specs:
-        """Return the cluster after a stack was deployed, which changes no existing network."""
+        """Return the specs after deploying ``stack``, which leaves existing networks unchanged."""
         networks = {
             name: each for name, each in stack.networks.items() if name not in self.networks
         }
@@ -264,7 +268,7 @@ class Specs:
 
 
 class Selected(NamedTuple):
-    """The names of the services and stacks that rules may mean, and whether any selects by label."""
+    """The service and stack names that rules refer to, and whether any rule selects by label."""
 
     services: set[str]
     stacks: set[str]
@@ -272,7 +276,7 @@ class Selected(NamedTuple):
 
 
 def selected_by(servers: Iterable[ServiceSpec]) -> Selected:
-    """Return which other services the checks of these need."""
+    """Return the services and stacks that the rules of ``servers`` may refer to."""
     names: dict[str, set[str]] = defaultdict(set)
     for spec in servers:
         rules = _rules(spec.annotations.labels.get(ALLOW, "none"))
@@ -317,7 +321,10 @@ def _unchanged(wanted: NetworkSpec, present: NetworkSpec) -> Iterator[Finding]:
 def _not_enforced(
     subject: _Subject, modes: Mapping[str, Mode], planned: Container[str], *, in_stack: bool
 ) -> Iterator[Finding]:
-    """Yield a finding for each network that does not enforce; those in ``planned`` do not exist yet."""
+    """Yield a finding for each of a service's networks that is not in enforce mode.
+
+    ``planned`` contains the names of networks that do not exist yet.
+    """
     service = subject.name
     for network, mode in modes.items():
         fix = f"{_UNCHANGED if in_stack else ''}{_enforce(network)}"
@@ -337,7 +344,7 @@ def _not_enforced(
 def _published(
     subject: _Subject, ports: Iterable[PortConfig], rules: Sequence[Rule], *, restricted: bool
 ) -> Iterator[Finding]:
-    """Yield a finding for published ports, except for those that a rule opens to everyone anyway."""
+    """Yield a finding if published ports bypass the policy, unless a rule allows any client."""
     public = [rule for rule in rules if any(each.kind is Kind.ANY for each in rule.clients)]
     exposed = sorted(
         {
@@ -378,7 +385,7 @@ def _only_confirms(rules: Sequence[Rule], ports: Iterable[PortConfig]) -> bool:
 def _wrong_ports(
     subject: _Subject, ports: Sequence[PortConfig], rules: Sequence[Rule]
 ) -> Iterator[Finding]:
-    """Yield a finding for each rule that has a published port in place of its target."""
+    """Yield a finding for each rule that names a published port instead of its target port."""
     named = {each for rule in rules for each in rule.ports}
     targets = {_ports(port, port.target_port) for port in ports}
     for port in ports:
@@ -417,7 +424,7 @@ def _is_overlay(network: NetworkSpec) -> bool:
 
 
 def _rules(text: str) -> tuple[Rule, ...]:
-    """Parse rules. Invalid ones allow nothing, and are a finding of their own."""
+    """Parse allow rules, returning none if they are invalid. That error is reported separately."""
     try:
         return policy.parse_allow(text)
     except InvalidArgumentError:
@@ -427,7 +434,7 @@ def _rules(text: str) -> tuple[Rule, ...]:
 def _errors(
     check: Callable[[Mapping[str, str]], None], labels: Mapping[str, str], place: Place
 ) -> list[str]:
-    """Return the errors in the values of labels, and that of a check of all of them together."""
+    """Return the errors in individual label values, plus any error that ``check`` raises."""
     errors = [error for _, error in invalid_values(labels, place)]
     try:
         check(labels)
