@@ -1,14 +1,16 @@
 """The daemon's clients: the command line, the Docker API process, the web UI and the lab.
 
-- ``cli``: the ``swarm`` command.
+- ``cli``: the ``swarm`` command. Start reading here.
 - ``engineapi``: the API process, which serves Docker's Engine API.
 - ``diagnose``: ``swarm doctor``, ``swarm trace`` and ``swarm connectivity``.
 - ``migrate``: ``swarm migrate``, which takes over a Docker swarm.
 - ``policy``: the checks of ``swarm policy check``.
+- ``flows``: connection records and suggested policy rules.
 - ``ui``: the web page.
 - ``lab``: a cluster on one machine, with a network namespace for each host.
 - ``compat``: deprecated parts of the library.
-- ``raft_settings``: warnings about Raft settings that have no effect.
+- ``raft_settings``, ``spec_warnings``, ``label_warnings``, ``label_spelling``: warnings about
+  settings that have no effect.
 - ``text``: helpers for user-facing text.
 
 This package imports ``swarm``. It reaches the agent and the managers only through their sockets.

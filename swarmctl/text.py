@@ -11,13 +11,13 @@ MAX_LISTED: Final = 5
 
 def printable(text: str) -> str:
     """Replace control characters with ``?``, so that untrusted text cannot affect the terminal."""
-    return "".join(each if each.isprintable() else "?" for each in text)
+    return "".join(character if character.isprintable() else "?" for character in text)
 
 
 def listed(names: Iterable[str]) -> str:
     """Format names as a sorted list, abbreviating a long one with "and N more"."""
     ordered = sorted(names, key=natural)
-    more = f" and {len(ordered) - MAX_LISTED} more" if ordered[MAX_LISTED:] else ""
+    more = f" and {len(ordered) - MAX_LISTED} more" if len(ordered) > MAX_LISTED else ""
     return ", ".join(ordered[:MAX_LISTED]) + more
 
 

@@ -22,9 +22,8 @@ from swarmctl.text import natural, printable
 FULL_INTERVAL: Final = 60.0
 """Seconds between full polls. The polls in between fetch only the flows that have changed."""
 
-_OVERLAP: Final = (
-    5.0  # seconds; the kernel's times are rounded, and a question takes a while to arrive
-)
+_OVERLAP: Final = 5.0
+"""Seconds by which polls overlap, to allow for rounded kernel timestamps and request latency."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,7 +31,7 @@ class Gap:
     """A reason why flows may be missing.
 
     Attributes:
-        text: for the user, without a full stop.
+        text: the message for the user, without a full stop.
         network_id: the network that is affected; None for all, and empty for outbound connections.
         until: when the latest missing connection was made, in nanoseconds since the epoch; None if
             unknown.
@@ -48,10 +47,10 @@ class Observed:
     """The flows recorded in a cluster, with any known gaps in the record.
 
     Attributes:
-        flows: all of them, in the order for display.
+        flows: all flows, in display order.
         new: the connections since the previous poll.
-        names: of the networks, by id.
-        networks: as the managers describe them; None if they cannot be asked from here.
+        names: the network names by ID.
+        networks: the network objects, or None if this node cannot query the managers.
         gaps: why flows may be missing.
     """
 
@@ -62,19 +61,20 @@ class Observed:
     gaps: tuple[Gap, ...] = ()
 
     def only(self, network_ids: Iterable[str] | None = None, since: int = 0) -> Observed:
-        """Return a copy limited to the given networks (None for all) and to times from ``since``."""
+        """Return a copy limited to the given networks (None for all) and times from ``since``."""
         wanted = None if network_ids is None else set(network_ids)
 
         def is_wanted(flow: FlowFacts) -> bool:
             return flow.last_seen >= since and (wanted is None or flow.key.network_id in wanted)
 
-        gaps = tuple(
-            gap
-            for gap in self.gaps
-            if (wanted is None or gap.network_id is None or gap.network_id in wanted)
-            and (gap.until is None or gap.until >= since)
-        )
-        flows, new = tuple(filter(is_wanted, self.flows)), tuple(filter(is_wanted, self.new))
+        def is_relevant(gap: Gap) -> bool:
+            if gap.until is not None and gap.until < since:
+                return False
+            return wanted is None or gap.network_id is None or gap.network_id in wanted
+
+        gaps = tuple(filter(is_relevant, self.gaps))
+        flows = tuple(filter(is_wanted, self.flows))
+        new = tuple(filter(is_wanted, self.new))
         return replace(self, flows=flows, new=new, gaps=gaps)
 
 
@@ -88,7 +88,8 @@ class Collector:
 
     def poll(self, client: Client, timeout: float = TIMEOUT) -> Observed:
         """Fetch the flows of all nodes, or only the local ones on a worker. Raises SwarmError."""
-        nodes, now = Nodes(client), time.monotonic()
+        nodes = Nodes(client)
+        now = time.monotonic()
         is_full = now >= self._next_full
         question = FlowsQuestion(within=0 if is_full else now - self._last_poll + _OVERLAP)
         unable = {node.id for node in nodes.all if not _has(node, Feature.POLICY)}
@@ -116,28 +117,31 @@ class Collector:
     ) -> Observed:
         """Merge the answers to one poll. Unless ``is_full``, they contain only changed flows."""
         answers = sorted(answers, key=lambda answer: natural(answer.node))
-        new = [flow for answer in answers for flow in self._update(answer, is_full=is_full)]
-        self._flows = {
-            each.node_id: self._flows[each.node_id]
-            for each in answers
-            if each.node_id in self._flows
-        }
+        new = []
+        for answer in answers:
+            new += self._update(answer, is_full=is_full)
+        node_ids = [answer.node_id for answer in answers if answer.node_id in self._flows]
+        self._flows = {node_id: self._flows[node_id] for node_id in node_ids}
+        names = {}
         if networks is None:
-            names = {
-                each.network_id: each.network
-                for answer in answers
-                for each in answer.facts.recordings
-            }
-        else:  # nodes also remember the flows of networks that were removed
-            names = {each.id: each.spec.annotations.name for each in networks}
-        names[""] = ""
-        known = (flow for flows in self._flows.values() for flow in flows.values())
+            for answer in answers:
+                for recording in answer.facts.recordings:
+                    names[recording.network_id] = recording.network
+        else:  # prefer the managers' list, because nodes also report removed networks
+            names = {network.id: network.spec.annotations.name for network in networks}
+        names[""] = ""  # outbound connections
+        known: list[FlowFacts] = []
+        for flows in self._flows.values():
+            known.extend(flows.values())
+        all_gaps = list(gaps)
+        for answer in answers:
+            all_gaps.extend(_gaps(answer, names))
         return Observed(
             flows=_summed(known, names),
             new=_summed(new, names),
             names=names,
             networks=networks,
-            gaps=(*gaps, *(gap for answer in answers for gap in _gaps(answer, names))),
+            gaps=tuple(all_gaps),
         )
 
     def _update(self, answer: Answer, *, is_full: bool) -> list[FlowFacts]:
@@ -152,8 +156,10 @@ class Collector:
         new = []
         for key, flow in reported.items():
             old = before.get(key)
-            is_same = old is not None and old.first_seen == flow.first_seen
-            if (added := flow.connections - (old.connections if old and is_same else 0)) > 0:
+            added = flow.connections
+            if old is not None and old.first_seen == flow.first_seen:
+                added -= old.connections
+            if added > 0:
                 new.append(replace(flow, connections=added))
         return new
 
@@ -173,7 +179,7 @@ def by_name(flows: Iterable[FlowFacts], names: Mapping[str, str]) -> tuple[FlowF
 
     ``names`` maps network IDs to names.
     """
-    named = (replace(each, key=replace(each.key, server=server_text(each.key))) for each in flows)
+    named = (replace(flow, key=replace(flow.key, server=server_text(flow.key))) for flow in flows)
     return _summed(named, names)
 
 
@@ -196,9 +202,9 @@ def _gaps(answer: Answer, names: Mapping[str, str]) -> Iterator[Gap]:
     node = printable(answer.node)
     if answer.error:
         yield Gap(text=f"the flows of {node} are missing: {printable(answer.error)}")
-    for each in answer.facts.recordings:
-        if each.network_id in names:
-            yield from _recording_gaps(node, each, names[each.network_id])
+    for recording in answer.facts.recordings:
+        if recording.network_id in names:
+            yield from _recording_gaps(node, recording, names[recording.network_id])
 
 
 def _recording_gaps(node: str, recording: RecordingFacts, network: str) -> Iterator[Gap]:
@@ -209,11 +215,10 @@ def _recording_gaps(node: str, recording: RecordingFacts, network: str) -> Itera
     if recording.last_lost:
         when = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(recording.last_lost // 10**9 + 1))
         count = f"{recording.lost} connection{'' if recording.lost == 1 else 's'}"
-        what = (
-            f"reached a limit, and has no record of {count}"
-            if recording.lost
-            else "has lost its record of connections"
-        )
+        if recording.lost:
+            what = f"reached a limit, and has no record of {count}"
+        else:
+            what = "has lost its record of connections"
         text = f"{node} {what} {where} before {when}"
         yield Gap(text=text, network_id=recording.network_id, until=recording.last_lost)
 
@@ -225,25 +230,25 @@ def _has(node: Node, feature: Feature) -> bool:
 
 def _unrecorded(client: Client, nodes: Nodes, networks: Iterable[Network]) -> Iterator[Gap]:
     """Yield a gap for each node that uses a network with a policy but cannot record all flows."""
-    unable = {
-        node.id: "allowed multicast or broadcast packets" if _has(node, Feature.POLICY) else "flows"
-        for node in nodes.all
-        if not _has(node, Feature.MULTICAST_FLOWS)
-    }
+    unable = {}
+    for node in nodes.all:
+        if not _has(node, Feature.MULTICAST_FLOWS):
+            has_unicast = _has(node, Feature.POLICY)
+            unable[node.id] = "allowed multicast or broadcast packets" if has_unicast else "flows"
     recorded = {
-        each.id: each.spec.annotations.name
-        for each in networks
-        if mode_of(each.spec.annotations.labels) is not Mode.OPEN
+        network.id: network.spec.annotations.name
+        for network in networks
+        if mode_of(network.spec.annotations.labels) is not Mode.OPEN
     }
     if not unable or not recorded:
         return
-    places = {
-        (task.node_id, attachment.network.id)
-        for task in client.tasks(node_ids=set(unable))
-        if task.desired_state <= TaskState.RUNNING
-        for attachment in task.networks
-        if attachment.network.id in recorded
-    }
+    places = set()
+    for task in client.tasks(node_ids=set(unable)):
+        if task.desired_state > TaskState.RUNNING:
+            continue
+        for attachment in task.networks:
+            if attachment.network.id in recorded:
+                places.add((task.node_id, attachment.network.id))
     for node_id, network_id in sorted(places):
         runs = "a Docker engine" if nodes.is_docker_engine(node_id) else "an older release"
         text = (

@@ -33,7 +33,7 @@ def lines(suggestion: Suggestion, version: str = "") -> Iterator[str]:
     yield from _comments(
         "Left out, because they were refused (see --include-refused):", suggestion.refused
     )
-    stacks = sorted({each.stack for each in suggestion.services} - {""})
+    stacks = sorted({service.stack for service in suggestion.services} - {""})
     for stack in stacks:
         if len(stacks) > 1:
             yield "---"
@@ -41,19 +41,19 @@ def lines(suggestion: Suggestion, version: str = "") -> Iterator[str]:
         if version:
             yield f"version: {json.dumps(version)}"
         yield "services:"
-        for each in suggestion.services:
-            if each.stack == stack:
-                yield from _service(each)
-    commands = [
-        ["swarm", "service", "update", "--label-add", f"{label}={text}", each.service]
-        for each in suggestion.services
-        if not each.stack
-        for label, text in each.labels.items()
-    ]
-    commands += (
-        ["swarm", "network", "update", "--allow", f"{target}={text}", suggestion.network]
-        for target, text in suggestion.targets.items()
-    )
+        for service in suggestion.services:
+            if service.stack == stack:
+                yield from _service(service)
+    commands = []
+    for service in suggestion.services:
+        if service.stack:
+            continue
+        for label, text in service.labels.items():
+            setting = f"{label}={text}"
+            commands.append(["swarm", "service", "update", "--label-add", setting, service.service])
+    for target, text in suggestion.targets.items():
+        setting = f"{target}={text}"
+        commands.append(["swarm", "network", "update", "--allow", setting, suggestion.network])
     if commands:
         yield "# For servers that are not part of a stack, run:"
         yield from (f"#   {shlex.join(words)}" for words in commands)
@@ -73,7 +73,8 @@ def _service(service: ServiceLabels) -> Iterator[str]:
 
 
 def _one_line(rules: str) -> str:
-    return printable("; ".join(filter(None, map(str.strip, re.split(r"[;\n]", rules)))))
+    parts = [part.strip() for part in re.split(r"[;\n]", rules)]
+    return printable("; ".join(filter(None, parts)))
 
 
 def _comments(title: str, items: Iterable[str]) -> Iterator[str]:

@@ -100,20 +100,23 @@ def suggest(
     since the epoch, are left out.
     """
     networks = observed.networks or (network,)
-    members = [each for each in services if network.id in _network_ids(each, networks)]
-    related = {network.id}.union(*(_network_ids(each, networks) for each in members))
-    if any(OUTBOUND in each.spec.annotations.labels for each in members):
-        related.add("")
-    everything, observed = observed.only(related), observed.only(related, since)
+    members = [service for service in services if network.id in _network_ids(service, networks)]
+    related = {network.id}
+    for service in members:
+        related.update(_network_ids(service, networks))
+        if OUTBOUND in service.spec.annotations.labels:
+            related.add("")  # outbound flows have no network
+    everything = observed.only(related)
+    observed = observed.only(related, since)
     name = network.spec.annotations.name
     result = Suggestion(network=name, gaps=[gap.text for gap in observed.gaps])
     if mode_of(network.spec.annotations.labels) is Mode.OPEN:
         result.gaps.append(f"{name} is open now, so its latest connections were not recorded")
     writer = _Writer(result, services, observed)
-    names = {each.spec.annotations.name for each in members}
+    names = {member.spec.annotations.name for member in members}
     incoming: dict[tuple[str, str], list[FlowKey]] = defaultdict(list)
     outgoing: dict[str, list[FlowKey]] = defaultdict(list)
-    passed = {_without_verdict(each.key) for each in observed.flows if each.key.verdict != REFUSED}
+    passed = {_without_verdict(flow.key) for flow in observed.flows if flow.key.verdict != REFUSED}
     for flow in everything.flows:
         key = flow.key
         if not _is_relevant(key, network.id, names):
@@ -131,7 +134,7 @@ def suggest(
         else:
             incoming[key.server_kind, key.server].append(key)
     result.keeps_rules = bool(result.gaps)
-    for service in sorted(members, key=lambda each: each.spec.annotations.name):
+    for service in sorted(members, key=lambda member: member.spec.annotations.name):
         name = service.spec.annotations.name
         writer.add_service(service, incoming.pop((SERVICE, name), []), outgoing[name])
     targets = targets_of(network.spec.annotations.labels)
@@ -160,15 +163,15 @@ class _Writer:
 
     def __init__(self, result: Suggestion, services: Iterable[Service], observed: Observed) -> None:
         self._result = result
-        self._services = {each.spec.annotations.name for each in services}
-        self._subnets = {
-            each.id: [ipaddress.ip_network(config.subnet) for config in each.ipam.configs]
-            for each in observed.networks or ()
-            if each.ipam is not None
-        }
+        self._services = {service.spec.annotations.name for service in services}
+        self._subnets: dict[str, list[IPNetwork]] = {}
+        for network in observed.networks or ():
+            if network.ipam is not None:
+                subnets = [ipaddress.ip_network(config.subnet) for config in network.ipam.configs]
+                self._subnets[network.id] = subnets
 
     def why_inexpressible(self, key: FlowKey) -> str:
-        """Return the reason why no rule can describe a flow's client or server, or "" if one can."""
+        """Explain why no rule can describe a flow's client or server, or return "" if one can."""
         try:
             if key.server_kind == OUTSIDE:
                 _destination(key)
@@ -185,7 +188,8 @@ class _Writer:
     def add_service(
         self, service: Service, incoming: list[FlowKey], outgoing: list[FlowKey]
     ) -> None:
-        name, present = service.spec.annotations.name, service.spec.annotations.labels
+        name = service.spec.annotations.name
+        present = service.spec.annotations.labels
         stack = present.get(STACK_LABEL, "")
         texts = {}
         if incoming or ALLOW in present:
@@ -220,17 +224,18 @@ class _Writer:
         """
         old = _parsed(present, parse_outbound)
         wildcards = sorted(name for name in names_in(old) if name.startswith("*"))
-        named = [
-            replace(key, server=next((w for w in wildcards if matches_name(w, name)), name))
-            for key in outgoing
-            if _is_named(key)
-            for name in key.server_names
-        ]
-        bare = [key for key in outgoing if not _is_named(key)]
-        rules = [
-            *(OutboundRule(ports, (), names) for ports, names in self._grouped(named, _host)),
-            *(OutboundRule(*group) for group in self._grouped(bare, _destination)),
-        ]
+        named = []
+        bare = []
+        for key in outgoing:
+            if not _is_named(key):
+                bare.append(key)
+                continue
+            for name in key.server_names:
+                matching = (wildcard for wildcard in wildcards if matches_name(wildcard, name))
+                named.append(replace(key, server=next(matching, name)))
+        rules = [OutboundRule(ports, (), names) for ports, names in self._grouped(named, _host)]
+        for ports, destinations in self._grouped(bare, _destination):
+            rules.append(OutboundRule(ports, destinations))
         kept = old if self._result.keeps_rules else _by_name(old, bare)
         return self._checked(client, (*kept, *rules), parse_outbound)
 
@@ -263,13 +268,14 @@ class _Writer:
             if _ports(key) == _ALL:
                 self._result.widened.append(f"{_describe(key)}: only 'all' allows it")
         unlimited = peers.get(_ALL, set())
-        peers = {
-            ports: rest
-            for ports, found in peers.items()
-            if (rest := found if ports == _ALL else found - unlimited)
-        }
+        for ports in peers.keys() - {_ALL}:
+            peers[ports] -= unlimited  # these peers may already use every port
+            if not peers[ports]:
+                del peers[ports]
         groups: dict[tuple[_Peer, ...], list[Ports]] = defaultdict(list)
-        for ports in sorted(peers, key=lambda each: (each.protocol == "icmp", each)):
+        for ports in sorted(
+            peers, key=lambda port_range: (port_range.protocol == "icmp", port_range)
+        ):
             groups[tuple(sorted(peers[ports], key=str))].append(ports)
         for members, listed in groups.items():
             ranges = _ranges(listed)
@@ -326,8 +332,8 @@ def _by_label(rules: Iterable[Rule], incoming: Iterable[FlowKey]) -> Iterator[Ru
         if key.client_kind == CONTAINER and key.verdict == ALLOWED
     }
     for rule in rules:
-        ports = tuple(each for each in rule.ports if any(each.matches(*pair) for pair in used))
-        clients = tuple(each for each in rule.clients if each.kind is Kind.LABEL)
+        ports = _used_ports(rule.ports, used)
+        clients = tuple(client for client in rule.clients if client.kind is Kind.LABEL)
         if ports and clients:
             yield Rule(ports, clients)
 
@@ -342,9 +348,18 @@ def _by_name(rules: Sequence[OutboundRule], bare: Iterable[FlowKey]) -> Iterator
         ):
             used.add((key.protocol, key.port))
     for rule in rules:
-        ports = tuple(each for each in rule.ports if any(each.matches(*pair) for pair in used))
+        ports = _used_ports(rule.ports, used)
         if ports and rule.names:
             yield OutboundRule(ports, (), rule.names)
+
+
+def _used_ports(ranges: Iterable[Ports], used: Collection[tuple[str, int]]) -> tuple[Ports, ...]:
+    """Return the port ranges that contain at least one of the (protocol, port) pairs."""
+
+    def is_used(ports: Ports) -> bool:
+        return any(ports.matches(protocol, port) for protocol, port in used)
+
+    return tuple(filter(is_used, ranges))
 
 
 def _is_named(key: FlowKey) -> bool:
@@ -356,8 +371,12 @@ def _host(key: FlowKey) -> str:
 
 
 def _network_ids(service: Service, networks: Iterable[Network]) -> Collection[str]:
-    targets = {each.target for each in service.spec.task.networks or service.spec.networks}
-    return {each.id for each in networks if {each.id, each.spec.annotations.name} & targets}
+    targets = {config.target for config in service.spec.task.networks or service.spec.networks}
+    return {
+        network.id
+        for network in networks
+        if network.id in targets or network.spec.annotations.name in targets
+    }
 
 
 def _without_verdict(key: FlowKey) -> tuple[str, ...]:
@@ -379,11 +398,11 @@ def _ports(key: FlowKey) -> Ports:
 def _ranges(ports: Iterable[Ports]) -> tuple[Ports, ...]:
     """Merge consecutive ports into ranges. The input must be sorted."""
     ranges: list[Ports] = []
-    for each in ports:
-        if ranges and (ranges[-1].protocol, ranges[-1].last + 1) == (each.protocol, each.first):
-            ranges[-1] = Ports(each.protocol, ranges[-1].first, each.last)
+    for port in ports:
+        if ranges and (ranges[-1].protocol, ranges[-1].last + 1) == (port.protocol, port.first):
+            ranges[-1] = Ports(port.protocol, ranges[-1].first, port.last)
         else:
-            ranges.append(each)
+            ranges.append(port)
     return tuple(ranges)
 
 

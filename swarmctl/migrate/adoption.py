@@ -44,19 +44,19 @@ def release_containers(host: Host, plan: Plan) -> None:
     docker = host.docker
     _await_engine(host)
     dockerd = Dockerd(docker)
-    known = {each["Name"] for each in docker.call("GET", "/networks") if each["Scope"] == "local"}
+    networks = docker.call("GET", "/networks")
+    local_names = {network["Name"] for network in networks if network["Scope"] == "local"}
     running = docker.call("GET", "/containers/json")
     with ThreadPoolExecutor(8) as pool:
-        work = [pool.submit(leftovers.remove, dockerd)]
-        work += [
-            pool.submit(docker.disconnect, each["Id"], network)
-            for each in running
-            for network in (each["NetworkSettings"]["Networks"] or {}).keys() - known
-        ]
-        for each in work:
-            each.result()
+        futures = [pool.submit(leftovers.remove, dockerd)]
+        for container in running:
+            connected = container["NetworkSettings"]["Networks"] or {}
+            stale = connected.keys() - local_names
+            futures += [pool.submit(docker.disconnect, container["Id"], name) for name in stale]
+        for future in futures:
+            future.result()
     # Rename last: Docker cannot rename a container that is connected to a missing network.
-    names = {each["Id"]: each["Names"] for each in running}
+    names = {container["Id"]: container["Names"] for container in running}
     for task in plan.before.tasks:
         if task.has_socket and f"/{task.name}" in names.get(task.id, ()):
             query = {"name": task.name + REPLACE_SUFFIX}
@@ -80,15 +80,18 @@ def free_leaked_ports(host: Host, plan: Plan, config: Config) -> None:
 
     with contextlib.suppress(DeadlineError):  # the final verification reports this
         host.wait(unconnected)
-    if publishers and (leaked := _unowned_gateways(host)):
+    leaked = _unowned_gateways(host) if publishers else set()
+    if leaked:
         time.sleep(SETTLE_SECONDS)
-        if leaked := leaked & _unowned_gateways(host):
-            host.progress.step("Restarting Docker, which has kept the ports of a stopped container")
-            for name in leaked:  # else the new engine would bind their ports again
-                host.docker.disconnect(name, "docker_gwbridge")
-            config.set_live_restore(value=True)
-            _restart_engine(host)
-            _await_engine(host)
+        leaked &= _unowned_gateways(host)
+    if not leaked:
+        return
+    host.progress.step("Restarting Docker, which has kept the ports of a stopped container")
+    for name in leaked:  # otherwise the new engine would bind their ports again
+        host.docker.disconnect(name, "docker_gwbridge")
+    config.set_live_restore(value=True)
+    _restart_engine(host)
+    _await_engine(host)
 
 
 def _unowned_gateways(host: Host) -> set[str]:
@@ -123,12 +126,12 @@ def restore_config(host: Host, config: Config) -> None:
 
 def restart_socket_holders(host: Host, plan: Plan) -> None:
     """Restart the standalone containers that still have the old engine's socket mounted."""
-    for each in plan.before.containers:
-        if each.has_socket and not each.task_id:
+    for container in plan.before.containers:
+        if container.has_socket and not container.task_id:
             try:
-                state = host.docker.call("GET", f"/containers/{each.id}/json")["State"]
-                if state["Running"] and state["StartedAt"] == each.started_at:
-                    host.progress.detail(f"restarting {each.name}")
-                    host.docker.call("POST", f"/containers/{each.id}/restart")
+                state = host.docker.call("GET", f"/containers/{container.id}/json")["State"]
+                if state["Running"] and state["StartedAt"] == container.started_at:
+                    host.progress.detail(f"restarting {container.name}")
+                    host.docker.call("POST", f"/containers/{container.id}/restart")
             except EngineError as error:
-                host.progress.warn(f"cannot restart {each.name}: {error}")
+                host.progress.warn(f"cannot restart {container.name}: {error}")

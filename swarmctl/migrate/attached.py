@@ -48,10 +48,10 @@ def dropped_on_leave(docker: Docker) -> set[str]:
 def remember(host: Host, record: Record) -> None:
     """Record the network connections of standalone containers, so that they can be restored."""
     networks = host.docker.call("GET", "/networks")
-    others = {each["Name"] for each in networks if each["Driver"] not in _OVERLAY_DRIVERS}
+    others = {network["Name"] for network in networks if network["Driver"] not in _OVERLAY_DRIVERS}
     overlays = {network["Name"] for network in networks if network["Driver"] == "overlay"}
     dropped = dropped_on_leave(host.docker)
-    found = {(each["Container"], each["Network"]): each for each in record.attached}
+    connections = {(saved["Container"], saved["Network"]): saved for saved in record.attached}
     for container in host.docker.containers(stopped=True):
         if TASK_LABEL in (container["Config"]["Labels"] or {}):
             continue
@@ -65,17 +65,16 @@ def remember(host: Host, record: Record) -> None:
                 settings["IPAMConfig"] = None
             if network in overlays and endpoint["IPAddress"]:
                 _keep_mac(settings, endpoint)
-            found[name, network] = {
+            addresses = (endpoint.get("IPAddress"), endpoint.get("GlobalIPv6Address"))
+            connections[name, network] = {
                 "Network": network,
                 "Container": name,
                 "EndpointConfig": settings,
                 "NetworkID": endpoint["NetworkID"],
                 "IsLocal": is_dropped,
-                "Addresses": list(
-                    filter(None, map(endpoint.get, ("IPAddress", "GlobalIPv6Address")))
-                ),
+                "Addresses": [address for address in addresses if address],
             }
-    record.attached = list(found.values())
+    record.attached = list(connections.values())
 
 
 def reconnect(host: Host, record: Record) -> None:
@@ -89,20 +88,22 @@ def reconnect(host: Host, record: Record) -> None:
 
     def connect_all(connections: list[dict[str, Any]]) -> list[dict[str, Any]]:
         failed = []
-        for each in connections:
+        for connection in connections:
             try:
-                connect = partial(_connect, host, each, is_ours=not record.undoing)
+                connect = partial(_connect, host, connection, is_ours=not record.undoing)
                 host.wait(connect, timeout=min(CONNECT_TIMEOUT, host.timeout), pause=POLL_SECONDS)
             except DeadlineError as error:
                 host.progress.warn(
-                    f"cannot connect {each['Container']} to {each['Network']}: {error}"
+                    f"cannot connect {connection['Container']} to {connection['Network']}: {error}"
                 )
-                failed.append(each)
+                failed.append(connection)
         return failed
 
     with ThreadPoolExecutor(8) as pool:
         failures = list(pool.map(connect_all, by_network.values()))
-    record.attached = [each for failed in failures for each in failed]
+    record.attached = []
+    for failed in failures:
+        record.attached += failed
     host.journal.save(record)
 
 
@@ -141,8 +142,11 @@ def _is_dynamic(host: Host, container_id: str, network: str) -> bool:
 
 def _connect(host: Host, connection: dict[str, Any], *, is_ours: bool) -> str:
     """Try to restore a connection. Return the thing to wait for, or "" when done."""
-    docker, network, name = host.docker, connection["Network"], connection["Container"]
-    settings, is_local = connection["EndpointConfig"], connection.get("IsLocal", False)
+    docker = host.docker
+    network = connection["Network"]
+    name = connection["Container"]
+    settings = connection["EndpointConfig"]
+    is_local = connection.get("IsLocal", False)
     try:
         container = docker.call("GET", f"/containers/{name}/json")
     except EngineError as error:
@@ -156,7 +160,7 @@ def _connect(host: Host, connection: dict[str, Any], *, is_ours: bool) -> str:
             return ""
         docker.disconnect(name, network)
     if is_ours and not is_local and container["State"]["Running"]:
-        if all(each["Name"] != network for each in docker.call("GET", "/networks")):
+        if all(known["Name"] != network for known in docker.call("GET", "/networks")):
             return f"the network {network}"
         if addresses := connection.get("Addresses"):
             host.daemon.local.PreferAddresses(

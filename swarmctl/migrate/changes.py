@@ -51,15 +51,15 @@ def inventory(daemon: Client) -> Inventory:
     return {
         "service": _specs(services),
         "network": {
-            each.id: [each.spec.annotations.name, _digest(each.ipam)]
-            for each in networks
-            if PREDEFINED_LABEL not in each.spec.annotations.labels
+            network.id: [network.spec.annotations.name, _digest(network.ipam)]
+            for network in networks
+            if PREDEFINED_LABEL not in network.spec.annotations.labels
         },
         "secret": _specs(control.ListSecrets(control_pb2.ListSecretsRequest()).secrets),
         "config": _specs(control.ListConfigs(control_pb2.ListConfigsRequest()).configs),
         "node": {
-            each.id: [each.description.hostname or each.id, _digest(each.spec)]
-            for each in control.ListNodes(control_pb2.ListNodesRequest()).nodes
+            node.id: [node.description.hostname or node.id, _digest(node.spec)]
+            for node in control.ListNodes(control_pb2.ListNodesRequest()).nodes
         },
         "tasks": dict(running),
         "settings": _digest(cluster.spec),
@@ -73,7 +73,8 @@ def lost_changes(before: Inventory, now: Inventory) -> list[str]:
     """Compare two fingerprints of the swarm, and describe each change that an undo would lose."""
     lines = []
     for kind, (created, removed, changed) in _CONSEQUENCES.items():
-        old, new = before[kind], now[kind]
+        old = before[kind]
+        new = now[kind]
         for object_id, (name, digest) in sorted({**old, **new}.items(), key=lambda item: item[1]):
             if object_id not in old:
                 lines.append(f"{kind} {name} is new: it {created}")
@@ -93,7 +94,7 @@ def lost_changes(before: Inventory, now: Inventory) -> list[str]:
 
 
 def _specs(items: Any) -> dict[str, list[str]]:
-    return {each.id: [each.spec.annotations.name, _digest(each.spec)] for each in items}
+    return {item.id: [item.spec.annotations.name, _digest(item.spec)] for item in items}
 
 
 def _digest(value: Any) -> str:

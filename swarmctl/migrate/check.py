@@ -53,12 +53,13 @@ def check_swarm(docker: Docker, ask_key: Callable[[], str], plan: Plan, *, force
     own = next(node for node in nodes if node["ID"] == swarm["NodeID"])
     directory = docker.root() / SWARM_DIR
     report = check_files(directory, ask_key)
-    findings = [each for each in report["Findings"] if each["Code"] != LOCAL_TASKS]
+    findings = [finding for finding in report["Findings"] if finding["Code"] != LOCAL_TASKS]
     findings += _unreachable_managers(nodes)
     findings += _election_stops_tasks(docker, own, nodes)
     findings += _host_findings(own, plan, directory)
     findings += firewall_findings(docker)
-    for problem in report["StrandedByDrain"] if plan.drains else ():
+    stranded = report["StrandedByDrain"] if plan.drains else ()
+    for problem in stranded:
         advice = "leave out --drain, or constrain the service to this node; --force accepts it"
         severity = "warning" if force else "error"
         findings.append(_finding("local-data", own, problem, advice) | {"Severity": severity})
@@ -96,9 +97,9 @@ def firewall_findings(docker: Docker) -> Iterator[dict[str, str]]:
 
 def immovable(directory: Path) -> str:
     """Return the reason why Docker's directory cannot be renamed, or "" if it can."""
-    return (
-        f"{directory} is a mount point, and cannot be renamed" if is_mount_point(directory) else ""
-    )
+    if is_mount_point(directory):
+        return f"{directory} is a mount point, and cannot be renamed"
+    return ""
 
 
 def require_active(swarm: dict[str, Any]) -> None:
@@ -135,10 +136,11 @@ def _election_stops_tasks(
 
     A new leader enforces their ``node.role`` constraints even on paused nodes.
     """
-    leader = next((each for each in nodes if each.get("ManagerStatus", {}).get("Leader")), own)
-    services = [each for each in role_bound_services(docker) if "Global" in each["Spec"]["Mode"]]
-    if leader is not own and services:
-        names = ", ".join(sorted(each["Spec"]["Name"] for each in services))
+    leader = next((node for node in nodes if node.get("ManagerStatus", {}).get("Leader")), own)
+    specs = [service["Spec"] for service in role_bound_services(docker)]
+    global_names = [spec["Name"] for spec in specs if "Global" in spec["Mode"]]
+    if leader is not own and global_names:
+        names = ", ".join(sorted(global_names))
         problem = f"demoting the leader would stop tasks of {names}, because of node.role"
         yield _finding("not-leader", own, problem, f"take the swarm over on {hostname(leader)}")
 

@@ -68,11 +68,11 @@ class Docker:
 
     def containers(self, *, stopped: bool = False) -> list[dict[str, Any]]:
         """Return the details of all running containers, and optionally of the stopped ones too."""
-        found = []
+        details = []
         for listed in self.call("GET", "/containers/json", query={"all": str(int(stopped))}):
             with contextlib.suppress(EngineError):  # it has been removed
-                found.append(self.call("GET", f"/containers/{listed['Id']}/json"))
-        return found
+                details.append(self.call("GET", f"/containers/{listed['Id']}/json"))
+        return details
 
     def disconnect(self, container: str, network: str) -> None:
         """Disconnect a container from a network, even if the network no longer exists."""
@@ -99,7 +99,8 @@ class Docker:
     def update_node(self, node_id: str, **changes: object) -> None:
         """Change fields of a node's spec, such as ``Role``."""
         node = self.call("GET", f"/nodes/{node_id}")
-        if (spec := {**node["Spec"], **changes}) != node["Spec"]:
+        spec = {**node["Spec"], **changes}
+        if spec != node["Spec"]:
             version = {"version": str(node["Version"]["Index"])}
             self.call("POST", f"/nodes/{node_id}/update", spec, version)
 

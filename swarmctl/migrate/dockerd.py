@@ -80,8 +80,8 @@ class Dockerd:
             self._program = (self._proc / "exe").readlink()
             groups = (self._proc / "cgroup").read_text().split()
         self.root = self._proc / "root"
-        units = {each.rpartition("/")[2] for each in groups if each.endswith(".service")}
-        self.unit = next((each for each in units if _show(each, "MainPID") == str(self.pid)), "")
+        units = {group.rpartition("/")[2] for group in groups if group.endswith(".service")}
+        self.unit = next((unit for unit in units if _show(unit, "MainPID") == str(self.pid)), "")
 
     def config(self) -> Config:
         path = os.path.realpath(self._proc / "cwd" / (self._flag("config-file") or DEFAULT_CONFIG))
@@ -103,9 +103,11 @@ class Dockerd:
             yield "Docker is a snap"
         if self.unit and _show(self.unit, "KillMode") not in {"process", "none"}:
             yield f"{self.unit} does not have KillMode=process"
-        if not self.unit and (parent := self._parent()) in _SUPERVISORS:
-            yield f"Docker is run by {parent}, not by systemd"
-        if any(each.startswith(f"--{LIVE_RESTORE}") for each in self._argv):
+        if not self.unit:
+            parent = self._parent()
+            if parent in _SUPERVISORS:
+                yield f"Docker is run by {parent}, not by systemd"
+        if any(argument.startswith(f"--{LIVE_RESTORE}") for argument in self._argv):
             yield f"Docker's command line sets --{LIVE_RESTORE}"
         try:
             config = self.config()
@@ -113,7 +115,7 @@ class Dockerd:
         except HostError as error:
             yield str(error)
             return
-        directory = next(each for each in Path(config.path).parents if each.exists())
+        directory = next(ancestor for ancestor in Path(config.path).parents if ancestor.exists())
         if not os.access(directory, os.W_OK) or is_mount_point(Path(config.path)):
             yield f"{config.path} cannot be replaced"
 
@@ -122,8 +124,8 @@ class Dockerd:
         if not self.unit:
             return []
         names = _show(self.unit, "RequiredBy,BoundBy,ConsistsOf").split()
-        services = {each for each in names if each.endswith(".service")}
-        return sorted(each for each in services if _show(each, "ActiveState") == "active")
+        services = {name for name in names if name.endswith(".service")}
+        return sorted(name for name in services if _show(name, "ActiveState") == "active")
 
     def reload(self) -> None:
         with _errors("reload Docker's configuration"):
@@ -157,14 +159,16 @@ class Dockerd:
 
         It reuses the current arguments, environment, namespaces and log file.
         """
-        command, descriptors = ["nsenter"], []
+        command = ["nsenter"]
+        descriptors = []
         directory = (self._proc / "cwd").readlink()
         for kind, option in _NAMESPACES.items():
             if not (self._proc / "ns" / kind).samefile(f"/proc/self/ns/{kind}"):
-                descriptors.append(os.open(self._proc / "ns" / kind, os.O_RDONLY))
-                stack.callback(os.close, descriptors[-1])
-                command.append(f"--{option}=/proc/self/fd/{descriptors[-1]}")
-        pairs = (each.partition("=") for each in read_strings(self._proc / "environ"))
+                descriptor = os.open(self._proc / "ns" / kind, os.O_RDONLY)
+                stack.callback(os.close, descriptor)
+                descriptors.append(descriptor)
+                command.append(f"--{option}=/proc/self/fd/{descriptor}")
+        pairs = (entry.partition("=") for entry in read_strings(self._proc / "environ"))
         environment = {name: value for name, _, value in pairs}
         log = self._proc / "fd/2"
         output = stack.enter_context((log if log.is_file() else Path(os.devnull)).open("ab"))
@@ -188,7 +192,8 @@ class Dockerd:
 
     def _parent(self) -> str:
         with contextlib.suppress(OSError):
-            pid = (self._proc / "stat").read_text().rpartition(")")[2].split()[1]
+            _, _, after_name = (self._proc / "stat").read_text().rpartition(")")
+            _state, pid, *_ = after_name.split()
             return Path(f"/proc/{pid}/comm").read_text().strip()
         return ""
 

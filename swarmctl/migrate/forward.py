@@ -31,7 +31,7 @@ def migrate(host: Host, *, drain: bool, force: bool, accept: bool = False) -> Re
     Args:
         host: this host.
         drain: replace its tasks instead of adopting them.
-        force: drain although data or services may be lost, and do not wait for replacements.
+        force: drain even if data or services may be lost, and do not wait for replacements.
         accept: finish without comparing the inventory.
 
     Raises:
@@ -55,7 +55,7 @@ def migrate(host: Host, *, drain: bool, force: bool, accept: bool = False) -> Re
                 "this host has left the swarm since its migration, and Docker's files are out of"
                 " date: use 'swarm join' or 'swarm migrate undo'"
             )
-        _change_sides(host, record, plan)
+        _switch_to_daemon(host, record, plan)
     if not record.finished:
         _finish(host, record, plan)
         if not accept:
@@ -104,7 +104,8 @@ def _prepare(host: Host, earlier: Record | None, *, drain: bool, force: bool) ->
         raise PreconditionError(
             "the Swarm daemon and Docker are both running as this node: stop one of them"
         )
-    plan, report = make_plan(host.docker, drain=drain), {}
+    plan = make_plan(host.docker, drain=drain)
+    report = {}
     if record.manager:
         report = takeover.check(host, record, plan, force=force)
     else:
@@ -116,12 +117,14 @@ def _prepare(host: Host, earlier: Record | None, *, drain: bool, force: bool) ->
     plan.before = with_answers(host.docker, plan, swarm["NodeAddr"])
     if earlier is not None and earlier.node_id == record.node_id:
         # Keep the original values: an interrupted attempt may have changed them in Docker.
-        record.availability, record.demoted = earlier.availability, earlier.demoted
+        record.availability = earlier.availability
+        record.demoted = earlier.demoted
         record.attached = earlier.attached
         attempt = host.journal.load_plan()
         plan.redirects_socket |= attempt.redirects_socket
         if attempt.drains and not plan.adopts:
-            plan.before, plan.drains = attempt.before, True
+            plan.before = attempt.before
+            plan.drains = True
     host.progress.step("What will happen on this host")
     for line in announce(plan):
         host.progress.detail(line)
@@ -136,7 +139,7 @@ def _prepare(host: Host, earlier: Record | None, *, drain: bool, force: bool) ->
     return record
 
 
-def _change_sides(host: Host, record: Record, plan: Plan) -> None:
+def _switch_to_daemon(host: Host, record: Record, plan: Plan) -> None:
     try:
         if plan.redirects_socket:
             plain_docker.redirect(host.docker, on=True)

@@ -63,7 +63,8 @@ class Host:
         election, are retried. Raises DeadlineError on timeout.
         """
         seconds = self.timeout if timeout is None else timeout
-        deadline, shown = time.monotonic() + seconds, ""
+        deadline = time.monotonic() + seconds
+        shown = ""
         while True:
             try:
                 text = pending()
@@ -148,9 +149,8 @@ class Host:
         swarm = self.docker.swarm()
         active: bool = swarm["LocalNodeState"] != "inactive"
         has_files = (self.journal.swarm_dir / "certificates").exists()
-        if self.journal.aside.exists() and (
-            has_files or swarm["NodeID"] not in {"", record.node_id}
-        ):
+        is_other_node = swarm["NodeID"] not in {"", record.node_id}
+        if self.journal.aside.exists() and (has_files or is_other_node):
             raise PreconditionError(
                 "Docker on this host has joined a swarm again since the migration began:"
                 " run 'docker swarm leave' first to continue that migration, or move"

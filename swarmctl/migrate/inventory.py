@@ -23,8 +23,7 @@ class Container:
         task_id: empty for a standalone container.
         networks: its addresses by the name of the network, except for the ingress network.
         ports: the ports that it publishes on this host, such as ``8080->80/tcp``.
-        listens: where the fixed TCP ports among them can be reached; without a host, on any
-            address.
+        listens: ``host:port`` of each fixed TCP port. An empty host means any address.
         volumes: names of volumes, and sources of other mounts.
         has_socket: it has mounted the engine's socket.
         netns: the path of its network namespace, below the engine's root.
@@ -78,10 +77,10 @@ class Inventory:
 
     Attributes:
         open_ports: published TCP ports that answer: this host's, and the mesh's on other nodes.
-        open_paths: those on which containers on other nodes answer.
+        open_paths: the overlay paths on which remote containers answer pings.
         running: the number of running tasks by the name of their service.
         elsewhere: the names of the services of the tasks on other nodes, by task id.
-        plain_docker: what ``docker`` without options sees: ``manager``, ``worker`` or nothing.
+        plain_docker: the role shown on Docker's default socket: ``manager``, ``worker`` or nothing.
     """
 
     containers: tuple[Container, ...] = ()
@@ -93,7 +92,7 @@ class Inventory:
 
     @property
     def tasks(self) -> list[Container]:
-        return [each for each in self.containers if each.task_id]
+        return [container for container in self.containers if container.task_id]
 
 
 class Promise(Enum):
@@ -119,8 +118,9 @@ class Difference(NamedTuple):
 
 def read_containers(docker: Docker) -> tuple[Container, ...]:
     """Describe the running containers."""
-    ingress = {each["Name"] for each in docker.call("GET", "/networks") if each.get("Ingress")}
-    return tuple(_container(each, docker, ingress) for each in docker.containers())
+    networks = docker.call("GET", "/networks")
+    ingress = {network["Name"] for network in networks if network.get("Ingress")}
+    return tuple(_container(details, docker, ingress) for details in docker.containers())
 
 
 def docker_tasks(docker: Docker, node_id: str) -> tuple[dict[str, int], dict[str, str]]:
@@ -129,9 +129,9 @@ def docker_tasks(docker: Docker, node_id: str) -> tuple[dict[str, int], dict[str
     They correspond to ``running`` and ``elsewhere`` in :class:`Inventory`.
     """
     names = {
-        each["ID"]: each["Spec"]["Name"]
-        for each in docker.call("GET", "/services")
-        if "JobStatus" not in each
+        service["ID"]: service["Spec"]["Name"]
+        for service in docker.call("GET", "/services")
+        if "JobStatus" not in service
     }
     running = [
         (task["ID"], names[task["ServiceID"]], task["NodeID"])
@@ -146,7 +146,11 @@ def our_tasks(
     services: Iterable[Service], tasks: Iterable[Task], node_id: str
 ) -> tuple[dict[str, int], dict[str, str]]:
     """Compute the running task counts and the tasks on other nodes from our manager's objects."""
-    names = {each.id: each.spec.annotations.name for each in services if each.job_status is None}
+    names = {
+        service.id: service.spec.annotations.name
+        for service in services
+        if service.job_status is None
+    }
     running = [
         (task.id, names[task.service_id], task.node_id)
         for task in tasks
@@ -160,48 +164,43 @@ def differences(before: Inventory, now: Inventory, promise: Promise) -> list[Dif
 
     New containers, tasks and ports are ignored.
     """
-    found: list[Difference] = []
+    changes: list[Difference] = []
     current = {container.key: container for container in now.containers}
     for old in before.containers:
         if not old.task_id or promise in {Promise.ADOPT, Promise.AWAIT_PROMOTION}:
-            found += _compare(old, current.get(old.key), promise)
+            changes += _compare(old, current.get(old.key), promise)
     if promise is Promise.RESTART:
-        found += _stranded(before, now)
-    found += [
-        Difference(
-            f"service {name} runs {now.running.get(name, 0)} of its {count} tasks",
-            f"see 'docker service ps {name}' on a manager; 'docker service update --force {name}' starts them",
-        )
-        for name, count in sorted(before.running.items())
-        if now.running.get(name, 0) < count
-    ]
+        changes += _stranded(before, now)
+    for name, expected in sorted(before.running.items()):
+        actual = now.running.get(name, 0)
+        if actual < expected:
+            problem = f"service {name} runs {actual} of its {expected} tasks"
+            repair = (
+                f"see 'docker service ps {name}' on a manager;"
+                f" 'docker service update --force {name}' starts them"
+            )
+            changes.append(Difference(problem, repair))
     ended = {name for task_id, name in before.elsewhere.items() if task_id not in now.elsewhere}
-    found += [
-        Difference(
-            f"service {name} has lost a task on another node",
-            f"see 'docker service ps {name}' for the reason",
-            is_final=True,
-        )
-        for name in sorted(ended)
-    ]
-    found += [
-        Difference(f"port {target} does not accept connections", "see 'swarm doctor'")
-        for target in before.open_ports
-        if target not in now.open_ports
-    ]
-    found += [
-        Difference(
-            f"{current[path.source].name} no longer reaches {path.network} on the node {path.node}"
-            f" ({', '.join(path.peers)})",
-            "see 'swarm doctor' on a manager, and the firewall between the two hosts",
-        )
-        for path in before.open_paths
-        if path.source in current and path not in now.open_paths
-    ]
+    for name in sorted(ended):
+        problem = f"service {name} has lost a task on another node"
+        repair = f"see 'docker service ps {name}' for the reason"
+        changes.append(Difference(problem, repair, is_final=True))
+    for target in before.open_ports:
+        if target not in now.open_ports:
+            problem = f"port {target} does not accept connections"
+            changes.append(Difference(problem, "see 'swarm doctor'"))
+    for path in before.open_paths:
+        if path.source in current and path not in now.open_paths:
+            problem = (
+                f"{current[path.source].name} no longer reaches {path.network}"
+                f" on the node {path.node} ({', '.join(path.peers)})"
+            )
+            repair = "see 'swarm doctor' on a manager, and the firewall between the two hosts"
+            changes.append(Difference(problem, repair))
     if before.plain_docker and not now.plain_docker:
         repair = "run 'swarm docker-socket on', and restart the daemon"
-        found.append(Difference("plain 'docker' does not see the swarm", repair))
-    return found
+        changes.append(Difference("plain 'docker' does not see the swarm", repair))
+    return changes
 
 
 def _compare(old: Container, new: Container | None, promise: Promise) -> Iterator[Difference]:
@@ -223,11 +222,13 @@ def _compare(old: Container, new: Container | None, promise: Promise) -> Iterato
             yield Difference(f"{name} is not connected to {network}", repair)
         elif not restarts and addresses != new.networks.get(network, addresses):
             yield Difference(
-                f"{name} has the address {new.networks[network]} on {network}, instead of {addresses}",
+                f"{name} has the address {new.networks[network]} on {network}, instead of"
+                f" {addresses}",
                 "update whatever uses the address instead of the name",
                 is_final=True,
             )
-    if not old.task_id and not restarts and (lost := sorted(set(old.ports) - set(new.ports))):
+    lost = sorted(set(old.ports) - set(new.ports))
+    if lost and not old.task_id and not restarts:
         yield Difference(f"{name} no longer publishes {', '.join(lost)}", f"docker restart {name}")
     if lost := sorted(set(old.volumes) - set(new.volumes)):
         yield Difference(f"{name} has lost {', '.join(lost)}", start, is_final=True)
@@ -235,8 +236,12 @@ def _compare(old: Container, new: Container | None, promise: Promise) -> Iterato
 
 def _stranded(before: Inventory, now: Inventory) -> Iterator[Difference]:
     """Yield a difference for each local volume that its service no longer uses."""
-    in_use = {volume for task in now.tasks for volume in task.named_volumes}
-    used = {(task.service, volume) for task in before.tasks for volume in task.named_volumes}
+    in_use: set[str] = set()
+    for task in now.tasks:
+        in_use.update(task.named_volumes)
+    used: set[tuple[str, str]] = set()
+    for task in before.tasks:
+        used.update((task.service, volume) for volume in task.named_volumes)
     for service, volume in sorted(used):
         if service in before.running and volume not in in_use:
             yield Difference(
@@ -252,40 +257,44 @@ def _counted(
     return dict(counts), {task_id: name for task_id, name, node in running if node != node_id}
 
 
-def _container(found: Mapping[str, Any], docker: Docker, ingress: set[str]) -> Container:
-    labels, settings = found["Config"]["Labels"] or {}, found["NetworkSettings"]
-    mounts = [each for each in found["Mounts"] if each["Type"] in {"volume", "bind"}]
-    sockets = [each for each in mounts if docker.is_own_socket(each["Source"])]
-    host_config = found["HostConfig"]
+def _container(details: Mapping[str, Any], docker: Docker, ingress: set[str]) -> Container:
+    labels = details["Config"]["Labels"] or {}
+    settings = details["NetworkSettings"]
+    mounts = [mount for mount in details["Mounts"] if mount["Type"] in {"volume", "bind"}]
+    sockets = [mount for mount in mounts if docker.is_own_socket(mount["Source"])]
+    host_config = details["HostConfig"]
+    networks = {}
+    for name, endpoint in (settings["Networks"] or {}).items():
+        if endpoint["EndpointID"] and name not in ingress:
+            addresses = (endpoint["IPAddress"], endpoint["GlobalIPv6Address"])
+            networks[name] = " ".join(filter(None, addresses))
+    ports = []
+    for target, bindings in (settings["Ports"] or {}).items():
+        ports += [f"{binding['HostPort']}->{target}" for binding in bindings or ()]
+    listens = []
+    for target, bindings in (host_config["PortBindings"] or {}).items():
+        for binding in bindings or ():
+            is_fixed_tcp = target.endswith("/tcp") and binding["HostPort"].lstrip("0").isdecimal()
+            if is_fixed_tcp:
+                listens.append(f"{_probed_host(binding['HostIp'])}:{binding['HostPort']}")
     return Container(
-        id=found["Id"],
-        name=found["Name"].lstrip("/"),
+        id=details["Id"],
+        name=details["Name"].lstrip("/"),
         task_id=labels.get(TASK_LABEL, ""),
         service_id=labels.get(SERVICE_ID_LABEL, ""),
-        started_at=found["State"]["StartedAt"],
-        is_healthy=(found["State"].get("Health") or {}).get("Status", "healthy") == "healthy",
+        started_at=details["State"]["StartedAt"],
+        is_healthy=(details["State"].get("Health") or {}).get("Status", "healthy") == "healthy",
         is_temporary=host_config["AutoRemove"],
-        networks={
-            name: " ".join(filter(None, (each["IPAddress"], each["GlobalIPv6Address"])))
-            for name, each in (settings["Networks"] or {}).items()
-            if each["EndpointID"] and name not in ingress
-        },
-        ports=tuple(
-            f"{binding['HostPort']}->{target}"
-            for target, bindings in (settings["Ports"] or {}).items()
-            for binding in bindings or ()
+        networks=networks,
+        ports=tuple(ports),
+        listens=tuple(listens),
+        volumes=tuple(
+            mount.get("Name") or mount["Source"] for mount in mounts if mount not in sockets
         ),
-        listens=tuple(
-            f"{_probed_host(binding['HostIp'])}:{binding['HostPort']}"
-            for target, bindings in (host_config["PortBindings"] or {}).items()
-            for binding in bindings or ()
-            if target.endswith("/tcp") and binding["HostPort"].lstrip("0").isdecimal()
-        ),
-        volumes=tuple(each.get("Name") or each["Source"] for each in mounts if each not in sockets),
         named_volumes=tuple(
-            each["Source"]
-            for each in host_config.get("Mounts") or ()
-            if each.get("Type") == "volume" and each.get("Source")
+            mount["Source"]
+            for mount in host_config.get("Mounts") or ()
+            if mount.get("Type") == "volume" and mount.get("Source")
         ),
         has_socket=bool(sockets),
         # Avoid /var/run: it is an absolute symlink, which would resolve outside dockerd's root.

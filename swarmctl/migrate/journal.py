@@ -78,11 +78,11 @@ class Plan:
     It is stored separately from the record, so that older releases can still read the record.
 
     Attributes:
-        before: at the start of the migration.
-        before_undo: at the start of an undo.
+        before: the inventory at the start of the migration.
+        before_undo: the inventory at the start of an undo.
         drains: the node is drained.
         config: Docker's configuration, if the tasks are adopted.
-        obstacles: why they cannot be adopted.
+        obstacles: why the tasks cannot be adopted.
         dependents: units that systemd may restart with Docker.
         redirects_socket: the migration gives Docker's socket to our daemon.
         awaits_promotion: containers with Docker's socket stay until the node is a manager again.

@@ -41,7 +41,7 @@ def remove(dockerd: Dockerd) -> None:
     """
     directory = dockerd.netns_dir()
     folder = dockerd.root / directory.lstrip("/")
-    paths = [each for each in folder.glob("*") if _NAMESPACE.fullmatch(each.name)]
+    paths = [entry for entry in folder.glob("*") if _NAMESPACE.fullmatch(entry.name)]
     for path in filter(netns_exists, paths):
         # Delete the links to free the VNI now: the kernel destroys namespaces asynchronously.
         with in_netns(path):
@@ -75,7 +75,7 @@ def _remove_encryption() -> None:
             _run("iptables", "-w", "-t", table, "-D", *shlex.split(rule)[1:])
     if selectors := _POLICY.findall(_run("ip", "-oneline", "xfrm", "policy")):
         script = "".join(
-            f"xfrm policy delete {each} dir out mark {_IPSEC_MARK}\n" for each in selectors
+            f"xfrm policy delete {selector} dir out mark {_IPSEC_MARK}\n" for selector in selectors
         )
         script += f"xfrm state deleteall reqid {_IPSEC_MARK}\n"
         _run("ip", "-force", "-batch", "-", stdin=script)

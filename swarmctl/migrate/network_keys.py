@@ -32,7 +32,7 @@ def rewind_keys(host: Host, state: bytes) -> None:
     """
     snapshot = backup_pb2.ClusterState.FromString(zlib.decompress(state)).snapshot
     records = store_pb2.StoreSnapshot.FromString(snapshot).records
-    record = next(each for each in records if each.table == store_pb2.STORE_TABLE_CLUSTER)
+    record = next(stored for stored in records if stored.table == store_pb2.STORE_TABLE_CLUSTER)
     keys = objects_pb2.Cluster.FromString(record.object).network_bootstrap_keys
     request = migration_pb2.RewindKeysRequest(keys=keys)
     target = f"unix:{host.run_dir / MANAGER_SOCKET}"

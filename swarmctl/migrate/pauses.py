@@ -18,15 +18,13 @@ from swarmctl.migrate.journal import Record
 
 def role_bound_services(docker: Docker) -> list[dict[str, Any]]:
     """Return the services with a constraint on ``node.role``."""
-    return [
-        service
-        for service in docker.call("GET", "/services")
-        for placement in [service["Spec"]["TaskTemplate"].get("Placement") or {}]
-        if any(
-            each.strip().lower().startswith("node.role")
-            for each in placement.get("Constraints") or ()
-        )
-    ]
+    services = []
+    for service in docker.call("GET", "/services"):
+        placement = service["Spec"]["TaskTemplate"].get("Placement") or {}
+        constraints = placement.get("Constraints") or ()
+        if any(constraint.strip().lower().startswith("node.role") for constraint in constraints):
+            services.append(service)
+    return services
 
 
 def pause(host: Host, record: Record, *, everyone: bool) -> None:
@@ -39,11 +37,13 @@ def pause(host: Host, record: Record, *, everyone: bool) -> None:
         is_manager = node["ID"] in record.demoted
         if node["ID"] == record.node_id or not (everyone or is_manager):
             continue
-        labels, availability = dict(node["Spec"].get("Labels") or {}), node["Spec"]["Availability"]
+        labels = dict(node["Spec"].get("Labels") or {})
+        availability = node["Spec"]["Availability"]
         if is_manager:
             labels[FORMER_MANAGER_LABEL] = "true"
         if availability == "active" and (everyone or role_matters):
-            labels[AVAILABILITY_LABEL], availability = availability, "pause"
+            labels[AVAILABILITY_LABEL] = availability
+            availability = "pause"
         host.wait(partial(_update, host, node["ID"], labels, availability))
 
 

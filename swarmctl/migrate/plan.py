@@ -32,7 +32,8 @@ def make_plan(docker: Docker, *, drain: bool) -> Plan:
             dockerd = Dockerd(docker)
             plan.obstacles = (*_obstacles(docker, before), *dockerd.obstacles())
             if not plan.obstacles:
-                plan.config, plan.dependents = dockerd.config(), tuple(dockerd.dependents())
+                plan.config = dockerd.config()
+                plan.dependents = tuple(dockerd.dependents())
         except HostError as error:
             plan.obstacles = (str(error),)
     if not before.tasks:
@@ -45,13 +46,15 @@ def with_answers(docker: Docker, plan: Plan, address: str) -> Inventory:
     kept = [
         container for container in plan.before.containers if plan.adopts or not container.task_id
     ]
-    own, *others = (f"[{ip}]" if ":" in ip else ip for ip in (address, *probes.mesh_nodes(docker)))
-    targets = [
-        own + target if target.startswith(":") else target
-        for container in kept
-        for target in container.listens
-    ]
-    targets += [f"{node}:{port}" for port in leftovers.mesh_ports() for node in (own, *others)]
+    hosts = [f"[{ip}]" if ":" in ip else ip for ip in (address, *probes.mesh_nodes(docker))]
+    own_host = hosts[0]
+    targets = []
+    for container in kept:
+        for target in container.listens:
+            is_wildcard = target.startswith(":")
+            targets.append(own_host + target if is_wildcard else target)
+    for port in leftovers.mesh_ports():
+        targets += [f"{host}:{port}" for host in hosts]
     paths: tuple[OverlayPath, ...] = ()
     with contextlib.suppress(HostError):  # dockerd is not visible, which the plan has reported
         paths = probes.open_paths(docker, kept, probes.overlay_paths(docker, kept))
@@ -60,22 +63,28 @@ def with_answers(docker: Docker, plan: Plan, address: str) -> Inventory:
 
 def announce(plan: Plan) -> Iterator[str]:
     """Yield messages that describe the interruptions and changes that a plan will cause."""
-    tasks, containers = plan.before.tasks, plan.before.containers
+    tasks = plan.before.tasks
+    containers = plan.before.containers
     if plan.config is not None:
         yield (
             "The containers on this host keep running. Their overlay networks and published ports"
-            " are away for about 5 s, or longer on an overloaded host. Open connections may break."
+            " are down for about 5 s, or longer on an overloaded host. Open connections may break."
         )
         yield (
             f"dockerd is killed and started again, which ends 'docker exec' and 'docker logs -f'."
             f" Meanwhile {plan.config.path} has live-restore; it is put back afterwards."
         )
-        if names := _names(each for each in tasks if each.has_socket):
-            yield f"These tasks hold Docker's socket, and get a new container on this host: {names}."
-        if names := _names(each for each in containers if each.has_socket and not each.task_id):
+        holders = [container for container in containers if container.has_socket]
+        if names := _names(holder for holder in holders if holder.task_id):
+            yield (
+                f"These tasks hold Docker's socket, and get a new container on this host: {names}."
+            )
+        if names := _names(holder for holder in holders if not holder.task_id):
             yield f"These containers hold Docker's socket, and are restarted: {names}."
         if plan.awaits_promotion:
-            yield "That waits until this node is a manager again, so that proxies keep their routes."
+            yield (
+                "That waits until this node is a manager again, so that proxies keep their routes."
+            )
         if plan.dependents:
             yield f"systemd may restart these together with Docker: {', '.join(plan.dependents)}."
     else:
@@ -83,12 +92,12 @@ def announce(plan: Plan) -> Iterator[str]:
             yield f"The tasks on this host cannot keep running: {'; '.join(plan.obstacles)}."
         if tasks:
             yield (
-                f"These tasks are stopped, and replaced on any node that can run them: {_names(tasks)}."
-                " They lose volumes without a name."
+                "These tasks are stopped, and replaced on any node that can run them:"
+                f" {_names(tasks)}. They lose volumes without a name."
             )
         yield (
             "Standalone containers keep running. They are off their attachable networks, and this"
-            " host's published ports are away, for about 10 s. Docker is not restarted."
+            " host's published ports are down, for about 10 s. Docker is not restarted."
         )
     if plan.redirects_socket:
         yield "'swarm docker-socket on' is run, so that plain 'docker' still sees the swarm."
@@ -99,7 +108,7 @@ def _obstacles(docker: Docker, before: Inventory) -> Iterator[str]:
     version = tuple(map(int, re.findall(r"\d+", text)[:3]))
     if version < OLDEST_ADOPTED:
         yield f"Docker {text} is older than {OLDEST_ADOPTED[0]}.{OLDEST_ADOPTED[1]}"
-    temporary = _names(each for each in before.containers if each.is_temporary)
+    temporary = _names(container for container in before.containers if container.is_temporary)
     if temporary and version < KEEPS_TEMPORARY:
         yield f"a restart of Docker {text} would remove containers that run with --rm ({temporary})"
     used = {name for task in before.tasks for name in task.networks}
@@ -114,5 +123,8 @@ def _obstacles(docker: Docker, before: Inventory) -> Iterator[str]:
 
 def _names(containers: Iterable[Container]) -> str:
     """Return a comma-separated list of container names, showing tasks as ``service.slot``."""
-    names = (each.name.rpartition(".")[0] if each.task_id else each.name for each in containers)
+    names = []
+    for container in containers:
+        without_task_id, _, _ = container.name.rpartition(".")
+        names.append(without_task_id if container.task_id else container.name)
     return ", ".join(sorted(names))

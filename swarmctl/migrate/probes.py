@@ -48,12 +48,12 @@ def open_ports(targets: Iterable[str]) -> tuple[str, ...]:
 
 def mesh_nodes(docker: Docker) -> list[str]:
     """Return addresses of nodes in Docker's routing mesh."""
-    return [
-        peer["IP"]
-        for network in docker.call("GET", "/networks")
-        if network.get("Ingress")
-        for peer in docker.call("GET", f"/networks/{network['Id']}").get("Peers") or ()
-    ][:MAX_NODES]
+    addresses = []
+    for network in docker.call("GET", "/networks"):
+        if network.get("Ingress"):
+            details = docker.call("GET", f"/networks/{network['Id']}")
+            addresses += [peer["IP"] for peer in details.get("Peers") or ()]
+    return addresses[:MAX_NODES]
 
 
 def overlay_paths(docker: Docker, containers: Collection[Container]) -> list[OverlayPath]:
@@ -73,11 +73,10 @@ def overlay_paths(docker: Docker, containers: Collection[Container]) -> list[Ove
                 is_balancer = task["Name"] == f"{name}-endpoint"
                 if node and not is_balancer and task["EndpointID"] not in local:
                     peers[node].append(task["EndpointIP"])
-        paths += [
-            OverlayPath(source=member.key, network=name, node=node, peers=tuple(ips[:MAX_PEERS]))
-            for member in members
-            for node, ips in sorted(peers.items())[:MAX_NODES]
-        ]
+        for member in members:
+            for node, ips in sorted(peers.items())[:MAX_NODES]:
+                probed = tuple(ips[:MAX_PEERS])
+                paths.append(OverlayPath(source=member.key, network=name, node=node, peers=probed))
     return paths
 
 

@@ -16,7 +16,8 @@ def host_status(docker: Docker, *, drain: bool) -> Report:
 
     Before the migration, this also checks the host and, on the leader, the whole swarm.
     """
-    journal, swarm = Journal(docker.root()), docker.swarm()
+    journal = Journal(docker.root())
+    swarm = docker.swarm()
     record = journal.load()
     if record is not None and record.is_obsolete(swarm):
         record = None
@@ -33,7 +34,8 @@ def host_status(docker: Docker, *, drain: bool) -> Report:
             "Plan": [],
         }
     require_active(swarm)
-    node_id, plan = swarm["NodeID"], make_plan(docker, drain=drain)
+    node_id = swarm["NodeID"]
+    plan = make_plan(docker, drain=drain)
     started = record is not None and record.node_id == node_id
     takes_over = swarm["ControlAvailable"] and (
         started or docker.call("GET", f"/nodes/{node_id}")["ManagerStatus"].get("Leader", False)

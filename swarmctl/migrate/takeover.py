@@ -84,7 +84,8 @@ def converted(host: Host, record: Record, plan: Plan) -> bytes:
     for finding in report["Findings"]:
         if finding["Code"] == UNSUPPORTED:
             raise PreconditionError(
-                f"{finding['Kind']} {finding['Name']} has changed since the check: {finding['Problem']}"
+                f"{finding['Kind']} {finding['Name']} has changed since the check:"
+                f" {finding['Problem']}"
             )
     if names := _other_managers(report):
         raise PreconditionError(f"{names} has become a manager since the check")
@@ -115,7 +116,8 @@ def finish(host: Host, record: Record) -> None:
 
     def pending() -> str:
         absent = [node for node in host.daemon.nodes() if node.status.state is NodeState.UNKNOWN]
-        return f"{len(absent)} node{'s' * (len(absent) > 1)}" if absent else ""
+        noun = "node" if len(absent) == 1 else "nodes"
+        return f"{len(absent)} {noun}" if absent else ""
 
     try:
         host.wait(pending, timeout=min(RECONNECT_TIMEOUT, host.timeout))
@@ -126,11 +128,11 @@ def finish(host: Host, record: Record) -> None:
 def tasks(host: Host, record: Record) -> tuple[dict[str, int], dict[str, str]]:
     """Fetch the running task counts and the tasks on other nodes from our manager."""
     ready = {node.id for node in host.daemon.nodes() if node.status.state is NodeState.READY}
-    found = host.daemon.tasks()
-    running, _ = our_tasks(
-        host.daemon.services(), (each for each in found if each.node_id in ready), record.node_id
-    )
-    return running, our_tasks(host.daemon.services(), found, record.node_id)[1]
+    all_tasks = host.daemon.tasks()
+    on_ready_nodes = [task for task in all_tasks if task.node_id in ready]
+    running, _ = our_tasks(host.daemon.services(), on_ready_nodes, record.node_id)
+    _, elsewhere = our_tasks(host.daemon.services(), all_tasks, record.node_id)
+    return running, elsewhere
 
 
 def _checked(host: Host, plan: Plan, *, force: bool) -> Report:
@@ -142,9 +144,10 @@ def _checked(host: Host, plan: Plan, *, force: bool) -> Report:
 
 def _drain(host: Host, node_id: str) -> str:
     host.docker.update_node(node_id, Availability="drain")
-    found = [task for task in host.docker.tasks_on(node_id) if task.get("ServiceID")]
-    count = sum(task["Status"]["State"] not in _ENDED for task in found)
-    return f"{count} task{'s' * (count > 1)} to stop" if count else ""
+    service_tasks = [task for task in host.docker.tasks_on(node_id) if task.get("ServiceID")]
+    count = sum(task["Status"]["State"] not in _ENDED for task in service_tasks)
+    noun = "task" if count == 1 else "tasks"
+    return f"{count} {noun} to stop" if count else ""
 
 
 def _demote(host: Host, node: dict[str, Any]) -> str:

@@ -47,8 +47,8 @@ def undo(
 
     Args:
         host: this host.
-        confirm: gets what will be lost, and raises unless the user agrees.
-        force: go on although our managers cannot be asked, or tasks have no replacement.
+        confirm: called with the list of losses. It raises unless the user agrees.
+        force: continue even if our managers are unreachable, or tasks have no replacement.
         accept: finish without comparing the inventory.
 
     Raises:
@@ -61,7 +61,10 @@ def undo(
     if host.journal.aside.exists():
         if not record.undoing:
             _check_certificate(host)
-            losses = (_swarm_losses if record.manager else _node_losses)(host, record, force=force)
+            if record.manager:
+                losses = _swarm_losses(host, record, force=force)
+            else:
+                losses = _node_losses(host, record, force=force)
             now = _inventory(host, record, plan)
             confirm(losses + _local_losses(host))
             plan.before_undo = plan.before_undo or now
@@ -88,8 +91,12 @@ def undo(
     host.wait(partial(_docker_starting, host))
     require_active(host.docker.swarm())
     host.set_notice("")
-    (_restore_managers if record.manager else _resume)(host, record)
-    if (before := plan.before_undo) is not None:
+    if record.manager:
+        _restore_managers(host, record)
+    else:
+        _resume(host, record)
+    before = plan.before_undo
+    if before is not None:
         attached.reconnect(host, record)
         _start_containers(host, before)
     if record.manager:
@@ -134,47 +141,51 @@ def _tasks(
 
 def _local_tasks(host: Host) -> set[str]:
     containers = host.docker.call("GET", "/containers/json")
-    return {(each["Labels"] or {}).get(TASK_LABEL, "") for each in containers}
+    return {(container["Labels"] or {}).get(TASK_LABEL, "") for container in containers}
 
 
 def _local_losses(host: Host) -> list[str]:
-    containers, lines = read_containers(host.docker), []
-    if services := sorted({each.service for each in containers if each.task_id}):
+    containers = read_containers(host.docker)
+    lines = []
+    if services := sorted({container.service for container in containers if container.task_id}):
         lines.append(
-            f"the tasks on this host are stopped now, and replaced without their unnamed volumes: {', '.join(services)}"
+            "the tasks on this host are stopped now, and replaced without their unnamed volumes:"
+            f" {', '.join(services)}"
         )
-    if names := sorted(each.name for each in containers if not each.task_id):
+    if names := sorted(container.name for container in containers if not container.task_id):
         lines.append(
-            f"containers lose their overlay networks now, and restart with Docker: {', '.join(names)}"
+            "containers lose their overlay networks now, and restart with Docker:"
+            f" {', '.join(names)}"
         )
     return lines
 
 
 def _start_containers(host: Host, before: Inventory) -> None:
     """Start the standalone containers that the restart of Docker has stopped."""
-    for each in before.containers:
-        if not each.task_id:
+    for container in before.containers:
+        if not container.task_id:
             try:
-                host.docker.call("POST", f"/containers/{each.id}/start")
+                host.docker.call("POST", f"/containers/{container.id}/start")
             except EngineError as error:
-                host.progress.warn(f"cannot start {each.name}: {error}")
+                host.progress.warn(f"cannot start {container.name}: {error}")
 
 
 def _replace_local_tasks(host: Host, record: Record, before: Inventory) -> None:
     """Wait for Docker to replace this host's tasks, forcing it for services that never restart."""
 
     def local_tasks() -> list[dict[str, Any]]:
-        return [each for each in host.docker.tasks_on(record.node_id) if each.get("ServiceID")]
+        return [task for task in host.docker.tasks_on(record.node_id) if task.get("ServiceID")]
 
     def stale() -> str:
-        ids = {each["ID"] for each in local_tasks() if each["Status"]["State"] == "running"}
+        ids = {task["ID"] for task in local_tasks() if task["Status"]["State"] == "running"}
         return "Docker to replace this host's tasks" if ids - _local_tasks(host) else ""
 
     host.wait(stale)
     running, _ = docker_tasks(host.docker, record.node_id)
     for service in host.docker.call("GET", "/services"):
         spec = service["Spec"]
-        name, template = spec["Name"], spec["TaskTemplate"]
+        name = spec["Name"]
+        template = spec["TaskTemplate"]
         is_final = (template.get("RestartPolicy") or {}).get("Condition") == "none"
         # Skip services with tasks elsewhere, which the update would also restart. The final
         # verification reports them.
@@ -185,12 +196,12 @@ def _replace_local_tasks(host: Host, record: Record, before: Inventory) -> None:
             host.docker.call("POST", f"/services/{service['ID']}/update", spec, query)
 
     def unplaced() -> str:
-        wanted = {
-            each.service for each in before.tasks if each.named_volumes
-        } & before.running.keys()
-        names = {each["ID"]: each["Spec"]["Name"] for each in host.docker.call("GET", "/services")}
-        active = (each for each in local_tasks() if each["DesiredState"] in {"ready", "running"})
-        missing = wanted - {names.get(each["ServiceID"]) for each in active}
+        with_volumes = {task.service for task in before.tasks if task.named_volumes}
+        wanted = with_volumes & before.running.keys()
+        services = host.docker.call("GET", "/services")
+        names = {service["ID"]: service["Spec"]["Name"] for service in services}
+        active = [task for task in local_tasks() if task["DesiredState"] in {"ready", "running"}]
+        missing = wanted - {names.get(task["ServiceID"]) for task in active}
         return f"{', '.join(sorted(missing))} to return to this host" if missing else ""
 
     with contextlib.suppress(DeadlineError):  # the final verification reports this
@@ -215,7 +226,8 @@ def _swarm_losses(host: Host, record: Record, *, force: bool) -> list[str]:
     if not host.is_member(record) and not record.joined:
         return []
     try:
-        nodes, now = host.daemon.nodes(), inventory(host.daemon)
+        nodes = host.daemon.nodes()
+        now = inventory(host.daemon)
         specs = [service.spec for service in host.daemon.services()]
     except SwarmError as error:
         if force:
@@ -234,11 +246,10 @@ def _swarm_losses(host: Host, record: Record, *, force: bool) -> list[str]:
     if not record.inventory:
         return ["all changes since the takeover, which was interrupted; they cannot be listed"]
     lines = lost_changes(record.inventory, now)
-    lines += (
-        f"service {spec.annotations.name} is open to all clients, because Docker ignores {key}"
-        for spec in specs
-        if (key := effective_key(spec))
-    )
+    for spec in specs:
+        if key := effective_key(spec):
+            name = spec.annotations.name
+            lines.append(f"service {name} is open to all clients, because Docker ignores {key}")
     if now["root"] != record.inventory["root"] and not force:
         raise PreconditionError(
             "the root CA has been replaced since the takeover, so no node would trust Docker's"
@@ -271,7 +282,8 @@ def _prepare_swarm(host: Host, record: Record, *, force: bool) -> None:
 def _node_losses(host: Host, record: Record, *, force: bool) -> list[str]:
     if not host.is_member(record):
         return []
-    if (info := host.daemon.info()).manager:
+    info = host.daemon.info()
+    if info.manager:
         raise PreconditionError(
             f"this node is a manager now: first run 'swarm node demote {info.hostname}'"
         )
@@ -283,7 +295,8 @@ def _node_losses(host: Host, record: Record, *, force: bool) -> list[str]:
         )
     if risks and not force:
         raise PreconditionError(
-            f"going back drains this node, and {'; '.join(risks)}. Change these services, or add --force"
+            f"going back drains this node, and {'; '.join(risks)}. Change these services, or add"
+            " --force"
         )
     return risks
 
@@ -293,7 +306,7 @@ def _drain(host: Host, record: Record, *, force: bool) -> None:
     try:
         drain(host, record.managers, worker_credentials(host.journal.aside), force=force)
     except UnimplementedError:
-        host.progress.detail("the managers are Docker's, which a worker cannot ask for that")
+        host.progress.detail("skipped: Docker's managers do not let a worker drain itself")
     except SwarmError as error:
         if not force:
             raise
@@ -324,10 +337,11 @@ def _restore_managers(host: Host, record: Record) -> None:
     """Restore this node's availability, and promote the former managers again."""
 
     def promote(node_id: str) -> str:
-        node = next((each for each in host.docker.nodes() if each["ID"] == node_id), None)
+        node = next((member for member in host.docker.nodes() if member["ID"] == node_id), None)
         if node is None:
             return ""
-        name, state = hostname(node), node["Status"]["State"]
+        name = hostname(node)
+        state = node["Status"]["State"]
         if state not in {"ready", "down"}:
             return f"{name} to reconnect"
         labels = node["Description"].get("Engine", {}).get("Labels") or {}

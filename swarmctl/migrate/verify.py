@@ -32,7 +32,7 @@ def verify(
     ``tasks`` returns the current values of the inventory's ``running`` and ``elsewhere``.
     """
     host.progress.step("Comparing containers, services and ports with the inventory")
-    found: list[Difference] = []
+    differences: list[Difference] = []
 
     def pending() -> str:
         running, elsewhere = tasks()
@@ -45,13 +45,16 @@ def verify(
             elsewhere=elsewhere,
             plain_docker=plain_docker.sees(host.docker),
         )
-        found[:] = inventory.differences(before, now, promise)
-        return next((f"this to change: {each.problem}" for each in found if not each.is_final), "")
+        differences[:] = inventory.differences(before, now, promise)
+        for difference in differences:
+            if not difference.is_final:
+                return f"this to change: {difference.problem}"
+        return ""
 
     try:
         host.wait(pending)
     except DeadlineError:
-        if not found:
+        if not differences:
             raise
-    if found:
-        raise DiffersError(found)
+    if differences:
+        raise DiffersError(differences)

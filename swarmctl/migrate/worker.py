@@ -35,8 +35,9 @@ def check(journal: Journal, managers: list[str], plan: Plan, *, force: bool) -> 
         answer = inspect(managers, worker_credentials(journal.swarm_dir), service_ids)
     except UnimplementedError:
         raise PreconditionError(
-            "this host is a worker, and the swarm's managers are still Docker's: run 'swarm migrate'"
-            f" on one of them first ({', '.join(managers)}). If that is done, upgrade Overswarm there"
+            "this host is a worker, and the swarm's managers are still Docker's: run 'swarm"
+            f" migrate' on one of them first ({', '.join(managers)}). If that is done, upgrade"
+            " Overswarm there"
         ) from None
     plan.drains = not plan.adopts
     holds_socket = any(container.has_socket for container in plan.before.containers)
@@ -44,11 +45,9 @@ def check(journal: Journal, managers: list[str], plan: Plan, *, force: bool) -> 
     plan.before = replace(plan.before, running=dict(answer.running))
     risks = list(answer.drain_risks) if plan.drains else []
     if risks and not force:
-        why = (
-            f"its tasks cannot be adopted ({'; '.join(plan.obstacles)})"
-            if plan.obstacles
-            else "of --drain"
-        )
+        why = "of --drain"
+        if plan.obstacles:
+            why = f"its tasks cannot be adopted ({'; '.join(plan.obstacles)})"
         raise PreconditionError(
             f"this node would be drained because {why}, and {'; '.join(risks)}. Avoid the drain,"
             " change these services, or add --force"
@@ -91,7 +90,8 @@ def awaits_promotion(host: Host, record: Record) -> bool:
 
     If a promotion is in progress, wait for it.
     """
-    if not (info := host.daemon.info()).manager:
+    info = host.daemon.info()
+    if not info.manager:
         managers = [peer.addr for peer in info.managers] or record.managers
         answer = inspect(managers, worker_credentials(host.journal.aside), ())
         if not answer.is_promoted:

@@ -47,8 +47,10 @@ class Clients:
         """
         if client.prefixes:
             return None
-        selected = [each for tag in client.tags(stack) for each in self._tagged.get(tag, ())]
-        if any(not each.networks.isdisjoint(networks) for each in selected):
+        selected: list[AttachedService] = []
+        for tag in client.tags(stack):
+            selected += self._tagged.get(tag, ())
+        if any(not service.networks.isdisjoint(networks) for service in selected):
             return None
         if client.kind is Kind.CONTAINER:
             return self._container(client.value, stack, attachable=attachable)
@@ -56,11 +58,11 @@ class Clients:
             fix = "check its spelling, unless it is meant for standalone containers"
             return Unmatched("no service", fix, certain=False)
         if selected:
-            name = min(each.identity.service for each in selected)
+            name = min(service.identity.service for service in selected)
             fix = f"attach {name} to {min(networks)}, or remove the selector"
             return Unmatched("no service on the same network", fix)
         if client.kind in {Kind.NAME, Kind.SERVICE}:
-            return Unmatched("no service", self._instead_of(client.value, stack, networks))
+            return Unmatched("no service", self._suggest_fix(client.value, stack, networks))
         return Unmatched("no service", "check its spelling, or remove it")
 
     def _container(self, name: str, stack: str, *, attachable: bool) -> Unmatched | None:
@@ -72,17 +74,19 @@ class Clients:
             return None
         return Unmatched("nobody", "standalone containers need an attachable network")
 
-    def _instead_of(self, name: str, stack: str, networks: Collection[str]) -> str:
+    def _suggest_fix(self, name: str, stack: str, networks: Collection[str]) -> str:
         if name.lower() in {"any", "all", "everyone"}:
             return "write 'any' for every client"
         if name.isdecimal() or name == "icmp":
             return "ports come before 'from', and a semicolon separates two rules"
-        spellings = {
-            spelling.lower(): full.removeprefix(f"{stack}_") if stack else full
-            for full, member in sorted(self._members.items())
-            if not member.networks.isdisjoint(networks)
-            for spelling in (full, full.removeprefix(f"{member.identity.stack}_"))
-        }
+        spellings = {}
+        for full_name, member in sorted(self._members.items()):
+            if member.networks.isdisjoint(networks):
+                continue
+            suggestion = full_name.removeprefix(f"{stack}_") if stack else full_name
+            short_name = full_name.removeprefix(f"{member.identity.stack}_")
+            spellings[full_name.lower()] = suggestion
+            spellings[short_name.lower()] = suggestion
         if close := difflib.get_close_matches(name.lower(), spellings, n=1):
             return f"did you mean {spellings[close[0]]!r}?"
         return f"create the service, or write 'container:{name}' for a standalone container"

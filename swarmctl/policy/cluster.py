@@ -19,6 +19,5 @@ def read_specs(client: Client, *changed: objects_pb2.Network) -> Specs:
     """
     services = client.control.ListServices(control_pb2.ListServicesRequest()).services
     networks = client.control.ListNetworks(control_pb2.ListNetworksRequest()).networks
-    return Specs(
-        (each.spec for each in services), {each.id: each.spec for each in (*networks, *changed)}
-    )
+    network_specs = {network.id: network.spec for network in (*networks, *changed)}
+    return Specs((service.spec for service in services), network_specs)

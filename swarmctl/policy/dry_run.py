@@ -61,18 +61,18 @@ def read_stack(
             thread.join()
     if done.returncode:
         lines = done.stderr.decode(errors="replace").splitlines()
-        reasons = " ".join(each for each in lines if each and "--detach" not in each)
+        reasons = " ".join(line for line in lines if line and "--detach" not in line)
         raise InvalidArgumentError(f"the docker command cannot read the stack: {reasons[-500:]}")
     networks = map(_network, recorder.created["networks"])
+    files = {}
+    for kind in ("config", "secret"):
+        for body in recorder.created[f"{kind}s"]:
+            files[kind, body["Name"]] = body.get("Labels") or {}
     return Specs(
         (from_json(ServiceSpec, body) for body in recorder.created["services"]),
-        {each.annotations.name: each for each in networks},
+        {network.annotations.name: network for network in networks},
         unknown=recorder.external,
-        files={
-            (kind, body["Name"]): body.get("Labels") or {}
-            for kind in ("config", "secret")
-            for body in recorder.created[f"{kind}s"]
-        },
+        files=files,
     )
 
 
@@ -108,7 +108,7 @@ class _Recorder(socketserver.UnixStreamServer):
         if name:
             return 404, {"message": f"{name} not found"}
         filters = json.loads(parse_qs(url.query).get("filters", ["{}"])[0])
-        return 200, [{"ID": each, "Spec": {"Name": each}} for each in filters.get("name", ())]
+        return 200, [{"ID": wanted, "Spec": {"Name": wanted}} for wanted in filters.get("name", ())]
 
 
 class _Handler(BaseHTTPRequestHandler):

@@ -58,10 +58,10 @@ class Finding:
     Attributes:
         fault: its kind.
         kind: :data:`SERVICE`, :data:`NETWORK`, ``config`` or ``secret``.
-        name: of that object.
+        name: the name of that object.
         text: what was found, without a full stop.
-        fix: what to do; empty if the text says so.
-        is_problem: otherwise it is a note: the setting may well be intended.
+        fix: the remedy, or empty if ``text`` includes it.
+        is_problem: false for a mere note about a setting that may be intentional.
     """
 
     fault: Fault
@@ -88,7 +88,9 @@ class _Subject:
         )
 
     def invalid(self, errors: Iterable[str]) -> Iterator[Finding]:
-        return (self.finding(Fault.INVALID, f"{self.kind} {self.name}: {each}") for each in errors)
+        return (
+            self.finding(Fault.INVALID, f"{self.kind} {self.name}: {error}") for error in errors
+        )
 
     def ignored(self, labels: Iterable[IgnoredLabel]) -> Iterator[Finding]:
         for label in labels:
@@ -100,15 +102,15 @@ class Specs:
     """The service and network specs of a cluster or stack, with the policy checks on them.
 
     Args:
-        services: a later one replaces an earlier one of the same name.
-        networks: by id, or by name if they have none yet.
+        services: the service specs. A later one replaces an earlier one of the same name.
+        networks: the network specs by ID, or by name if they have none yet.
         unknown: the names of networks that services use, but whose settings and other members are
             not known.
         files: the labels of a stack file's configs and secrets, by kind and name.
 
     Attributes:
-        services: by name.
-        networks: by name.
+        services: the service specs by name.
+        networks: the network specs by name.
     """
 
     def __init__(
@@ -121,13 +123,13 @@ class Specs:
         self._files = dict(files or {})
         self._by_id = dict(networks or {})
         self._unknown = frozenset(unknown)
-        self.services = {each.annotations.name: each for each in services}
-        self.networks = {each.annotations.name: each for each in self._by_id.values()}
+        self.services = {spec.annotations.name: spec for spec in services}
+        self.networks = {spec.annotations.name: spec for spec in self._by_id.values()}
 
     def _deployed(self, stack: Specs) -> Specs:
         """Return the specs after deploying ``stack``, which leaves existing networks unchanged."""
         networks = {
-            name: each for name, each in stack.networks.items() if name not in self.networks
+            name: spec for name, spec in stack.networks.items() if name not in self.networks
         }
         return Specs(
             (*self.services.values(), *stack.services.values()),
@@ -138,8 +140,8 @@ class Specs:
     def stack(self, name: str) -> Specs:
         """Return the services and networks of one stack."""
         return Specs(
-            (each for each in self.services.values() if _stack(each) == name),
-            {key: each for key, each in self._by_id.items() if _stack(each) == name},
+            (spec for spec in self.services.values() if _stack(spec) == name),
+            {key: spec for key, spec in self._by_id.items() if _stack(spec) == name},
         )
 
     def findings(self) -> Iterator[Finding]:
@@ -169,7 +171,8 @@ class Specs:
         yield from self.rules_of_network(name)
 
     def of_service(self, name: str) -> Iterator[Finding]:
-        spec, subject = self.services[name], _Subject(SERVICE, name)
+        spec = self.services[name]
+        subject = _Subject(SERVICE, name)
         labels = dict(spec.annotations.labels)
         for unknown in unknown_labels(spec.annotations.labels, Place.SERVICE):
             if unknown.is_mistake:
@@ -192,7 +195,8 @@ class Specs:
 
     def rules_of_network(self, name: str) -> Iterator[Finding]:
         """Yield the findings about a network's rules for standalone containers and prefixes."""
-        network, subject = self.networks[name], _Subject(NETWORK, name)
+        network = self.networks[name]
+        subject = _Subject(NETWORK, name)
         targets = policy.targets_of(network.annotations.labels)
         if targets and _mode(network) is Mode.OPEN:
             text = f"network {name} is open, so its rules have no effect"
@@ -201,16 +205,23 @@ class Specs:
             if target in self.services:
                 yield subject.finding(
                     Fault.LABEL,
-                    f"the rules of network {name} for {target} do not apply to the service {target}",
+                    f"the rules of network {name} for {target} do not apply to the service"
+                    f" {target}",
                     f"give the service the label {ALLOW}",
                 )
             yield from self._unmatched(subject, f"{target} on {name}", _rules(text), "", [name])
 
     def rules_of_service(self, name: str) -> Iterator[Finding]:
         """Yield the findings about a service's rules and published ports."""
-        spec, subject = self.services[name], _Subject(SERVICE, name)
-        labels, networks = spec.annotations.labels, self.networks_of(name)
-        modes = {each: _mode(self.networks[each]) for each in networks if each in self.networks}
+        spec = self.services[name]
+        subject = _Subject(SERVICE, name)
+        labels = spec.annotations.labels
+        networks = self.networks_of(name)
+        modes = {
+            network: _mode(self.networks[network])
+            for network in networks
+            if network in self.networks
+        }
         rules = _rules(labels.get(ALLOW, "none"))
         if ALLOW in labels and not networks:
             text = f"the rules of {name} have no effect"
@@ -231,23 +242,22 @@ class Specs:
         """Return the names of a service's overlay networks."""
         spec = self.services[service]
         targets = {config.target for config in (*spec.task.networks, *spec.networks)}
-        found = (self._by_id.get(each, self.networks.get(each)) for each in targets)
-        known = {each.annotations.name for each in found if each is not None and _is_overlay(each)}
-        return sorted(known | (targets & self._unknown))
+        names = set()
+        for target in targets:
+            network = self._by_id.get(target, self.networks.get(target))
+            if network is not None and _is_overlay(network):
+                names.add(network.annotations.name)
+        return sorted(names | (targets & self._unknown))
 
     @cached_property
     def _clients(self) -> Clients:
-        return Clients(
-            {
-                name: AttachedService(
-                    policy.service_identity(
-                        name, spec.annotations.labels, spec.task.container.labels
-                    ),
-                    frozenset(self.networks_of(name)),
-                )
-                for name, spec in self.services.items()
-            }
-        )
+        members = {}
+        for name, spec in self.services.items():
+            identity = policy.service_identity(
+                name, spec.annotations.labels, spec.task.container.labels
+            )
+            members[name] = AttachedService(identity, frozenset(self.networks_of(name)))
+        return Clients(members)
 
     def _unmatched(
         self,
@@ -258,7 +268,7 @@ class Specs:
         networks: Sequence[str],
     ) -> Iterator[Finding]:
         is_known = self._unknown.isdisjoint(networks)
-        attachable = not is_known or any(self.networks[each].attachable for each in networks)
+        attachable = not is_known or any(self.networks[name].attachable for name in networks)
         for client in dict.fromkeys(client for rule in rules for client in rule.clients):
             if why := self._clients.unmatched(client, stack, networks, attachable=attachable):
                 text = f"{str(client)!r} in the rules of {server} matches {why.matches}"
@@ -280,16 +290,20 @@ def selected_by(servers: Iterable[ServiceSpec]) -> Selected:
     names: dict[str, set[str]] = defaultdict(set)
     for spec in servers:
         rules = _rules(spec.annotations.labels.get(ALLOW, "none"))
-        for client in (client for rule in rules for client in rule.clients):
-            # The user may have meant the service with the name of a container.
-            meant = Client(Kind.NAME, client.value) if client.kind is Kind.CONTAINER else client
-            for kind, _, name in (tag.partition(":") for tag in meant.tags(_stack(spec))):
-                names[kind].add(name)
+        for rule in rules:
+            for client in rule.clients:
+                meant = client
+                if client.kind is Kind.CONTAINER:  # the user may have meant a service
+                    meant = Client(Kind.NAME, client.value)
+                for tag in meant.tags(_stack(spec)):
+                    kind, _, name = tag.partition(":")
+                    names[kind].add(name)
     return Selected(names[Kind.SERVICE], names[Kind.STACK] - {""}, Kind.LABEL in names)
 
 
 def _labels_of_network(network: NetworkSpec) -> Iterator[Finding]:
-    subject, labels = _Subject(NETWORK, network.annotations.name), network.annotations.labels
+    subject = _Subject(NETWORK, network.annotations.name)
+    labels = network.annotations.labels
     yield from subject.invalid(_errors(policy.check_network_labels, labels, Place.NETWORK))
     options = network.driver_config.options
     yield from subject.invalid(error for _, error in invalid_values(options, Place.NETWORK_OPTION))
@@ -301,7 +315,8 @@ def _labels_of_network(network: NetworkSpec) -> Iterator[Finding]:
 def _unchanged(wanted: NetworkSpec, present: NetworkSpec) -> Iterator[Finding]:
     """Yield the policy settings in a stack file that an existing network does not have."""
     name = wanted.annotations.name
-    subject, labels = _Subject(NETWORK, name), wanted.annotations.labels
+    subject = _Subject(NETWORK, name)
+    labels = wanted.annotations.labels
     if policy.MODE in labels and _mode(wanted) is not _mode(present):
         yield subject.finding(
             Fault.UNCHANGED,
@@ -331,7 +346,10 @@ def _not_enforced(
         if network in planned:
             fix = f"create it with the label {policy.MODE}=enforce, or later {_enforce(network)}"
         if mode is Mode.AUDIT:
-            text = f"network {network} is in audit mode, so the rules of {service} refuse nothing there"
+            text = (
+                f"network {network} is in audit mode, so the rules of {service} refuse nothing"
+                " there"
+            )
             yield subject.finding(Fault.AUDIT, text, fix, is_problem=False)
         elif mode is Mode.OPEN and Mode.ENFORCE in modes.values():
             text = f"network {network} is open, so every container on it can reach {service}"
@@ -345,18 +363,13 @@ def _published(
     subject: _Subject, ports: Iterable[PortConfig], rules: Sequence[Rule], *, restricted: bool
 ) -> Iterator[Finding]:
     """Yield a finding if published ports bypass the policy, unless a rule allows any client."""
-    public = [rule for rule in rules if any(each.kind is Kind.ANY for each in rule.clients)]
-    exposed = sorted(
-        {
-            _ports(port, port.target_port)
-            for port in ports
-            if not _has(public, port, port.target_port)
-        }
-    )
+    public = [rule for rule in rules if any(client.kind is Kind.ANY for client in rule.clients)]
+    uncovered = [port for port in ports if not _has(public, port, port.target_port)]
+    exposed = sorted({_ports(port, port.target_port) for port in uncovered})
     if exposed:
-        listed = ", ".join(map(str, exposed[:MAX_LISTED])) + (
-            ", ..." if exposed[MAX_LISTED:] else ""
-        )
+        listed = ", ".join(map(str, exposed[:MAX_LISTED]))
+        if len(exposed) > MAX_LISTED:
+            listed += ", ..."
         yield subject.finding(
             Fault.PUBLISHED,
             f"{subject.name} publishes port {listed}, which the network's policy does not cover",
@@ -376,17 +389,18 @@ def _has_allowlist(labels: Mapping[str, str], port: PortConfig) -> bool:
 def _only_confirms(rules: Sequence[Rule], ports: Iterable[PortConfig]) -> bool:
     """Return whether rules only open published ports to everyone, as :func:`_published` advises."""
     targets = {_ports(port, port.target_port) for port in ports}
-    return bool(rules) and all(
-        targets.issuperset(rule.ports) and all(client.kind is Kind.ANY for client in rule.clients)
-        for rule in rules
-    )
+    for rule in rules:
+        is_public = all(client.kind is Kind.ANY for client in rule.clients)
+        if not is_public or not targets.issuperset(rule.ports):
+            return False
+    return bool(rules)
 
 
 def _wrong_ports(
     subject: _Subject, ports: Sequence[PortConfig], rules: Sequence[Rule]
 ) -> Iterator[Finding]:
     """Yield a finding for each rule that names a published port instead of its target port."""
-    named = {each for rule in rules for each in rule.ports}
+    named = {port_range for rule in rules for port_range in rule.ports}
     targets = {_ports(port, port.target_port) for port in ports}
     for port in ports:
         published = _ports(port, port.published_port)
@@ -404,7 +418,7 @@ def _ports(port: PortConfig, number: int) -> policy.Ports:
 
 def _has(rules: Iterable[Rule], port: PortConfig, number: int) -> bool:
     protocol = _ports(port, number).protocol
-    return any(each.matches(protocol, number) for rule in rules for each in rule.ports)
+    return any(port_range.matches(protocol, number) for rule in rules for port_range in rule.ports)
 
 
 def _enforce(network: str) -> str:
