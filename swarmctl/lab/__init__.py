@@ -4,7 +4,7 @@ The hosts ``m1``, ``w1`` ... are the namespaces ``<lab>-m1``, ``<lab>-w1`` ... T
 namespace, ``<lab>-underlay``, so the machine's own network is not affected. Files are below ``/run/swarm-lab`` and
 ``/var/lib/swarm-lab``. Labs with different names can run at the same time.
 
-- ``cluster`` has the class :class:`~swarmctl.lab.cluster.Lab`, ``state`` its hosts and paths.
+- Start reading at :class:`~swarmctl.lab.cluster.Lab`. ``state`` stores its hosts and paths.
 - ``hosts`` creates namespaces and NAT routers, ``links`` their interfaces.
 - ``processes`` starts and finds processes, ``enter`` runs a command on a host.
 - ``faults`` drops packets, ``capture`` counts them, ``leftovers`` finds what a lab left behind.

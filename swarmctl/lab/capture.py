@@ -19,7 +19,7 @@ from swarmctl.lab.state import LabState
 
 BUFFER_SIZE: Final = 32 << 20
 SNAPSHOT_LENGTH: Final = 128
-"""Bytes to read of each frame; Ethernet, IPv6, UDP and VXLAN headers have 70."""
+"""Number of bytes captured per frame. The Ethernet, IPv6, UDP and VXLAN headers take 70."""
 
 _ETH_P_ALL, _SO_RCVBUFFORCE, _SOL_PACKET, _PACKET_STATISTICS = 3, 33, 263, 6
 _ESP, _UDP, _FRAGMENT = 50, 17, 44
@@ -28,7 +28,11 @@ _ESP_IN_UDP: Final = 0x80
 
 @dataclass(slots=True)
 class PacketCounts:
-    """Captured packets: ``vxlan`` counts unencrypted VXLAN packets by VNI, and ``spis`` holds the SPIs of ESP packets."""
+    """The totals of a packet capture.
+
+    ``vxlan`` counts unencrypted VXLAN packets by VNI, and ``spis`` holds the SPIs seen in ESP
+    packets.
+    """
 
     esp: int = 0
     vxlan: Counter[int] = field(default_factory=Counter)
@@ -36,7 +40,7 @@ class PacketCounts:
     spis: set[int] = field(default_factory=set)
 
     def add(self, frame: bytes, vxlan_port: int) -> None:
-        """Count a frame, which may be truncated."""
+        """Classify an Ethernet frame, which may be truncated, and add it to the totals."""
         if len(frame) < 34:
             return
         (ethertype,) = struct.unpack_from("!H", frame, 12)

@@ -1,4 +1,4 @@
-"""A cluster on one machine."""
+"""The :class:`Lab` class, which creates and controls a test cluster on one machine."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ READY_TIMEOUT: Final = 60.0
 
 
 class Lab:
-    """A named lab. Its state is on disk, so several processes can use the same lab.
+    """A named test cluster on this machine. Its state is on disk, so processes can share it.
 
     Args:
         name: ``SWARM_LAB`` or ``lab`` if empty.
@@ -63,7 +63,7 @@ class Lab:
     def up(
         self, *, managers: int = 1, workers: int = 2, mtu: int = 1500, ipv6_only: bool = False
     ) -> LabState:
-        """Create hosts and a cluster of them; if that fails, remove everything again.
+        """Create the hosts and form a cluster. If that fails, remove everything again.
 
         Raises:
             InvalidArgumentError: a number is out of range.
@@ -85,7 +85,7 @@ class Lab:
         return self.state
 
     def build(self, names: Sequence[str], *, mtu: int = 1500, ipv6_only: bool = False) -> LabState:
-        """Create hosts with daemons, but without a cluster. Raises as :meth:`up`."""
+        """Create hosts with daemons, but do not form a cluster. See :meth:`up` for the errors."""
         hosts.require_root()
         with locked(self.name):
             if self.state.hosts:
@@ -284,7 +284,7 @@ class Lab:
             client.local.Join(request, timeout=READY_TIMEOUT)
 
     def await_ready(self, manager: str, count: int) -> None:
-        """Wait until a manager reports this number of ready nodes.
+        """Wait until a manager reports at least ``count`` ready nodes.
 
         Raises:
             DeadlineError: it does not; the message has the state of each node.
@@ -344,7 +344,7 @@ class Lab:
         lab.require(host)
         found = processes.find_module(lab, host, "manager")
         if not manager_only:
-            # The daemon first, because it would start a new manager.
+            # Signal the daemon first, because it would restart the manager.
             found = processes.find_module(lab, host, "agent") + found
         if not found:
             what = "manager" if manager_only else "daemon"
@@ -366,7 +366,7 @@ class Lab:
         self.kill(host, number=signal.SIGCONT)
 
     def set_faults(self, wanted: Sequence[faults.Fault]) -> None:
-        """Replace the faults of the network between the hosts.
+        """Replace the partitions and packet loss that are simulated between the hosts.
 
         Raises:
             NotFoundError: a host does not exist.
@@ -432,7 +432,7 @@ class Lab:
     def _remove(self, lab: LabState) -> None:
         names = {**self.state.hosts, **lab.hosts}  # the file may have hosts that ``lab`` lacks
         for name in names:
-            with contextlib.suppress(HostError):  # what stays is killed below
+            with contextlib.suppress(HostError):  # any remaining containers are killed below
                 podman.remove_containers(lab, name)
         for name in names:
             processes.send_signal(processes.find_module(lab, name, "agent"), signal.SIGKILL)

@@ -25,21 +25,27 @@ PROGRAM: Final = (sys.executable, "-P", "-m", "swarmctl.lab.workloads")
 STEP_TIMEOUT: Final = 30.0
 SERVICE_PORT: Final = 8090
 TRANSFER_SECONDS: Final = 120.0
-"""An upper bound: the demo ends the transfer after the restart."""
+"""Maximum duration of the demo's data transfer. It is normally stopped after the restart."""
 TRANSFER_RATE: Final = round(20_000_000 / TIMEOUT_FACTOR**2)
-"""Bytes per second. On a slow machine, the transfer must leave CPU time for the restart."""
+"""Rate of the demo's data transfer in bytes per second.
+
+It is lower on slow machines, to leave CPU time for the restart.
+"""
 TRANSFER_PACKETS: Final = 50
-"""Packets after which the transfer is certainly in progress; the kernel counts large packets as one."""
+"""Number of packets that shows the transfer to be in progress.
+
+The kernel counts a large offloaded packet as one.
+"""
 
 Steps: TypeAlias = Sequence[tuple[str, Callable[[], None]]]
 
 
 class DemoFailedError(SwarmError):
-    """A step had an unexpected result."""
+    """Raised when a step of a demo has an unexpected result."""
 
 
 class Demo:
-    """Runs ``swarm`` commands on the hosts of a lab, as a user would type them, and checks their results."""
+    """A demo that runs ``swarm`` commands on a lab's hosts and checks their results."""
 
     introduction: ClassVar[str] = (
         "This demo connects containers on three hosts. The hosts m1, w1 and w2 are network namespaces on this\n"
@@ -52,7 +58,7 @@ class Demo:
 
     @classmethod
     def show(cls, name: str) -> None:
-        """Run the demo in a new lab and remove it.
+        """Run the demo in a new lab, and remove the lab afterwards.
 
         Raises:
             DemoFailedError: a step failed, or something was left behind.
@@ -213,7 +219,7 @@ class Demo:
         self.lab.await_ready("m1", 3)
 
     def _await_transfer(self, failure: str) -> None:
-        """Wait until the daemon of w1 reports the network, and then a number of further packets."""
+        """Wait until the packet counters on w1 show that the transfer is making progress."""
 
         def sent() -> int:
             return self.packet_counts("w1", "net1")[1]
@@ -264,7 +270,7 @@ class Demo:
         return found.endpoints[0].addresses[0].split("/")[0]
 
     def packet_counts(self, host: str, network: str) -> tuple[int, int]:
-        """Return the packets that the VXLAN device of a network has received and sent."""
+        """Return the (received, sent) packet counts of a network's VXLAN device."""
         with self.lab.client(host) as client:
             answer = client.local.ListLocalNetworks(local_pb2.ListLocalNetworksRequest())
         for each in answer.networks:
@@ -279,7 +285,7 @@ class Demo:
         return found[0]
 
     def json_lines(self, host: str, *words: str) -> list[dict[str, Any]]:
-        """Return the rows of a list command."""
+        """Run a ``swarm`` list command and return its rows as parsed JSON."""
         text = self.swarm(host, *words, "--format", "json", show=False)
         return [json.loads(line) for line in text.splitlines()]
 
@@ -295,7 +301,7 @@ class Demo:
     # Commands
 
     def swarm(self, host: str, *words: str, show: bool = True) -> str:
-        """Run a ``swarm`` command and return its output; show both unless it is only a query.
+        """Run a ``swarm`` command and return its output. With ``show``, also print both.
 
         Raises:
             DemoFailedError: it failed.

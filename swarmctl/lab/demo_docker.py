@@ -1,4 +1,4 @@
-"""``swarm lab demo-docker``: clusters in which our nodes and stock Docker engines work together."""
+"""``swarm lab demo-docker``: shows our nodes and stock Docker engines in the same cluster."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SERVER: Final = ("httpd", "-f", "-p", "8080", "-h", "/www")
 SERVICE: Final = ("--detach", "--no-resolve-image", "--stop-grace-period", "1s", IMAGE, *SERVER)
 
 PINGS: Final = 30
-"""Pings, five per second, while something is killed and restarted."""
+"""Number of pings sent, at five per second, while a process is killed and restarted."""
 
 
 class DockerDemo(Demo):
@@ -172,7 +172,7 @@ class DockerDemo(Demo):
 
         wait_until(are_ready, seconds=STEP_TIMEOUT, what="not all nodes became ready")
         self.docker("d2", "node", "ls")
-        # Virtual addresses of Docker need IPVS, which not every kernel has.
+        # Docker's virtual addresses need IPVS, which some kernels lack.
         flags = ("--name", "web1", "--network", "dockernet", "--endpoint-mode", "dnsrr")
         place = ("--constraint", "node.hostname==w2")
         self.docker("d2", "service", "create", *flags, *place, *SERVICE)
@@ -185,7 +185,11 @@ class DockerDemo(Demo):
 
     @contextmanager
     def pings(self, host: str, run: tuple[str, ...], target: str) -> Iterator[None]:
-        """Ping from a container while the block runs; ``run`` are the words of docker that run a command in it."""
+        """Ping ``target`` while the block runs, and check that no packet is lost.
+
+        ``run`` holds the docker arguments that select the container, such as ``("exec",
+        "client")``.
+        """
         engine = f"unix://{self._engines[host].socket}"
         ping = ("ping", "-q", "-c", str(PINGS), "-i", "0.2", target)
         with subprocess.Popen(

@@ -14,7 +14,7 @@ from swarmctl.lab.demo import PROGRAM, STEP_TIMEOUT, Demo, DemoFailedError, Step
 from swarmctl.lab.processes import wait_until
 
 ROTATIONS: Final = 3
-"""Rotations after which the key that was used first has been removed."""
+"""Number of key rotations needed to remove the initial key from the key ring."""
 
 FORGED_PACKETS: Final = 20
 
@@ -92,7 +92,7 @@ class EncryptedDemo(Demo):
         self.lab.remove_bare("eve")
 
     def rotate_keys(self) -> None:
-        """Rotate the keys while datagrams are exchanged; none may be lost or unencrypted."""
+        """Rotate the keys under UDP traffic, and check that nothing is lost or unencrypted."""
         self.start("w1", "echo", ("net1",), *PROGRAM, "echo", "9001")
         self.await_name("w2", "client", "echo")
         with Capture(self.lab.state, "w1") as capture:
@@ -100,7 +100,8 @@ class EncryptedDemo(Demo):
             self.start("w2", "traffic", ("net1",), *measure_loss)
             self._await_keys(capture.counts, 1)
             for number in range(ROTATIONS):
-                # The managers refuse a rotation until the nodes had time to follow the previous one.
+                # The managers refuse a rotation until the nodes have had time to apply the last
+                # one.
                 wait_until(
                     lambda: self.lab.run("m1", "swarm", "rotate-keys").returncode == 0,
                     seconds=STEP_TIMEOUT,
@@ -122,9 +123,10 @@ class EncryptedDemo(Demo):
         self.check(sent == answered > 0, "an answer to every datagram")
 
     def _await_keys(self, counts: PacketCounts, keys: int) -> None:
-        """Wait until this number of keys has been used; each has an SPI per direction.
+        """Wait until the capture shows ``keys`` different keys, each with one SPI per direction.
 
-        Nodes that are late skip to the newest key, so each key must be in use before the next rotation.
+        Nodes that are late skip to the newest key, so each key must be in use before the next
+        rotation.
         """
         wait_until(
             lambda: len(counts.spis) >= 2 * keys,

@@ -1,4 +1,4 @@
-"""``swarm lab demo-migrate``: takes over a running Docker swarm, and moves one of its nodes to our agent."""
+"""``swarm lab demo-migrate``: takes over a Docker swarm and moves one node to our agent."""
 
 from __future__ import annotations
 
@@ -53,7 +53,10 @@ class MigrateDemo(Demo):
         self.lab.build(HOSTS)
         self._engines = start_engines(self.lab, HOSTS)
         first = self._engines["m1"]
-        self.docker("m1", "swarm", "init", "--advertise-addr", first.address, "--availability", "drain")  # fmt: skip
+        # fmt: skip
+        self.docker(
+            "m1", "swarm", "init", "--advertise-addr", first.address, "--availability", "drain"
+        )
         token = first.docker("swarm", "join-token", "-q", "manager").strip()
         for host in HOSTS[1:]:
             self.docker(host, "swarm", "join", "--token", token, f"{first.address}:2377")
@@ -64,7 +67,7 @@ class MigrateDemo(Demo):
         secret.write_text("correct horse")
         self.docker("m1", "secret", "create", "password", str(secret))
         self.docker("m1", "network", "create", "-d", "overlay", "--attachable", "blue")
-        # Virtual addresses of Docker need IPVS, which not every kernel has.
+        # Docker's virtual addresses need IPVS, which some kernels lack.
         flags = ("--network", "blue", "--secret", "password", "--endpoint-mode", "dnsrr")
         self.docker("m1", "service", "create", "--name", "web", "--replicas", "2", *flags, *SERVICE)
         for host in HOSTS[1:]:
@@ -116,7 +119,7 @@ class MigrateDemo(Demo):
             raise DemoFailedError(f"'swarm migrate' failed on {host}")
 
     def containers(self) -> set[tuple[str, str, str]]:
-        """Return host, name and start time of the running containers."""
+        """Return (host, name, start time) for each running container."""
         return {
             (host, container["Name"].lstrip("/"), container["State"]["StartedAt"])
             for host, engine in self._engines.items()
@@ -142,7 +145,9 @@ class MigrateDemo(Demo):
 
 @contextmanager
 def lossless_ping(engine: DockerEngine, container: str, target: str) -> Iterator[list[int]]:
-    """Ping ten times a second while the block runs; afterwards the list has the numbers of the answers.
+    """Ping ten times a second while the block runs, and check that no packet is lost.
+
+    Afterwards, the yielded list holds the sequence numbers of the replies.
 
     Raises:
         DemoFailedError: a packet was lost.
@@ -162,6 +167,6 @@ def lossless_ping(engine: DockerEngine, container: str, target: str) -> Iterator
             process.kill()
     answers += map(int, re.findall(r"seq=(\d+)", output))
     sent = re.search(r"(\d+) packets transmitted", output)
-    # The very last one, sent after the block, may still be under way.
+    # Ignore the last ping, which may still be in flight.
     if not sent or not answers or set(range(int(sent[1]) - 1)) - set(answers):
         raise DemoFailedError(f"packets were lost: {output[-200:].strip()}")

@@ -1,7 +1,8 @@
 """Runs a stock Docker engine on a host of a lab.
 
-The engine runs in the host's network namespace, with its own mount and PID namespaces and a private ``/run``. So several
-engines can run on one machine, and killing the first process of the PID namespace ends everything in it.
+The engine runs in the host's network namespace, with its own mount and PID namespaces and a private
+``/run``. So several engines can run on one machine, and killing the first process of the PID
+namespace ends everything in it.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ __all__ = [
 
 PACKAGES: Final = ("docker.io", "iptables", "busybox-static")
 DIAGNOSTIC_PORT: Final = 2000
-"""Port on the engine's loopback interface for NetworkDB's diagnostic server, which starts with a reload."""
+"""Loopback port of the engine's NetworkDB diagnostic server, which starts on a config reload."""
 
 START_TIMEOUT: Final = 90.0
 STOP_TIMEOUT: Final = 60.0
@@ -62,14 +63,15 @@ _INIT: Final = (
     'mount --no-canonicalize --bind . "$2" && cd / && : >/run/ready && '
     "while :; do sleep 3600 & wait $!; done"
 )
-"""First process of the PID namespace: prepares the mounts, then collects orphans.
+"""Init script of the engine's PID namespace. It sets up the mounts and then reaps orphans.
 
-The daemon's run directory stays visible, so that containers can mount its sockets as on a real host.
+The daemon's run directory stays visible, so that containers can mount its sockets as on a real
+host.
 """
 
 
 def missing_programs() -> list[str]:
-    """Return the programs that this machine lacks for running an engine."""
+    """Return the programs that an engine needs but that are not installed."""
     missing = [name for name in _PROGRAMS if shutil.which(name) is None]
     # ldd fails for static programs.
     if not BUSYBOX.exists() or _run(["ldd", str(BUSYBOX)], timeout=10).returncode == 0:
@@ -107,7 +109,7 @@ def start_engines(
     folder: Path | None = None,
     program: str = "dockerd",
 ) -> dict[str, DockerEngine]:
-    """Start an engine on each of these hosts, all at the same time, and wait until they are ready.
+    """Start engines on the given hosts in parallel, and wait until they are ready.
 
     ``flags`` are for ``dockerd``.
     """
@@ -126,13 +128,13 @@ def start_engines(
 
 
 def destroy_engines(engines: Iterable[DockerEngine]) -> None:
-    """Destroy engines, all at the same time."""
+    """Destroy several engines in parallel."""
     with ThreadPoolExecutor() as pool:
         list(pool.map(DockerEngine.destroy, engines))
 
 
 class DockerEngine:
-    """A ``dockerd`` on a host, beside the daemon if there is one.
+    """A ``dockerd`` on a lab host, which may run alongside our daemon.
 
     ``folder`` is for its data and its log; :meth:`destroy` removes it.
     """
@@ -178,7 +180,8 @@ class DockerEngine:
         self.folder.mkdir(parents=True, exist_ok=True)
         config = self.folder / "daemon.json"
         settings: dict[str, object] = {"network-diagnostic-port": DIAGNOSTIC_PORT}
-        if not any(flag.startswith("--insecure-registry") for flag in flags):  # not both
+        # dockerd rejects a setting that is given both as a flag and in the file.
+        if not any(flag.startswith("--insecure-registry") for flag in flags):
             settings["insecure-registries"] = [str(SUBNET)]
         config.write_text(json.dumps(settings))
         dockerd = [
@@ -190,12 +193,12 @@ class DockerEngine:
         self._dockerd = self._spawn(self.within(dockerd))
 
     def start(self, *flags: str) -> None:
-        """Start the engine and wait until it is ready. Raises as :meth:`launch` and :meth:`await_ready`."""
+        """Start the engine with :meth:`launch`, and wait for it with :meth:`await_ready`."""
         self.launch(*flags)
         self.await_ready()
 
     def await_ready(self) -> None:
-        """Wait until the engine answers and has its image.
+        """Wait until the engine responds, and load the lab's image if it is missing.
 
         Raises:
             HostError: it has ended; the message has the end of its log.
@@ -228,7 +231,7 @@ class DockerEngine:
         self._dockerd = None
 
     def signal(self, number: int) -> None:
-        """Send a signal to ``dockerd``, which is the child of the process that we have started."""
+        """Send a signal to ``dockerd`` itself, rather than to its ``nsenter`` parent."""
         if self._dockerd is not None:
             for pid in _children(self._dockerd.pid) or self._successors():
                 with contextlib.suppress(ProcessLookupError):
@@ -269,7 +272,7 @@ class DockerEngine:
     # Use
 
     def attempt(self, *words: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
-        """Run a docker command."""
+        """Run a docker command against this engine, without raising if it fails."""
         return _run(["docker", "-H", f"unix://{self.socket}", *words], timeout=timeout)
 
     def docker(self, *words: str, timeout: float = 60) -> str:
@@ -294,14 +297,14 @@ class DockerEngine:
         return ["nsenter", "--target", str(self._init_pid()), "--mount", "--pid", *argv]
 
     def process_directory(self, container: str) -> Path:
-        """Return the ``/proc`` directory of a container's first process, which exists only while it runs."""
+        """Return the ``/proc`` directory of a running container's main process."""
         pid = self.docker("inspect", "--format", "{{.State.Pid}}", container).strip()
         return self.proc / pid
 
     def run_in(
         self, container: str, *argv: str, timeout: float = 60
     ) -> subprocess.CompletedProcess[str]:
-        """Run a program of this machine in the network namespace of a container, without the container's DNS."""
+        """Run a host program in a container's network namespace, without the container's DNS."""
         pid = self.docker("inspect", "--format", "{{.State.Pid}}", container).strip()
         command, environment = self.lab.argv(
             self.host, self.within(["nsenter", "--target", pid, "--net", *argv])
@@ -309,7 +312,7 @@ class DockerEngine:
         return _run(command, timeout=timeout, environment=environment)
 
     def _successors(self) -> list[int]:
-        """Return the ``dockerd`` that ``swarm migrate`` has started in place of ours, if any."""
+        """Return the PIDs of any ``dockerd`` that ``swarm migrate`` started to replace ours."""
         if self._dockerd is None or self._dockerd.poll() is None:
             return []
         found, argument = [], f"\0unix://{self.socket}\0".encode()
@@ -334,10 +337,11 @@ class DockerEngine:
             )
 
     def _init_pid(self) -> int:
-        """Return the first process of the engine's PID namespace, and create it if necessary."""
+        """Return the PID of the init process of the engine's namespaces, starting it if needed."""
         if self._init is None or self._init.poll() is not None:
-            # The engine asks a registry before each task, and this name server for unknown names. On an unreachable
-            # address both would wait for a timeout; here, nobody listens and the connection is refused at once.
+            # The engine looks up a registry before each task. An unreachable name server would make
+            # that wait for a timeout, so use the host's own address, which refuses queries
+            # immediately.
             resolver = self.folder / "resolv.conf"
             resolver.write_text(_resolv_conf(self.lab.state.require(self.host).local_address))
             self._init = self._spawn(
@@ -366,21 +370,21 @@ class DockerEngine:
 
 
 def _prepare_storage(program: str, data: Path) -> tuple[str, ...]:
-    """Return the flags for an engine's image store, and make its directory suitable.
+    """Prepare an engine's data directory, and return the flags that select its image store.
 
     From version 28 on, that is containerd's store, the default of Docker 29. Older engines use vfs.
     """
     if int(installed_version(program).partition(".")[0]) < 28:
         return ("--storage-driver", "vfs")
     data.mkdir(exist_ok=True)
-    # If this machine is itself a container: an overlay cannot have its writable layer on another.
+    # Inside a container, use tmpfs: overlayfs cannot hold another overlay's writable layer.
     if _run(["stat", "-fc%T", str(data)], timeout=START_TIMEOUT).stdout.strip() == "overlayfs":
         libc.mount_tmpfs(str(data), "mode=710")
     return ("--feature", "containerd-snapshotter=true")
 
 
 def _resolv_conf(address: str) -> str:
-    """Return this machine's resolver settings, with ``address`` in place of name servers that a lab cannot reach."""
+    """Return this machine's resolv.conf, replacing non-loopback name servers with ``address``."""
     try:
         lines = Path("/etc/resolv.conf").read_text(errors="replace").splitlines()
     except OSError:
@@ -406,7 +410,7 @@ def _run(
 
 
 def _children(pid: int) -> list[int]:
-    """Return the children of a process with a single thread."""
+    """Return the PIDs of a single-threaded process's children."""
     try:
         return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
     except OSError:

@@ -1,4 +1,7 @@
-"""Runs a command in the namespaces of a host: ``python -m swarmctl.lab.enter NETNS UTS -- COMMAND ...``."""
+"""Runs a command in the namespaces of a lab host.
+
+Usage: ``python -m swarmctl.lab.enter NETNS UTS -- COMMAND ...``
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ def enter(netns: str, uts: str) -> None:
 
 
 def execute(netns: str, uts: str, argv: list[str], environment: dict[str, str]) -> int:
-    """Replace this process with a command on a host; if that fails, return the exit code of a shell."""
+    """Exec a command in a host's namespaces. On failure, return a shell-style exit code."""
     try:
         enter(netns, uts)
     except OSError as error:

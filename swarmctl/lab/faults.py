@@ -1,4 +1,4 @@
-"""Breaks the network between the hosts, with nftables rules on the bridge."""
+"""Simulates partitions and packet loss between lab hosts, with nftables rules on the bridge."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ Fault: TypeAlias = Partition | PacketLoss
 
 
 def apply_faults(lab: LabState, faults: Iterable[Fault]) -> None:
-    """Replace all faults with these.
+    """Replace the lab's simulated network faults with ``faults``.
 
     Raises:
         HostError: nftables is not available.

@@ -1,6 +1,7 @@
 """Creates and removes the namespaces and links of a lab.
 
-A thread enters a namespace for each piece of work in it, so the calling thread always stays in its own.
+A thread enters a namespace for each piece of work in it, so the calling thread always stays in its
+own.
 """
 
 from __future__ import annotations
@@ -152,7 +153,7 @@ def _run_in_thread(work: Callable[[], T]) -> T:
 
 
 def _create_namespace(path: Path, kind: int, setup: Callable[[], None] | None = None) -> None:
-    """Create a namespace and keep it with a bind mount at ``path``."""
+    """Create a namespace, and keep it alive with a bind mount at ``path``."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.touch(mode=0o444)
     link = "net" if kind == libc.CLONE_NEWNET else "uts"
@@ -211,7 +212,7 @@ def _move_port(name: str, source: Path, target: Path) -> None:
 
 
 def _translate(host: Host) -> None:
-    """Make this namespace the NAT router of a host."""
+    """Configure the current network namespace as a host's NAT router."""
     Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
     if host.nat is Nat.ONE_TO_ONE:
         # Stateless, as in a cloud, so that every protocol passes and no port changes.

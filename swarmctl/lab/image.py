@@ -1,4 +1,4 @@
-"""The container image of a lab."""
+"""Builds the busybox image that lab containers run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 IMAGE: Final = "overswarm/busybox"
-"""An image that every engine has. It is built from the static busybox of this machine, without a registry."""
+"""Name of the test image, which is built from this machine's busybox and needs no registry."""
 
 BUSYBOX: Final = Path("/bin/busybox")
 _APPLETS: Final = [
@@ -30,10 +30,10 @@ _APPLETS: Final = [
 
 
 def busybox_image(page: str) -> bytes:
-    """Return the root file system of an image, as a tar archive, with a page for its web server in ``/www``."""
+    """Return a busybox root file system as a tar archive, with ``page`` in ``/www/index.html``."""
     content = io.BytesIO()
     with tarfile.open(fileobj=content, mode="w") as archive:
-        for name in ("bin", "www"):  # else Docker creates them for root only
+        for name in ("bin", "www"):  # otherwise Docker makes them accessible only to root
             directory = tarfile.TarInfo(name)
             directory.type, directory.mode = tarfile.DIRTYPE, 0o755
             archive.addfile(directory)

@@ -1,4 +1,4 @@
-"""Finds what a lab has left behind on the machine after its removal."""
+"""Finds files, mounts and processes that remain after a lab has been removed."""
 
 from __future__ import annotations
 
@@ -25,6 +25,6 @@ def find_leftovers(name: str) -> list[str]:
             if belongs_to_lab(process, variable, directory):
                 command = (process / "cmdline").read_bytes().replace(b"\0", b" ")
                 found.append(f"process {process.name} {command.decode(errors='replace')[:80]}")
-        except OSError:  # it has ended
+        except OSError:  # the process has exited
             continue
     return found

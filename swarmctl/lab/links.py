@@ -1,4 +1,4 @@
-"""The links, addresses and routes of a lab. Every function works in the calling thread's network namespace."""
+"""Configures a lab's links, addresses and routes in the calling thread's network namespace."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _RT_SCOPE_UNIVERSE: Final = 0
 
 
 def prepare() -> None:
-    """Prepare a new namespace."""
+    """Bring up loopback and disable duplicate address detection in a new network namespace."""
     with _netlink() as netlink:
         netlink.link("set", index=1, state="up")
     # Without duplicate address detection, IPv6 addresses are usable at once.
@@ -58,10 +58,10 @@ def mac(name: str) -> str:
 
 
 def configure(name: str, addresses: Sequence[str], gateway: str = "") -> None:
-    """Bring a link up with exactly these global addresses (``ADDRESS/LENGTH``) and a default route."""
+    """Bring a link up, replace its global addresses (in CIDR form), and set the default route."""
     with _netlink() as netlink:
         index = _index(netlink, name)
-        # Old ones first: Linux removes secondary IPv4 addresses together with the primary one.
+        # Delete first, because removing a primary IPv4 address also removes the secondary ones.
         for old in list(netlink.get_addr(index=index)):
             if old["scope"] == _RT_SCOPE_UNIVERSE:
                 netlink.addr(
@@ -85,7 +85,7 @@ def _index(netlink: Any, name: str) -> int:
 
 @contextmanager
 def _netlink() -> Iterator[Any]:
-    from pyroute2 import IPRoute, NetlinkError  # slow to import, and 'swarm lab exec' needs none
+    from pyroute2 import IPRoute, NetlinkError  # slow to import
 
     try:
         with IPRoute() as netlink:

@@ -23,7 +23,7 @@ from swarmctl.lab.state import LabState
 TIMEOUT: Final = 60.0
 
 _UNIFIED: Final = Path("/sys/fs/cgroup/unified")
-"""Exists if the host uses both versions of cgroups, which crun refuses."""
+"""A directory that exists on hosts with hybrid cgroups (v1 and v2), which crun does not support."""
 
 _CONTAINERS: Final = """\
 [engine]
@@ -55,7 +55,7 @@ def is_installed() -> bool:
 
 
 def configure(lab: LabState, host: str) -> None:
-    """Prepare a host, if this machine has Podman."""
+    """Write a lab host's Podman configuration, if Podman is installed."""
     program = shutil.which("podman")
     if program is None:
         return
@@ -77,7 +77,10 @@ def configure(lab: LabState, host: str) -> None:
 
 @functools.cache
 def _major_version(program: str) -> int:
-    """Return 0 if the program does not tell; its first real use then shows what is wrong."""
+    """Return Podman's major version, or 0 if it cannot be determined.
+
+    A broken installation is reported when it is first used.
+    """
     with contextlib.suppress(OSError, subprocess.SubprocessError):
         text = subprocess.check_output(
             [program, "--version"], text=True, timeout=TIMEOUT, stderr=subprocess.DEVNULL
@@ -88,7 +91,7 @@ def _major_version(program: str) -> int:
 
 
 def load_image(lab: LabState, host: str) -> None:
-    """Give a host's Podman the image that the engines of a lab have.
+    """Import the lab's busybox image into a host's Podman.
 
     Raises:
         HostError: Podman failed.
@@ -97,7 +100,7 @@ def load_image(lab: LabState, host: str) -> None:
 
 
 def remove_containers(lab: LabState, host: str) -> None:
-    """Remove all containers of a host; its daemon should still run, because Podman detaches them.
+    """Remove a host's Podman containers. Our daemon should still be running to detach them.
 
     Raises:
         HostError: Podman failed.

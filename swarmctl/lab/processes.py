@@ -1,8 +1,8 @@
 """Starts, finds and kills the processes of a lab host.
 
-A process belongs to a host if it inherited the host's environment variable, if it is in the host's network namespace, or
-if it is one of our Python modules and was started with a path of the host: the processes that hold containers have
-namespaces and an environment of their own.
+A process belongs to a host if it inherited the host's environment variable, if it is in the host's
+network namespace, or if it is one of our Python modules and was started with a path of the host:
+the processes that hold containers have namespaces and an environment of their own.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from swarmctl.lab.state import LabState, with_port
 
 HOST_VARIABLE: Final = "SWARM_LAB_HOST"
 TIMEOUT_FACTOR: Final = float(os.environ.get("SWARM_LAB_TIMEOUT_FACTOR") or 1)
-"""Multiplies all timeouts of the lab, for emulated machines, which are 10 to 20 times slower."""
+"""Multiplier for all lab timeouts. Emulated machines are 10 to 20 times slower."""
 
 KILL_TIMEOUT: Final = 5.0
 MIN_PAUSE: Final = 0.02
 MAX_PAUSE: Final = 0.5
 
 _daemons: Final[set[int]] = set()
-"""The daemons that this process has started and not yet collected."""
+"""PIDs of the daemons that this process has started and not yet reaped."""
 
 
 def environment(lab: LabState, host: str) -> dict[str, str]:
@@ -62,7 +62,7 @@ def command(lab: LabState, host: str, argv: Sequence[str]) -> list[str]:
 
 METRICS_PORT: Final = 9323
 API_PORT: Final = 2376
-"""On every host of a lab, for ``docker --tlsverify``."""
+"""Port on which each lab host serves the Docker API over TLS."""
 
 
 def prepare_daemon(lab: LabState, host: str) -> tuple[str, ...]:
@@ -82,11 +82,11 @@ def prepare_daemon(lab: LabState, host: str) -> tuple[str, ...]:
 
 
 def start_daemon(lab: LabState, host: str) -> int:
-    """Start the daemon of a host in a session of its own, append its output to the log, and return its process id."""
+    """Start a host's daemon in a new session, with its output in the log, and return its PID."""
     options = prepare_daemon(lab, host)
     # -P: modules in the current directory must not run, least of all as root.
     argv = command(lab, host, [sys.executable, "-P", "-m", "agent", *options])
-    argv = ["setsid", *argv]  # not every build of Python can ask posix_spawn for that
+    argv = ["setsid", *argv]  # some Python builds lack posix_spawn's setsid option
     with lab.log(host).open("ab") as log, Path(os.devnull).open("rb") as null:
         pid = os.posix_spawnp(
             argv[0],
@@ -105,7 +105,8 @@ def start_daemon(lab: LabState, host: str) -> int:
 def start_time(pid: int) -> int:
     """Return when a process was started, in clock ticks since boot; 0 if it has ended.
 
-    A process shows as a zombie once its first thread has ended, but it keeps its locks and ports until the last one has.
+    A process shows as a zombie once its first thread has ended, but it keeps its locks and ports
+    until the last one has.
     """
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
@@ -117,7 +118,7 @@ def start_time(pid: int) -> int:
 
 
 def is_running(pid: int, started: int) -> bool:
-    """Return whether the process with this id and start time runs."""
+    """Return whether the process with this PID and start time is still running."""
     return pid > 0 and start_time(pid) == started
 
 
@@ -151,8 +152,8 @@ def belongs_to_lab(process: Path, variable: bytes, directory: bytes) -> bool:
     Args:
         process: its directory in ``/proc``.
         variable: ``NAME=LAB/HOST``, or ``NAME=LAB`` for all hosts.
-        directory: path of the host that an argument must start with, if the process is a Python module
-            or a container's monitor.
+        directory: the host's path. A Python module or container monitor belongs to the host if one
+            of its arguments starts with this path.
 
     Raises:
         OSError: the process has ended.
@@ -206,7 +207,7 @@ def kill_all(lab: LabState, host: str) -> None:
 
 
 def _remove_containers(run_dir: Path) -> None:
-    """Remove containers with their control groups, which would stay if only the processes were killed."""
+    """Delete crun's containers. Merely killing their processes would leave the cgroups behind."""
     root = run_dir / "crun"
     for path in root.iterdir() if root.is_dir() else ():
         command = ["crun", f"--root={root}", "delete", "--force", path.name]
@@ -229,9 +230,10 @@ def _remove_docker_containers(engine: Path) -> None:
 
 
 def reap_children() -> None:
-    """Collect the exit status of daemons that have ended, so that they do not stay as zombies.
+    """Reap the daemons that have exited, so that they do not remain as zombies.
 
-    Other children are left to whoever started them: ``subprocess`` reports 0 for one whose status is gone.
+    Other children are left alone, because ``subprocess`` would report exit status 0 for a process
+    that has already been reaped.
     """
     for pid in _daemons.copy():
         with contextlib.suppress(ChildProcessError):
@@ -249,8 +251,9 @@ def wait_until(
 ) -> None:
     """Wait until a condition is true.
 
-    A check may start processes, which compete with what it waits for. So the pause between checks grows with the time
-    that has passed and with the cost of a check, up to ``MAX_PAUSE``. Measurements give a fixed ``pause`` instead.
+    A check may start processes, which compete with what it waits for. So the pause between checks
+    grows with the time that has passed and with the cost of a check, up to ``MAX_PAUSE``.
+    Measurements give a fixed ``pause`` instead.
 
     Raises:
         DeadlineError: it was not true in time; ``what`` is the message or returns it.

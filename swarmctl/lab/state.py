@@ -36,13 +36,13 @@ _HOST_NAME = re.compile(r"[a-z][a-z0-9]{0,7}")
 
 
 class Nat(StrEnum):
-    """What the router in front of a host does."""
+    """The kind of NAT between a lab host and the other hosts."""
 
     NONE = "none"
     ONE_TO_ONE = "one-to-one"
-    """As in a cloud: all traffic to the public address reaches the host, except its own."""
+    """Static NAT, as in a cloud. The public address leads to the host, but without hairpinning."""
     MASQUERADE = "masquerade"
-    """As a home router: only replies reach the host."""
+    """Masquerading, as on a home router. Only replies reach the host."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,7 +68,7 @@ class Host:
 
     @property
     def address(self) -> str:
-        """The address under which other hosts see this one."""
+        """The address at which other hosts reach this host."""
         return self.address6 if self.ipv6_only else str(SUBNET[self.number])
 
     @property
@@ -82,6 +82,8 @@ class Host:
 
 
 class LabState:
+    """The hosts of a lab, and the paths of their namespaces, sockets and files."""
+
     def __init__(self, name: str, *, mtu: int = 1500) -> None:
         if not _LAB_NAME.fullmatch(name):
             raise InvalidArgumentError(
@@ -139,7 +141,7 @@ class LabState:
         return self.state_root / host / "podman"
 
     def require(self, host: str) -> Host:
-        """Return a host; raises NotFoundError if the lab does not have it."""
+        """Return the named host, or raise NotFoundError if it does not exist."""
         found = self.hosts.get(host)
         if found is None:
             if not self.hosts:
@@ -157,7 +159,7 @@ class LabState:
 
     def save(self) -> None:
         self.run_root.mkdir(parents=True, exist_ok=True)
-        # Without empty values, earlier releases can still use a lab that needs nothing new.
+        # Omit default values, so that earlier releases can read a lab that uses no new feature.
         hosts = [
             {
                 key: value
@@ -198,7 +200,7 @@ class LabState:
 
 
 def load(name: str) -> LabState:
-    """Load a lab; without hosts if it does not exist."""
+    """Load a lab's state from disk. If the lab does not exist, the state has no hosts."""
     state = LabState(name)
     content = read_json(state.run_root / "lab.json")
     if content is not None:
@@ -223,7 +225,7 @@ def check_host_name(name: str) -> None:
 
 @contextmanager
 def locked(name: str) -> Iterator[None]:
-    """Hold the lock of a lab."""
+    """Hold a lab's file lock, which serialises changes between processes."""
     _RUN.mkdir(parents=True, exist_ok=True)
     descriptor = os.open(_RUN / f".{name}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:

@@ -1,4 +1,6 @@
-"""Small programs that the demos and tests run in containers: ``python -m swarmctl.lab.workloads PROGRAM ...``.
+"""Small programs that the demos and tests run in containers.
+
+Usage: ``python -m swarmctl.lab.workloads PROGRAM ...``
 
 They use only Python's standard library, so they run on every machine that runs the lab.
 """
@@ -19,8 +21,8 @@ BLOCK_SIZE: Final = 32 * 1024
 
 
 def serve(port: int) -> int:
-    """Serve a web page with the names of server and client until killed."""
-    # First, so that early clients wait instead of being refused: the import takes most of the start.
+    """Serve a web page that shows the server's hostname and the client's address, until killed."""
+    # Listen before the slow import, so that early clients are queued instead of refused.
     both = socket.has_dualstack_ipv6()
     listener = socket.create_server(
         ("", port), family=socket.AF_INET6 if both else socket.AF_INET, dualstack_ipv6=both
@@ -45,8 +47,8 @@ def serve(port: int) -> int:
 
 
 def fetch(url: str, timeout: float) -> int:
-    """Print a web page."""
-    # urllib.request would take three times as long to import as everything else to run.
+    """Fetch an HTTP URL and print the response body."""
+    # Avoid urllib.request: importing it takes three times as long as the rest of this program.
     parts = urllib.parse.urlsplit(url)
     if parts.scheme != "http":
         return _fail(f"cannot fetch {url}: the URL must start with http://")
@@ -76,7 +78,7 @@ def resolve(name: str) -> int:
 
 
 def send(port: int, seconds: float, rate: int) -> int:
-    """Send ``rate`` bytes per second to the first client; print the number of bytes and their SHA-256.
+    """Send ``rate`` bytes per second to the first client, then print the size and SHA-256.
 
     SIGTERM ends the transfer early.
     """
@@ -99,7 +101,7 @@ def send(port: int, seconds: float, rate: int) -> int:
 
 
 def receive(host: str, port: int, timeout: float) -> int:
-    """Receive what ``send`` sends; print the number of bytes, their SHA-256 and the longest pause in milliseconds."""
+    """Receive data from ``send``, then print its size, SHA-256 and longest stall in ms."""
     digest, received, longest = hashlib.sha256(), 0, 0.0
     with socket.create_connection((host, port), timeout=timeout) as connection:
         last = time.monotonic()
@@ -137,9 +139,10 @@ def probe(host: str, port: int, size: int, timeout: float) -> int:
 
 
 def measure_loss(host: str, port: int, seconds: float) -> int:
-    """Send up to 50 datagrams per second to ``echo``, one after another; print the numbers of datagrams and answers.
+    """Send up to 50 datagrams per second to ``echo``, then print the sent and answered counts.
 
-    A datagram is lost if there is no answer within five seconds. SIGTERM ends the measurement early.
+    A datagram is lost if there is no answer within five seconds. SIGTERM ends the measurement
+    early.
     """
     sent = answered = 0
     signals: list[int] = []
