@@ -38,7 +38,7 @@ def read_stack(
 
     Raises:
         InvalidArgumentError: the docker command refuses the arguments or the files.
-        HostError: it does not finish in time.
+        HostError: the command does not finish in time.
     """
     with tempfile.TemporaryDirectory() as directory, _Recorder(f"{directory}/api") as recorder:
         thread = threading.Thread(target=recorder.serve_forever, args=(_POLL,))

@@ -180,7 +180,7 @@ def volume(text: str) -> specs_pb2.Mount:
     """Parse ``SOURCE:TARGET[:ro|rw]``, the value of ``--volume``.
 
     Raises:
-        click.BadParameter: it is invalid.
+        click.BadParameter: the value is invalid.
     """
     source, _, rest = text.partition(":")
     if source.startswith("."):

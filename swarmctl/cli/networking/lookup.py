@@ -24,8 +24,8 @@ def find_network(client: Client, text: str) -> Network:
     """Return the network with this ID, name or unambiguous ID prefix.
 
     Raises:
-        NotFoundError: there is none.
-        InvalidArgumentError: there are several.
+        NotFoundError: no network matches.
+        InvalidArgumentError: several networks match.
     """
     match = lookup(
         "network",

@@ -46,7 +46,7 @@ def container_ports(text: str) -> list[str]:
 
 
 def show_container_port(text: str) -> str:
-    """Convert ``[ADDRESS:]PUBLISHED:TARGET/PROTOCOL`` into the form of ``docker ps``."""
+    """Convert ``[ADDRESS:]PUBLISHED:TARGET/PROTOCOL`` to the format that ``docker ps`` shows."""
     published, _, target = text.rpartition(":")
     address, _, number = published.rpartition(":")
     return f"{address or '0.0.0.0'}:{number}->{target}"

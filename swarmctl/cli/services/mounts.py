@@ -52,7 +52,7 @@ def mount(text: str) -> dict[str, Any]:
     """Parse a ``--mount`` value into a Docker API mount object.
 
     Raises:
-        click.BadParameter: it is invalid.
+        click.BadParameter: the value is invalid.
     """
     result: dict[str, Any] = {"Type": "volume"}
     for key, value in csv_fields(text):
