@@ -21,8 +21,13 @@ BUFFER_SIZE: Final = 32 << 20
 SNAPSHOT_LENGTH: Final = 128
 """Number of bytes captured per frame. The Ethernet, IPv6, UDP and VXLAN headers take 70."""
 
-_ETH_P_ALL, _SO_RCVBUFFORCE, _SOL_PACKET, _PACKET_STATISTICS = 3, 33, 263, 6
-_ESP, _UDP, _FRAGMENT = 50, 17, 44
+_ETH_P_ALL = 3
+_SO_RCVBUFFORCE = 33
+_SOL_PACKET = 263
+_PACKET_STATISTICS = 6
+_ESP = 50
+_UDP = 17
+_FRAGMENT = 44
 _ESP_IN_UDP: Final = 0x80
 
 
@@ -44,12 +49,16 @@ class PacketCounts:
         if len(frame) < 34:
             return
         (ethertype,) = struct.unpack_from("!H", frame, 12)
-        if ethertype == 0x0800:
-            protocol, payload = frame[23], frame[14 + (frame[14] & 15) * 4 :]
-            if struct.unpack_from("!H", frame, 20)[0] & 0x3FFF:
+        if ethertype == 0x0800:  # IPv4
+            header_size = (frame[14] & 15) * 4
+            protocol = frame[23]
+            payload = frame[14 + header_size :]
+            (flags_and_offset,) = struct.unpack_from("!H", frame, 20)
+            if flags_and_offset & 0x3FFF:  # "more fragments", or a non-zero offset
                 protocol = _FRAGMENT
-        elif ethertype == 0x86DD:
-            protocol, payload = frame[20], frame[54:]
+        elif ethertype == 0x86DD:  # IPv6
+            protocol = frame[20]
+            payload = frame[54:]
         else:
             return
         if protocol == _FRAGMENT:
@@ -76,7 +85,8 @@ class Capture:
         self._netns = lab.underlay_netns
         self._interface = port_name(host)
         self._vxlan_port = vxlan_port
-        self._started, self._stop = threading.Event(), threading.Event()
+        self._started = threading.Event()
+        self._stop = threading.Event()
         self._error: Exception | None = None
         self._thread = threading.Thread(target=self._run, daemon=True)
         self.counts = PacketCounts()

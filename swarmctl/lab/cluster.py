@@ -168,7 +168,7 @@ class Lab:
 
         Raises:
             NotFoundError: the host does not exist.
-            InvalidArgumentError: it has a daemon.
+            InvalidArgumentError: the host has a daemon.
         """
         hosts.require_root()
         with locked(self.name):
@@ -191,7 +191,7 @@ class Lab:
 
         Raises:
             NotFoundError: the host does not exist.
-            InvalidArgumentError: it has no IPv4 address.
+            InvalidArgumentError: the host has no IPv4 address.
         """
         with locked(self.name):
             lab = self.state
@@ -217,7 +217,7 @@ class Lab:
         Raises:
             NotFoundError: the host does not exist.
             InvalidArgumentError: the number is out of range.
-            ConflictError: another host has it.
+            ConflictError: another host has that number.
         """
         with locked(self.name):
             lab = self.state
@@ -287,7 +287,7 @@ class Lab:
         """Wait until a manager reports at least ``count`` ready nodes.
 
         Raises:
-            DeadlineError: it does not; the message has the state of each node.
+            DeadlineError: the wait timed out. The message lists the state of each node.
         """
         states: dict[str, str] = {}
 
@@ -316,7 +316,7 @@ class Lab:
         Raises:
             NotFoundError: the host does not exist.
             ConflictError: the daemon is running.
-            DeadlineError: it does not answer.
+            DeadlineError: the daemon does not respond in time.
         """
         with locked(self.name):
             lab = self.state
@@ -342,22 +342,22 @@ class Lab:
         """
         lab = self.state
         lab.require(host)
-        found = processes.find_module(lab, host, "manager")
+        pids = processes.find_module(lab, host, "manager")
         if not manager_only:
             # Signal the daemon first, because it would restart the manager.
-            found = processes.find_module(lab, host, "agent") + found
-        if not found:
+            pids = processes.find_module(lab, host, "agent") + pids
+        if not pids:
             what = "manager" if manager_only else "daemon"
             raise PreconditionError(f"no {what} is running on {host}")
-        processes.send_signal(found, number)
+        processes.send_signal(pids, number)
         if number == signal.SIGKILL:
             processes.wait_until(
-                lambda: not any(map(processes.start_time, found)),
+                lambda: not any(map(processes.start_time, pids)),
                 seconds=10,
                 what=f"processes of {host} cannot be killed",
             )
             processes.reap_children()
-        return found
+        return pids
 
     def pause(self, host: str) -> None:
         self.kill(host, number=signal.SIGSTOP)

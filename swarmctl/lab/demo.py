@@ -48,7 +48,8 @@ class Demo:
     """A demo that runs ``swarm`` commands on a lab's hosts and checks their results."""
 
     introduction: ClassVar[str] = (
-        "This demo connects containers on three hosts. The hosts m1, w1 and w2 are network namespaces on this\n"
+        "This demo connects containers on three hosts. The hosts m1, w1 and w2 are network"
+        " namespaces on this\n"
         "machine, each with its own swarm daemon."
     )
 
@@ -114,7 +115,8 @@ class Demo:
         networks = self.swarm("m1", "network", "ls")
         self.check("net1" in networks, "net1 in the list", networks)
         network = self.inspect("net1")
-        config, vni = network["IPAM"]["Config"][0], network["Options"][VNI_OPTION]
+        config = network["IPAM"]["Config"][0]
+        vni = network["Options"][VNI_OPTION]
         self.say(f"net1 has the subnet {config['Subnet']}, gateway {config['Gateway']}, VNI {vni}")
         self.check(network["Attachable"] is True, "an attachable network")
 
@@ -125,10 +127,10 @@ class Demo:
         before = {host: self.packet_counts(host, "net1") for host in ("w1", "w2")}
         self.fetch("w2", "client", "web")
         for host in ("w1", "w2"):
-            received, sent = (
-                now - then
-                for now, then in zip(self.packet_counts(host, "net1"), before[host], strict=True)
-            )
+            received_before, sent_before = before[host]
+            received_now, sent_now = self.packet_counts(host, "net1")
+            received = received_now - received_before
+            sent = sent_now - sent_before
             self.say(f"{host} received {received} and sent {sent} packets through its VXLAN device")
             self.check(min(received, sent) > 0, f"traffic through the VXLAN device of {host}")
 
@@ -175,13 +177,13 @@ class Demo:
             self.say(f"{url} answers: {page}")
             self.check("hello from" in page, f"a page at {url}", page)
         command("m1", "service", "rm", "shop")
+
+        def are_tasks_gone() -> bool:
+            listings = (self.swarm(host, "endpoints", show=False) for host in ("m1", "w1", "w2"))
+            return not any("shop" in listing for listing in listings)
+
         wait_until(
-            lambda: (
-                not any(
-                    "shop" in self.swarm(host, "endpoints", show=False)
-                    for host in ("m1", "w1", "w2")
-                )
-            ),
+            are_tasks_gone,
             seconds=STEP_TIMEOUT,
             what="tasks remain after their service was removed",
         )
@@ -266,23 +268,23 @@ class Demo:
         """Return the first address of a container."""
         with self.lab.client(host) as client:
             request = local_pb2.ListContainersRequest(all=True, container=container)
-            found = client.local.ListContainers(request).containers[0]
-        return found.endpoints[0].addresses[0].split("/")[0]
+            details = client.local.ListContainers(request).containers[0]
+        return details.endpoints[0].addresses[0].split("/")[0]
 
     def packet_counts(self, host: str, network: str) -> tuple[int, int]:
         """Return the (received, sent) packet counts of a network's VXLAN device."""
         with self.lab.client(host) as client:
             answer = client.local.ListLocalNetworks(local_pb2.ListLocalNetworksRequest())
-        for each in answer.networks:
-            if each.network.spec.annotations.name == network:
-                return each.rx_packets, each.tx_packets
+        for local in answer.networks:
+            if local.network.spec.annotations.name == network:
+                return local.rx_packets, local.tx_packets
         return 0, 0
 
     def inspect(self, network: str) -> dict[str, Any]:
-        found: list[dict[str, Any]] = json.loads(
+        networks: list[dict[str, Any]] = json.loads(
             self.swarm("m1", "network", "inspect", network, show=False)
         )
-        return found[0]
+        return networks[0]
 
     def json_lines(self, host: str, *words: str) -> list[dict[str, Any]]:
         """Run a ``swarm`` list command and return its rows as parsed JSON."""
@@ -304,7 +306,7 @@ class Demo:
         """Run a ``swarm`` command and return its output. With ``show``, also print both.
 
         Raises:
-            DemoFailedError: it failed.
+            DemoFailedError: the command failed.
         """
         result = self.attempt(host, *words) if show else self.lab.run(host, "swarm", *words)
         if result.returncode != 0:
@@ -328,7 +330,9 @@ class Demo:
 
     def start(self, host: str, name: str, networks: Sequence[str], *argv: str) -> None:
         """Start a container in the background."""
-        flags = [word for network in networks for word in ("--network", network)]
+        flags = []
+        for network in networks:
+            flags += ["--network", network]
         self.swarm(host, "run", "-d", "--name", name, *flags, "--", *argv)
 
     def serve(self, host: str, name: str, *networks: str) -> None:

@@ -36,7 +36,8 @@ PINGS: Final = 30
 
 class DockerDemo(Demo):
     introduction = (
-        "This demo connects the containers of stock Docker engines. The hosts are network namespaces on this machine:\n"
+        "This demo connects the containers of stock Docker engines. The hosts are network"
+        " namespaces on this machine:\n"
         "m1, w1 and w2 run a swarm daemon and a Docker engine, d1 and d2 only an engine."
     )
 
@@ -208,7 +209,7 @@ class DockerDemo(Demo):
         """Run a ``docker`` command and return its output.
 
         Raises:
-            DemoFailedError: it failed.
+            DemoFailedError: the command failed.
         """
         self.console.print(f"  [magenta]{host}$[/] docker {escape(' '.join(words))}")
         result = self.lab.run(host, "docker", *words)
@@ -225,15 +226,16 @@ class DockerDemo(Demo):
 
     def ping_and_fetch(self, host: str, container: str, target: str) -> None:
         """Ping another container by name and fetch its page."""
-        output = [""]
+        output = ""
 
         def is_answered() -> bool:
+            nonlocal output
             result = self._engines[host].attempt("exec", container, "ping", "-c1", "-W1", target)
-            output[0] = result.stdout + result.stderr
+            output = result.stdout + result.stderr
             return result.returncode == 0
 
-        wait_until(is_answered, seconds=STEP_TIMEOUT, what=lambda: f"no answer: {output[0]}")
+        wait_until(is_answered, seconds=STEP_TIMEOUT, what=lambda: f"no answer: {output}")
         page = self.docker(host, "exec", container, "wget", "-qO-", f"http://{target}:8080/")
         self.check(page.startswith("hello from"), f"the page of {target}", page)
-        answer = next((line for line in output[0].splitlines() if "bytes from" in line), "")
+        answer = next((line for line in output.splitlines() if "bytes from" in line), "")
         self.say(f"{container} on {host} reaches {target}: {answer}")

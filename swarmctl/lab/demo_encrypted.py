@@ -41,17 +41,16 @@ class EncryptedDemo(Demo):
         self.swarm("m1", "network", "create", "--attachable", "--opt", "encrypted", "net1")
         self.swarm("m1", "network", "create", "--attachable", "net2")
         self.swarm("m1", "network", "create", "closed")
-        self.encrypted_vni, self.plain_vni = (
-            int(self.inspect(name)["Options"][VNI_OPTION]) for name in ("net1", "net2")
-        )
+        self.encrypted_vni = int(self.inspect("net1")["Options"][VNI_OPTION])
+        self.plain_vni = int(self.inspect("net2")["Options"][VNI_OPTION])
         self.say(
             f"net1 (VNI {self.encrypted_vni}) is encrypted, net2 (VNI {self.plain_vni}) is not"
         )
         result = self.attempt("w1", "run", "--rm", "--network", "net1", "--", "true")
         if result.returncode:
             raise DemoFailedError(
-                f"{result.stderr.strip().removeprefix('Error: ')}; run the demo with Debian's kernel "
-                "in an emulated machine instead: make demo-encrypted"
+                f"{result.stderr.strip().removeprefix('Error: ')}; run the demo with Debian's"
+                " kernel in an emulated machine instead: make demo-encrypted"
             )
 
     def connect_containers(self) -> None:
@@ -68,10 +67,11 @@ class EncryptedDemo(Demo):
     def inject_packets(self) -> None:
         """Send forged VXLAN packets, which only the plain network may accept."""
         attacker = self.lab.add_bare("eve")
-        target, member = (self.lab.state.hosts[name].address for name in ("w1", "w2"))
+        target = self.lab.state.hosts["w1"].address
+        member = self.lab.state.hosts["w2"].address
         self.say(
-            f"the host eve ({attacker.address}) sends {FORGED_PACKETS} VXLAN packets for each network to w1, "
-            f"with w2's address ({member})"
+            f"the host eve ({attacker.address}) sends {FORGED_PACKETS} VXLAN packets for each"
+            f" network to w1, with w2's address ({member})"
         )
         before = {name: self.packet_counts("w1", name)[0] for name in ("net1", "net2")}
         for vni in (self.encrypted_vni, self.plain_vni):
@@ -120,7 +120,7 @@ class EncryptedDemo(Demo):
         sent, answered = map(int, output[:2])
         self.check_encryption(capture.counts)
         self.say(f"{answered} of {sent} datagrams were answered during {ROTATIONS} key rotations")
-        self.check(sent == answered > 0, "an answer to every datagram")
+        self.check(sent > 0 and answered == sent, "an answer to every datagram")
 
     def _await_keys(self, counts: PacketCounts, keys: int) -> None:
         """Wait until the capture shows ``keys`` different keys, each with one SPI per direction.
@@ -148,8 +148,8 @@ class EncryptedDemo(Demo):
 
     def check_encryption(self, counts: PacketCounts) -> None:
         self.say(
-            f"packets of w1: {counts.esp} encrypted, {counts.vxlan[self.encrypted_vni]} unencrypted "
-            f"of net1, {counts.vxlan[self.plain_vni]} unencrypted of net2"
+            f"packets of w1: {counts.esp} encrypted, {counts.vxlan[self.encrypted_vni]}"
+            f" unencrypted of net1, {counts.vxlan[self.plain_vni]} unencrypted of net2"
         )
         actual = str(dataclasses.asdict(counts))
         self.check(counts.esp > 0, "encrypted packets", actual)

@@ -24,7 +24,8 @@ STEP_TIMEOUT: Final = 180.0
 
 class MigrateDemo(Demo):
     introduction = (
-        "This demo takes over a running Docker swarm. Its hosts m1, m2 and m3 are network namespaces on this machine,\n"
+        "This demo takes over a running Docker swarm. Its hosts m1, m2 and m3 are network"
+        " namespaces on this machine,\n"
         "each with a stock Docker engine and an idle swarm daemon."
     )
 
@@ -53,7 +54,6 @@ class MigrateDemo(Demo):
         self.lab.build(HOSTS)
         self._engines = start_engines(self.lab, HOSTS)
         first = self._engines["m1"]
-        # fmt: skip
         self.docker(
             "m1", "swarm", "init", "--advertise-addr", first.address, "--availability", "drain"
         )
@@ -120,12 +120,14 @@ class MigrateDemo(Demo):
 
     def containers(self) -> set[tuple[str, str, str]]:
         """Return (host, name, start time) for each running container."""
-        return {
-            (host, container["Name"].lstrip("/"), container["State"]["StartedAt"])
-            for host, engine in self._engines.items()
-            if (ids := engine.docker("ps", "-q").split())
-            for container in json.loads(engine.attempt("inspect", *ids).stdout)
-        }
+        running = set()
+        for host, engine in self._engines.items():
+            ids = engine.docker("ps", "-q").split()
+            if not ids:
+                continue
+            for container in json.loads(engine.attempt("inspect", *ids).stdout):
+                running.add((host, container["Name"].lstrip("/"), container["State"]["StartedAt"]))
+        return running
 
     def await_replicas(self, count: int) -> None:
         wait_until(

@@ -84,11 +84,11 @@ def installed_version(program: str = "dockerd") -> str:
     """Return the version of an engine's program, such as ``28.5.2``.
 
     Raises:
-        HostError: it prints none.
+        HostError: the program does not print a version.
     """
     result = _run([program, "--version"], timeout=START_TIMEOUT)
-    if found := re.search(r"\d+(\.\d+)+", result.stdout):
-        return found[0]
+    if match := re.search(r"\d+(\.\d+)+", result.stdout):
+        return match[0]
     raise HostError(f"'{program} --version' prints no version: {result.stderr.strip()}")
 
 
@@ -173,7 +173,7 @@ class DockerEngine:
         """Start the engine without waiting for it.
 
         Raises:
-            HostError: it is already running, or its namespaces cannot be created.
+            HostError: the engine is already running, or its namespaces cannot be created.
         """
         if self.running:
             raise HostError(f"the engine of {self.host} is already running")
@@ -201,8 +201,8 @@ class DockerEngine:
         """Wait until the engine responds, and load the lab's image if it is missing.
 
         Raises:
-            HostError: it has ended; the message has the end of its log.
-            DeadlineError: it does not answer.
+            HostError: the engine has exited. The message includes the end of its log.
+            DeadlineError: the engine does not respond in time.
         """
 
         def answers() -> bool:
@@ -240,7 +240,8 @@ class DockerEngine:
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
         """Suspend ``dockerd`` while the block runs. Its containers and their traffic continue."""
-        if (parent := self._dockerd) is None:
+        parent = self._dockerd
+        if parent is None:
             raise HostError(f"the engine of {self.host} is not running")
         self.signal(signal.SIGSTOP)
         # nsenter stops when its child does, and wakes the child when it continues.
@@ -279,7 +280,7 @@ class DockerEngine:
         """Run a docker command and return its output.
 
         Raises:
-            HostError: it failed.
+            HostError: the command failed.
         """
         result = self.attempt(*words, timeout=timeout)
         if result.returncode != 0:
@@ -315,13 +316,14 @@ class DockerEngine:
         """Return the PIDs of any ``dockerd`` that ``swarm migrate`` started to replace ours."""
         if self._dockerd is None or self._dockerd.poll() is None:
             return []
-        found, argument = [], f"\0unix://{self.socket}\0".encode()
+        pids = []
+        argument = f"\0unix://{self.socket}\0".encode()
         for process in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
                 is_dockerd = (process / "comm").read_text() == "dockerd\n"
                 if is_dockerd and argument in (process / "cmdline").read_bytes():
-                    found.append(int(process.name))
-        return found
+                    pids.append(int(process.name))
+        return pids
 
     def _spawn(self, argv: Sequence[str]) -> subprocess.Popen[bytes]:
         command, environment = self.lab.argv(self.host, argv)
@@ -390,7 +392,7 @@ def _resolv_conf(address: str) -> str:
     except OSError:
         lines = []
     kept = [
-        each for each in lines if re.match(r"(search|domain|options)\s|nameserver\s+127\.", each)
+        line for line in lines if re.match(r"(search|domain|options)\s|nameserver\s+127\.", line)
     ]
     return "\n".join([*kept, f"nameserver {address}", ""])
 

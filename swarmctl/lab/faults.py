@@ -66,7 +66,9 @@ def apply_faults(lab: LabState, faults: Iterable[Fault]) -> None:
 def nft_commands(faults: Iterable[Fault]) -> str:
     # A table that does not exist cannot be deleted, so it is always added first.
     commands = [f"add table {_TABLE}", f"delete table {_TABLE}"]
-    rules = [rule for fault in faults for rule in _rules(fault)]
+    rules = []
+    for fault in faults:
+        rules += _rules(fault)
     if rules:
         commands += [
             f"add table {_TABLE}",
@@ -83,7 +85,8 @@ def _rules(fault: Fault) -> list[str]:
             for source in fault.sources
             for target in fault.targets
         ]
-    port, limit = port_name(fault.host), round(fault.percent / 100 * _PRECISION)
+    port = port_name(fault.host)
+    limit = round(fault.percent / 100 * _PRECISION)
     return [
         f'{direction} "{port}" numgen random mod {_PRECISION} < {limit}'
         for direction in ("iifname", "oifname")

@@ -61,11 +61,14 @@ def set_addresses(lab: LabState, host: Host) -> None:
     """Give a host, and its NAT router if it has one, the addresses that ``host`` describes."""
     public = _on(SUBNET, host.number)
     if host.ipv6_only:
-        addresses, gateway = [_on(SUBNET6, host.number)], str(SUBNET6[GATEWAY])
+        addresses = [_on(SUBNET6, host.number)]
+        gateway = str(SUBNET6[GATEWAY])
     elif host.nat is Nat.NONE:
-        addresses, gateway = [public, _on(SUBNET6, host.number)], str(SUBNET[GATEWAY])
+        addresses = [public, _on(SUBNET6, host.number)]
+        gateway = str(SUBNET[GATEWAY])
     else:
-        addresses, gateway = [_on(PRIVATE_SUBNET, host.number)], str(PRIVATE_SUBNET[GATEWAY])
+        addresses = [_on(PRIVATE_SUBNET, host.number)]
+        gateway = str(PRIVATE_SUBNET[GATEWAY])
         run_in_netns(
             lab.router_netns(host.name),
             lambda: links.configure("eth0", [public], str(SUBNET[GATEWAY])),
@@ -218,13 +221,13 @@ def _translate(host: Host) -> None:
         # Stateless, as in a cloud, so that every protocol passes and no port changes.
         inbound = f'iifname "eth0" ip daddr {host.address} ip daddr set {host.local_address}'
         outbound = f'oifname "eth0" ip saddr {host.local_address} ip saddr set {host.address}'
-        before, after = "filter hook prerouting priority raw", "filter hook postrouting priority 0"
+        before = "filter hook prerouting priority raw"
+        after = "filter hook postrouting priority 0"
     else:
-        inbound, outbound = "", 'oifname "eth0" masquerade'
-        before, after = (
-            "nat hook prerouting priority dstnat",
-            "nat hook postrouting priority srcnat",
-        )
+        inbound = ""
+        outbound = 'oifname "eth0" masquerade'
+        before = "nat hook prerouting priority dstnat"
+        after = "nat hook postrouting priority srcnat"
     with Nftables() as nft:
         nft.run(f"""
             flush ruleset

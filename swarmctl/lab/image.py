@@ -35,12 +35,14 @@ def busybox_image(page: str) -> bytes:
     with tarfile.open(fileobj=content, mode="w") as archive:
         for name in ("bin", "www"):  # otherwise Docker makes them accessible only to root
             directory = tarfile.TarInfo(name)
-            directory.type, directory.mode = tarfile.DIRTYPE, 0o755
+            directory.type = tarfile.DIRTYPE
+            directory.mode = 0o755
             archive.addfile(directory)
         archive.add(BUSYBOX, "bin/busybox")
         for name in _APPLETS:
             link = tarfile.TarInfo(f"bin/{name}")
-            link.type, link.linkname = tarfile.SYMTYPE, "busybox"
+            link.type = tarfile.SYMTYPE
+            link.linkname = "busybox"
             archive.addfile(link)
         index = tarfile.TarInfo("www/index.html")
         index.size = len(page) + 1

@@ -13,18 +13,19 @@ def find_leftovers(name: str) -> list[str]:
     lab = LabState(name)
     netns = lab.underlay_netns.parent
     paths = [*netns.glob(f"{name}-*"), lab.run_root, lab.state_root]
-    found = [f"file {path}" for path in paths if path.exists()]
+    leftovers = [f"file {path}" for path in paths if path.exists()]
     prefixes = (f"{netns / name}-", f"{lab.run_root}/", f"{lab.state_root}/")
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         mount = line.split()[4]
         if mount.startswith(prefixes):
-            found.append(f"mount {mount}")
-    variable, directory = f"{HOST_VARIABLE}={name}".encode(), f"{lab.run_root}/".encode()
+            leftovers.append(f"mount {mount}")
+    variable = f"{HOST_VARIABLE}={name}".encode()
+    directory = f"{lab.run_root}/".encode()
     for process in Path("/proc").glob("[0-9]*"):
         try:
             if belongs_to_lab(process, variable, directory):
                 command = (process / "cmdline").read_bytes().replace(b"\0", b" ")
-                found.append(f"process {process.name} {command.decode(errors='replace')[:80]}")
+                leftovers.append(f"process {process.name} {command.decode(errors='replace')[:80]}")
         except OSError:  # the process has exited
             continue
-    return found
+    return leftovers

@@ -77,10 +77,10 @@ def configure(name: str, addresses: Sequence[str], gateway: str = "") -> None:
 
 
 def _index(netlink: Any, name: str) -> int:
-    found = netlink.link_lookup(ifname=name)
-    if not found:
+    indexes = netlink.link_lookup(ifname=name)
+    if not indexes:
         raise HostError(f"the lab's interface {name} is missing: run 'swarm lab down'")
-    return int(found[0])
+    return int(indexes[0])
 
 
 @contextmanager

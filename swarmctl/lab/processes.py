@@ -72,13 +72,14 @@ def prepare_daemon(lab: LabState, host: str) -> tuple[str, ...]:
     directories = ("--state-dir", str(lab.state_dir(host)), "--run-dir", str(lab.run_dir(host)))
     # Containers of the lab run this Python and this source.
     shared = {sys.prefix, sys.base_prefix, str(Path(__file__).parents[2])} - {"/usr"}
-    return (
-        *directories,
-        *("--engine", str(lab.engine_socket(host))),
-        *("--metrics-addr", with_port(lab.require(host).local_address, METRICS_PORT)),
-        *("--api-addr", with_port(lab.require(host).local_address, API_PORT)),
-        *(word for path in sorted(shared) for word in ("--share", path)),
-    )
+    address = lab.require(host).local_address
+    options = list(directories)
+    options += ["--engine", str(lab.engine_socket(host))]
+    options += ["--metrics-addr", with_port(address, METRICS_PORT)]
+    options += ["--api-addr", with_port(address, API_PORT)]
+    for path in sorted(shared):
+        options += ["--share", path]
+    return tuple(options)
 
 
 def start_daemon(lab: LabState, host: str) -> int:
@@ -113,7 +114,9 @@ def start_time(pid: int) -> int:
     except OSError:
         return 0
     fields = stat.rpartition(")")[2].split()
-    state, threads, started = fields[0], int(fields[17]), int(fields[19])
+    state = fields[0]
+    threads = int(fields[17])
+    started = int(fields[19])
     return 0 if state == "Z" and threads <= 1 else started
 
 
@@ -163,20 +166,20 @@ def belongs_to_lab(process: Path, variable: bytes, directory: bytes) -> bool:
             return True
     arguments = (process / "cmdline").read_bytes().split(b"\0")
     is_relevant = b"-m" in arguments or arguments[0] == b"conmon"
-    return is_relevant and any(each.startswith(directory) for each in arguments)
+    return is_relevant and any(argument.startswith(directory) for argument in arguments)
 
 
 def find_module(lab: LabState, host: str, module: str) -> list[int]:
     """Return the processes of a host that run a Python module."""
-    found = []
+    pids = []
     for pid in processes_of(lab, host):
         try:
             arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
         except OSError:
             continue
         if b"-m" in arguments and module.encode() in arguments:
-            found.append(pid)
-    return found
+            pids.append(pid)
+    return pids
 
 
 def send_signal(pids: Sequence[int], number: int) -> None:
@@ -192,10 +195,11 @@ def kill_all(lab: LabState, host: str) -> None:
     """Kill every process of a host and wait until they have ended.
 
     Raises:
-        HostError: some do not end.
+        HostError: some processes do not exit in time.
     """
     _remove_containers(lab.run_dir(host))
-    if (engine := lab.engine_socket(host)).exists():
+    engine = lab.engine_socket(host)
+    if engine.exists():
         _remove_docker_containers(engine)
     deadline = time.monotonic() + KILL_TIMEOUT
     while remaining := [pid for pid in processes_of(lab, host) if start_time(pid)]:
@@ -209,7 +213,9 @@ def kill_all(lab: LabState, host: str) -> None:
 def _remove_containers(run_dir: Path) -> None:
     """Delete crun's containers. Merely killing their processes would leave the cgroups behind."""
     root = run_dir / "crun"
-    for path in root.iterdir() if root.is_dir() else ():
+    if not root.is_dir():
+        return
+    for path in root.iterdir():
         command = ["crun", f"--root={root}", "delete", "--force", path.name]
         subprocess.run(command, check=False, capture_output=True)
 
@@ -256,7 +262,7 @@ def wait_until(
     Measurements give a fixed ``pause`` instead.
 
     Raises:
-        DeadlineError: it was not true in time; ``what`` is the message or returns it.
+        DeadlineError: the wait timed out. ``what`` is the message or returns it.
     """
     timeout = seconds * TIMEOUT_FACTOR
     start = checked = time.monotonic()

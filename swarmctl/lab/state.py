@@ -87,7 +87,8 @@ class LabState:
     def __init__(self, name: str, *, mtu: int = 1500) -> None:
         if not _LAB_NAME.fullmatch(name):
             raise InvalidArgumentError(
-                f"{name!r} is not a valid lab name: use up to 12 lower-case letters and digits, starting with a letter"
+                f"{name!r} is not a valid lab name: use up to 12 lower-case letters and digits,"
+                " starting with a letter"
             )
         self.name = name
         self.hosts: dict[str, Host] = {}
@@ -142,12 +143,12 @@ class LabState:
 
     def require(self, host: str) -> Host:
         """Return the named host, or raise NotFoundError if it does not exist."""
-        found = self.hosts.get(host)
-        if found is None:
+        entry = self.hosts.get(host)
+        if entry is None:
             if not self.hosts:
                 raise NotFoundError("there is no lab: create one with 'swarm lab up'")
             raise NotFoundError(f"no host {host!r} in the lab (hosts: {', '.join(self.hosts)})")
-        return found
+        return entry
 
     def next_number(self) -> int:
         """Return the lowest unused host number; raises InvalidArgumentError if there is none."""
@@ -160,14 +161,12 @@ class LabState:
     def save(self) -> None:
         self.run_root.mkdir(parents=True, exist_ok=True)
         # Omit default values, so that earlier releases can read a lab that uses no new feature.
-        hosts = [
-            {
-                key: value
-                for key, value in dataclasses.asdict(host).items()
-                if value and value is not Nat.NONE
-            }
-            for host in self.hosts.values()
-        ]
+        hosts = []
+        for host in self.hosts.values():
+            fields = dataclasses.asdict(host)
+            if host.nat is Nat.NONE:
+                del fields["nat"]
+            hosts.append({key: value for key, value in fields.items() if value})
         write_json(self.run_root / "lab.json", {"mtu": self.mtu, "hosts": hosts})
 
     def describe(self) -> dict[str, Any]:
@@ -205,10 +204,9 @@ def load(name: str) -> LabState:
     content = read_json(state.run_root / "lab.json")
     if content is not None:
         state.mtu = content["mtu"]
-        state.hosts = {
-            entry["name"]: Host(**{**entry, "nat": Nat(entry.get("nat", Nat.NONE))})
-            for entry in content["hosts"]
-        }
+        for entry in content["hosts"]:
+            entry["nat"] = Nat(entry.get("nat", Nat.NONE))
+            state.hosts[entry["name"]] = Host(**entry)
     return state
 
 
@@ -219,7 +217,8 @@ def with_port(address: str, port: int) -> str:
 def check_host_name(name: str) -> None:
     if not _HOST_NAME.fullmatch(name) or name == "underlay":
         raise InvalidArgumentError(
-            f"{name!r} is not a valid host name: use up to 8 lower-case letters and digits, starting with a letter"
+            f"{name!r} is not a valid host name: use up to 8 lower-case letters and digits,"
+            " starting with a letter"
         )
 
 

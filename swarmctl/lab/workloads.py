@@ -23,9 +23,11 @@ BLOCK_SIZE: Final = 32 * 1024
 def serve(port: int) -> int:
     """Serve a web page that shows the server's hostname and the client's address, until killed."""
     # Listen before the slow import, so that early clients are queued instead of refused.
-    both = socket.has_dualstack_ipv6()
+    dual_stack = socket.has_dualstack_ipv6()
     listener = socket.create_server(
-        ("", port), family=socket.AF_INET6 if both else socket.AF_INET, dualstack_ipv6=both
+        ("", port),
+        family=socket.AF_INET6 if dual_stack else socket.AF_INET,
+        dualstack_ipv6=dual_stack,
     )
     import http.server
 
@@ -69,10 +71,10 @@ def fetch(url: str, timeout: float) -> int:
 def resolve(name: str) -> int:
     """Print the IPv4 addresses of a name, one per line."""
     try:
-        found = socket.getaddrinfo(name, None, socket.AF_INET, socket.SOCK_STREAM)
+        entries = socket.getaddrinfo(name, None, socket.AF_INET, socket.SOCK_STREAM)
     except OSError as error:
         return _fail(f"cannot resolve {name}: {error}")
-    for address in sorted({str(entry[4][0]) for entry in found}):
+    for address in sorted({str(entry[4][0]) for entry in entries}):
         _print(address)
     return 0
 
@@ -82,7 +84,8 @@ def send(port: int, seconds: float, rate: int) -> int:
 
     SIGTERM ends the transfer early.
     """
-    digest, sent = hashlib.sha256(), 0
+    digest = hashlib.sha256()
+    sent = 0
     signals: list[int] = []
     with socket.create_server(("", port)) as listener:
         connection, _ = listener.accept()
@@ -102,12 +105,15 @@ def send(port: int, seconds: float, rate: int) -> int:
 
 def receive(host: str, port: int, timeout: float) -> int:
     """Receive data from ``send``, then print its size, SHA-256 and longest stall in ms."""
-    digest, received, longest = hashlib.sha256(), 0, 0.0
+    digest = hashlib.sha256()
+    received = 0
+    longest = 0.0
     with socket.create_connection((host, port), timeout=timeout) as connection:
         last = time.monotonic()
         while data := connection.recv(BLOCK_SIZE):
             now = time.monotonic()
-            longest, last = max(longest, now - last), now
+            longest = max(longest, now - last)
+            last = now
             digest.update(data)
             received += len(data)
     _print(received, digest.hexdigest(), round(longest * 1000))
