@@ -1,21 +1,33 @@
 """Operations on the cluster's objects.
 
-Each operation is a function over a store transaction. It checks its arguments, allocates what it needs
-and changes the objects; nothing takes effect until the transaction is committed::
+Each operation is a function over a store transaction. It checks its arguments, allocates what it
+needs and changes the objects; nothing takes effect until the transaction is committed::
 
     await store.transact(lambda tx: create_network(tx, spec, network_id=new_id()))
 
-- ``networks``, ``services``, ``tasks``, ``nodes``, ``secrets``, ``cluster``: create, update and remove objects;
-- ``file_versions``: new content for secrets and configs; ``schedules``: jobs with a cron expression;
-- ``ingress``: the ingress network of a new swarm; ``node_move``: nodes that switch between Docker and our agent;
-- ``placement``: tasks that a scheduler places on nodes; ``homes``: the nodes of sticky slots;
-- ``subnets``, ``addresses``, ``endpoints``: allocation of subnets, VNIs, IP addresses, virtual IPs and published ports;
-- ``network_spec``, ``service_spec``, ``service_container``, ``runtime_spec``, ``annotations``: validation;
-- ``fixed_addresses``, ``service_addressing``, ``network_options``, ``policy``, ``devices``: our own labels and driver options;
-- ``features``, ``requirements``: settings that only some nodes can honour, and which of them are in use;
-- ``service_status``: which tasks of a service are running and up to date; ``task_lookup``: which one a user means;
-- ``network_keys``: the keys of gossip and IPsec;
-- ``changes``: helpers for loops that watch the store; ``errors``: errors that Docker engines expect.
+Start with ``networks`` or ``services``.
+
+- ``networks``, ``services``, ``tasks``, ``nodes``, ``secrets``, ``cluster``: create, update and
+  remove objects.
+- ``edits``: detects conflicting changes to a service.
+- ``file_versions``: updates the content of secrets and configs.
+- ``schedules``: jobs with a cron expression.
+- ``ingress``: the ingress network of a new swarm.
+- ``removed_networks``: networks that wait for their last tasks to stop.
+- ``node_move``: nodes that migrate between Docker and Overswarm.
+- ``placement``: creates the tasks that a scheduler places on nodes.
+- ``homes``: records which node has the data of each sticky slot.
+- ``subnets``, ``addresses``, ``endpoints``: allocate subnets, VNIs, IP addresses, virtual IPs and
+  published ports.
+- ``network_spec``, ``service_spec``, ``service_container``, ``runtime_spec``, ``annotations``,
+  ``stored_labels``: validation.
+- ``fixed_addresses``, ``service_addressing``, ``network_options``, ``policy``, ``devices``,
+  ``allowlists``, ``default_encryption``: Overswarm's own labels and driver options.
+- ``features``, ``requirements``: settings that only some nodes support.
+- ``service_status``, ``task_lookup``: count a service's tasks, and find one by name.
+- ``network_keys``: the keys for gossip and IPsec.
+- ``changes``: utilities for loops that watch the store.
+- ``errors``: errors that Docker engines expect.
 
 ``docs/internals/allocation.md`` lists the rules of allocation.
 """

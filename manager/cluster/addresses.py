@@ -1,4 +1,4 @@
-"""IP addresses of tasks, virtual IPs and load balancers.
+"""Allocates the IP addresses of tasks, services and load balancers.
 
 Source: libnetwork ``ipams/defaultipam`` (addresses are handed out in order, not lowest free first)
 and SwarmKit ``manager/allocator/network.go``.
@@ -24,11 +24,11 @@ from swarm.errors import (
 from swarm.model import Network, NetworkAttachment, Task
 
 MAX_REQUESTED: Final = 16
-"""Addresses one attachment may request."""
+"""Maximum number of addresses that one attachment may request."""
 
 
 class AddressTakenError(ConflictError):
-    """A requested address has another owner; ``holder`` is that object, such as ``task ID``."""
+    """Raised when a requested address is in use. ``holder`` names its owner, as in ``task ID``."""
 
     address = ""
     holder = ""
@@ -108,13 +108,13 @@ def free_load_balancers(tx: Transaction, node_id: str, networks: Iterable[Networ
 
 
 def holder_of(view: View, network: Network, address: Address) -> str | None:
-    """Return who has an address, such as ``task ID`` or ``the gateway``; None if nobody does."""
+    """Return the owner of an address, such as ``task ID`` or ``the gateway``, or None if free."""
     pools = (pool for pool in view.pools(network.id) if address in pool)
     return next((pool.holders.get(int(address)) for pool in pools), None)
 
 
 def address_in_use(view: View, network: Network, address: Address) -> AddressTakenError:
-    """Return the error for an address that has a holder, with the name by which users know that."""
+    """Build the error for an address that is in use, naming the object that has it."""
     holder = holder_of(view, network, address) or ""
     object_id = holder.partition(" ")[2]
     item = view.tasks.get(object_id) or view.services.get(object_id) or view.nodes.get(object_id)
@@ -127,7 +127,10 @@ def address_in_use(view: View, network: Network, address: Address) -> AddressTak
 
 
 def check_unreserved(view: View, network: Network, address: Address, *, but: str = "") -> None:
-    """Raise AddressTakenError if a service, other than the one with the id ``but``, has reserved an address."""
+    """Raise AddressTakenError if a service has reserved an address.
+
+    The service with the ID ``but`` is ignored.
+    """
     for service in view.services.reserving(address):
         if service.id != but:
             slot = dict(addressing_of(service.spec).fixed()).get(address)
@@ -175,7 +178,7 @@ def _take_requested(
 
 
 def _take_next(tx: Transaction, pools: Iterable[AddressPool]) -> str:
-    """Take the next free address; empty if all are taken."""
+    """Allocate the next free address, or return an empty string if the pools are full."""
     for pool in pools:
         number = pool.next_free(tx.now, partial(tx.services.reserves, pool.subnet.version))
         if number is not None:

@@ -11,7 +11,7 @@ from swarm.errors import InvalidArgumentError
 MAX_NAME: Final = 63
 MAX_LABELS: Final = 1024
 MAX_LABEL: Final = 64 * 1024
-"""Longest label, key and value together, in characters."""
+"""Maximum length of a label's key and value together, in characters."""
 
 DNS_LABEL: Final = re.compile(r"[a-zA-Z0-9](?:[-_a-zA-Z0-9]*[a-zA-Z0-9])?", re.ASCII)
 

@@ -10,13 +10,16 @@ from manager.store import Change, Commit, Store, TooLargeError, Transaction
 from swarm.errors import StaleError
 
 BATCH_SIZE: Final = 100
-"""Objects changed per transaction. The event loop stops for that long, and Raft's heartbeats with it."""
+"""Maximum number of objects changed in one transaction.
+
+Building a transaction blocks the event loop, which delays Raft's heartbeats.
+"""
 
 T = TypeVar("T")
 
 
 class ChangeFeed:
-    """Changes of objects of the given classes, from now on."""
+    """A subscription to future changes of store objects of the given classes."""
 
     def __init__(self, store: Store, *kinds: type) -> None:
         self._store = store
@@ -25,7 +28,7 @@ class ChangeFeed:
         self._synced = False
 
     async def next(self, max_wait: float | None = None) -> list[Change] | None:
-        """Wait for changes and return all that have arrived; none after ``max_wait`` seconds.
+        """Wait for changes and return them, or return an empty list after ``max_wait`` seconds.
 
         None means that the caller must read the whole state: at the first call, and when changes
         were missed.
@@ -55,7 +58,10 @@ class ChangeFeed:
 async def transact_in_batches(
     store: Store, items: Sequence[T], build: Callable[[Transaction, T], None]
 ) -> None:
-    """Run ``build`` for each of many objects, in transactions of :data:`BATCH_SIZE`, or fewer if they are large."""
+    """Call ``build`` for each item, in transactions of at most :data:`BATCH_SIZE` items.
+
+    The batch size is halved whenever a transaction is too large.
+    """
     start, count = 0, BATCH_SIZE
     while batch := items[start : start + count]:
 

@@ -1,4 +1,4 @@
-"""The cluster object: settings, root CA, join tokens, keys, and the certificates of removed nodes.
+"""Manages the cluster object: settings, root CA, join tokens, keys and revoked certificates.
 
 Source: SwarmKit ``manager/manager.go`` (defaults) and ``manager/controlapi/cluster.go``.
 """
@@ -50,7 +50,10 @@ REFUSE_AFTER_EXPIRY: Final = 7 * 86400 * 1_000_000_000
 """How long a removed node's certificate stays refused after it expires, in nanoseconds."""
 
 TELL_REMOVED: Final = 3600 * 1_000_000_000
-"""How long nodes are told of a removal, in nanoseconds. They forget a dead member after half of that anyway."""
+"""How long a removed node's address is sent to the other nodes, in nanoseconds.
+
+Gossip forgets a dead member after half of this time anyway.
+"""
 
 MIN_CERTIFICATE_EXPIRY: Final = 3600 * 1_000_000_000
 LOG_ENTRIES_FOR_SLOW_FOLLOWERS: Final = 500
@@ -153,7 +156,7 @@ def unlock_key(cluster: Cluster) -> bytes | None:
 
 
 def _with_unlock_key(cluster: Cluster, entropy: Entropy) -> Cluster:
-    """Create the unlock key when autolock is enabled and there is none; delete it when disabled."""
+    """Return the cluster with an unlock key if autolock is on, and without one if it is off."""
     if not cluster.spec.encryption_config.auto_lock_managers:
         return replace(cluster, unlock_keys=())
     if unlock_key(cluster) is not None:
@@ -181,7 +184,7 @@ def refuse_certificate(cluster: Cluster, node: Node, now: int) -> Cluster:
 
 
 def removed_addresses(view: View, now: int) -> tuple[str, ...]:
-    """Return the addresses of nodes that were removed lately, unless another node has them now."""
+    """Return the addresses of recently removed nodes, except any that a current node has."""
     since = now - TELL_REMOVED
     found = {
         entry.address
@@ -198,7 +201,7 @@ def expiry_of(chain_pem: bytes) -> int:
 
 
 def forget_expired_certificates(tx: Transaction) -> None:
-    """Stop refusing certificates of removed nodes that have expired anyway."""
+    """Drop expired certificates from the list of revoked ones."""
     cluster = tx.clusters.only()
     kept = {
         node_id: entry
@@ -209,7 +212,10 @@ def forget_expired_certificates(tx: Transaction) -> None:
 
 
 def redacted(cluster: Cluster) -> Cluster:
-    """Return the cluster without private, network and unlock keys, for clients; join tokens remain."""
+    """Return a copy of the cluster for clients, without its CA, network and unlock keys.
+
+    The join tokens are kept.
+    """
     rotation = cluster.root_ca.root_rotation
     ca_config = replace(cluster.spec.ca_config, signing_ca_cert=b"", signing_ca_key=b"")
     return replace(

@@ -1,4 +1,4 @@
-"""Services with devices or privileges: which are valid, and which nodes may run them."""
+"""Validates services that use devices or privileges, and checks which nodes may run them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ def check_devices(spec: ServiceSpec) -> None:
 
 
 def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
-    """Yield what all managers must support: an older leader would place the tasks on any node."""
+    """Yield the features that all managers need for a service's devices or privileges.
+
+    An older leader would place the tasks on any node.
+    """
     access = devices.parse_lenient(spec.annotations.labels)
     if access != devices.NONE:
         yield Feature.SCHEDULING, f"label {_label(access)}"
@@ -46,7 +49,10 @@ def has_access(spec: ServiceSpec, task: Task) -> bool:
 
 
 def why_not_offered(description: NodeDescription | None, labels: Mapping[str, str]) -> str:
-    """Return why a node cannot run a task of a service with these labels, such as ``does not offer ...``; else empty."""
+    """Return why a node cannot provide the devices or privileges that ``labels`` request.
+
+    The result is a phrase such as ``does not offer ...``, or empty if the node can.
+    """
     access = devices.parse_lenient(labels)
     if access == devices.NONE:
         return ""
@@ -59,7 +65,7 @@ def why_not_offered(description: NodeDescription | None, labels: Mapping[str, st
 
 
 def has_lost_access(description: NodeDescription | None, task: Task) -> bool:
-    """Return whether a task's node no longer offers what the task has: it was unplugged, or is not allowed any more."""
+    """Return whether a task's node has stopped offering a device or privilege that it uses."""
     labels = task.service_annotations.labels
     if not why_not_offered(description, labels):
         return False

@@ -1,7 +1,7 @@
-"""Tells users' changes of a service from those that managers make themselves.
+"""Distinguishes users' edits of a service from the changes that managers make.
 
-Only the former conflict with an update. ``docker stack deploy`` makes several: one for each changed
-secret or config, and then one for the service. A rollback undoes them together.
+Only users' edits conflict with an update. ``docker stack deploy`` makes several edits: one for each
+changed secret or config, and then one for the service. A rollback undoes them together.
 """
 
 from __future__ import annotations
@@ -16,11 +16,14 @@ from manager.store import Transaction
 from swarm.model import Edit, Service
 
 MAX_DEPLOYMENT: Final = 15 * 60 * 1_000_000_000
-"""Nanoseconds without a further step, after which a deployment counts as abandoned."""
+"""Idle time after which a stack deployment is considered abandoned, in nanoseconds."""
 
 
 def edited(tx: Transaction, service: Service, *, stack: str = "") -> Service:
-    """Record a user's change; ``stack`` is set if a deployment of that stack will continue it."""
+    """Return the service marked as edited by a user.
+
+    ``stack`` names the stack whose deployment will make further edits, if any.
+    """
     return replace(service, last_edit=Edit(version=tx.fresh.version, time=tx.now, stack=stack))
 
 
@@ -38,9 +41,10 @@ def check_no_conflict(service: Service, seen: int) -> None:
 def continues_deployment(
     service: Service, stack: str, now: int, replaced: Collection[str] = ()
 ) -> bool:
-    """Return whether a change belongs to the same deployment as the last one.
+    """Return whether an edit belongs to the same stack deployment as the service's last edit.
 
-    ``replaced`` has the ids of the file that it replaces. No deployment replaces a file twice.
+    ``replaced`` holds the IDs of the secret or config that the edit replaces. A deployment never
+    replaces the same one twice.
     """
     edit, previous = service.last_edit, service.previous_spec
     if not stack or edit is None or previous is None:

@@ -1,4 +1,4 @@
-"""The endpoint of a service: virtual IPs and published ports.
+"""Allocates a service's endpoint: its virtual IPs and published ports.
 
 Source: SwarmKit ``manager/allocator``.
 """
@@ -31,7 +31,10 @@ from swarm.model import (
 
 LOWEST_PORT: Final = 30000
 HIGHEST_PORT: Final = 32767
-"""Published ports that the user did not choose come from this range, separately for each protocol."""
+"""Upper end of the range for automatically assigned published ports.
+
+Each protocol uses the range independently.
+"""
 
 _Port: TypeAlias = tuple[PortProtocol, int]
 
@@ -39,8 +42,9 @@ _Port: TypeAlias = tuple[PortProtocol, int]
 def needs_ingress(spec: ServiceSpec) -> bool:
     """Return whether the tasks of a service are on the ingress network.
 
-    They are if it publishes a port through the routing mesh. A host-mode port that is restricted to some addresses needs
-    one of our networks too, so the ingress network takes the place of the engine's default network.
+    They are if it publishes a port through the routing mesh. A host-mode port that is restricted to
+    some addresses needs one of our networks too, so the ingress network takes the place of the
+    engine's default network.
     """
     ports = spec.endpoint.ports if spec.endpoint else ()
     if any(port.publish_mode is PublishMode.INGRESS for port in ports):
@@ -99,7 +103,10 @@ def _allocate_virtual_ips(
 def _check_restricted_host_ports(
     tx: Transaction, spec: ServiceSpec, networks: Sequence[Network]
 ) -> None:
-    """Check that the agent can publish such ports; an engine would not follow the addresses of its host."""
+    """Check that a service's networks allow host-mode ports on selected host addresses.
+
+    The agent must publish such ports, because an engine would not track its host's addresses.
+    """
     for port, prefixes in restricted_host_ports(spec):
         name = f"host-mode port {port.published_port or port.target_port}"
         external = [each for each in (*networks, *_ingress(tx, spec)) if not each.spec.internal]
@@ -143,7 +150,7 @@ def _allocate_ports(
 
 
 def _assigned_ports(service: Service) -> dict[PortConfig, list[int]]:
-    """Return the ports this service was assigned before, by the entry of the spec they are for."""
+    """Return a service's automatically assigned port numbers, by the spec entry they serve."""
     endpoint = service.endpoint
     if endpoint is None or endpoint.spec is None:
         return {}
@@ -155,7 +162,10 @@ def _assigned_ports(service: Service) -> dict[PortConfig, list[int]]:
 
 
 def _check_port(view: View, service: Service, port: PortConfig) -> None:
-    """Check that neither the cluster nor another service uses a port; several may publish it in host mode."""
+    """Check that a published port is not used by the cluster itself or by another service.
+
+    Several services may publish the same port in host mode.
+    """
     if (port.protocol, port.published_port) in _ports_of_cluster(view):
         raise ConflictError(
             f"port '{port.published_port}' ({port.protocol.name.lower()}) is used by the cluster itself;"

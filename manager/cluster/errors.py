@@ -8,7 +8,7 @@ from swarm.errors import SwarmError
 
 
 class NameConflictError(SwarmError):
-    """Another network has the name; case is ignored."""
+    """Raised when another network already has the name, ignoring case."""
 
     status: ClassVar[str] = "UNKNOWN"
 

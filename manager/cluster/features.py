@@ -1,4 +1,7 @@
-"""Settings that only some nodes can honour are refused, not weakened on the others."""
+"""Checks whether nodes support the feature that a setting needs.
+
+An unsupported setting is refused, so that it is never applied on only some nodes.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from swarm.features import FEATURES_LABEL, Feature
 from swarm.model import Node, NodeDescription
 
 MAX_NAMED: Final = 3
-"""Nodes that an error names; it counts the others."""
+"""Maximum number of nodes listed in an error message."""
 
 
 def lacks(description: NodeDescription | None, feature: Feature) -> str | None:
@@ -30,7 +33,7 @@ def lacks(description: NodeDescription | None, feature: Feature) -> str | None:
 
 
 def require_feature(nodes: Iterable[Node], feature: Feature, setting: str) -> None:
-    """Check that all of these nodes have the feature that ``setting`` needs, even those that are down.
+    """Check that all ``nodes``, even those that are down, have the feature ``setting`` needs.
 
     Raises:
         PreconditionError: some lack it. The error names them.

@@ -1,8 +1,8 @@
-"""New content for secrets and configs.
+"""Updates the content of secrets and configs by creating new versions of them.
 
-The content that belongs to an id never changes, so running tasks see no change, whatever their node runs. New content
-gets a new id and takes over the name, and services are updated to that id. The old version is *retired*: it stays,
-hidden, for as long as a task or a rollback may need it.
+The content that belongs to an id never changes, so running tasks see no change, whatever their node
+runs. New content gets a new id and takes over the name, and services are updated to that id. The
+old version is *retired*: it stays, hidden, for as long as a task or a rollback may need it.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from swarm.settings.policy import STACK_LABEL
 def update_file(
     tx: Transaction, item: File, spec: FileSpec, *, new_id: str, deploying: bool = False
 ) -> None:
-    """Change the labels of a secret or config, and its content if they allow that.
+    """Update the labels of a secret or config, and its content if it is labelled updatable.
 
-    ``deploying`` says that this is a step of a stack's deployment, which always sends the content.
+    ``deploying`` is true during a stack deployment, which always sends the content.
     """
     table: ObjectTable[Any] = tx.secrets if isinstance(item, Secret) else tx.configs
     current, labels = item.spec, spec.annotations.labels
@@ -45,7 +45,7 @@ def update_file(
             f"the file of {name_of(item)} is empty, which a {table.id.noun} cannot be, so it keeps"
             " its old content: put at least a line break into the file, and deploy again"
         )
-    if not spec.data:  # clients may leave it out, and do not know that of a secret
+    if not spec.data:  # clients may omit the data, and cannot read a secret's data
         spec = replace(spec, data=current.data)
     if spec.annotations != replace(current.annotations, labels=labels):
         raise InvalidArgumentError("only updates to Labels are allowed")
@@ -65,7 +65,7 @@ def update_file(
         tx.delete(item)
     else:
         _write(tx, item, retired=True)
-    # Content that returns gets its old id, so services that were rolled back to it need no update.
+    # Restored content gets its old ID back, so services that were rolled back to it need no update.
     earlier = next((it for it in versions if _content(it.spec) == _content(spec)), None)
     if earlier is None:
         created: Any = type(item)(id=new_id)
@@ -79,18 +79,18 @@ def update_file(
 
 
 def retired_files(view: View) -> set[str]:
-    """Return the ids of all earlier versions."""
+    """Return the IDs of all superseded versions of secrets and configs."""
     files: tuple[File, ...] = (*view.secrets.retired(), *view.configs.retired())
     return {file.id for file in files}
 
 
 def unused_by_services(view: View, ids: Collection[str]) -> set[str]:
-    """Return the files that no service uses, or would use after a rollback."""
+    """Return the secret and config IDs that no service uses, or would use after a rollback."""
     return {file_id for file_id in ids if not view.services.needs_file(file_id)}
 
 
 def unused(view: View, ids: Collection[str]) -> set[str]:
-    """Return the files that neither a service nor a task needs."""
+    """Return the secret and config IDs that neither a service nor a live task needs."""
     return {
         file_id
         for file_id in unused_by_services(view, ids)
@@ -99,7 +99,7 @@ def unused(view: View, ids: Collection[str]) -> set[str]:
 
 
 def delete_if_unused(tx: Transaction, file_id: str) -> None:
-    """Delete an earlier version, unless it is needed again."""
+    """Delete a superseded version of a secret or config, unless it is needed again."""
     file = tx.secrets.get(file_id) or tx.configs.get(file_id)
     if file is not None and file.retired and unused(tx, {file_id}):
         tx.delete(file)

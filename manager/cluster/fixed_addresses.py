@@ -1,8 +1,9 @@
-"""Addresses that a service chooses: its virtual addresses, and those of its slots.
+"""Validates and reserves the fixed addresses that labels set for a service and its slots.
 
-They are reserved for as long as the labels of a stored service name them (``ServiceTable.reserving``). A reservation
-only steers allocation and is no claim: in the log, an address still has one holder at a time. So managers that do not
-know these labels apply the same entries with the same result.
+They are reserved for as long as the labels of a stored service name them
+(``ServiceTable.reserving``). A reservation only steers allocation and is no claim: in the log, an
+address still has one holder at a time. So managers that do not know these labels apply the same
+entries with the same result.
 """
 
 from __future__ import annotations
@@ -84,7 +85,10 @@ def _check_holder(
 def _check_former_virtual_ip(
     view: View, service: Service, network: Network, address: Address
 ) -> None:
-    """A service that has changed its virtual address is reached at the old one until its tasks are replaced."""
+    """Raise ConflictError if another service's tasks still use ``address`` as virtual address.
+
+    After a change, the old virtual address stays in use until all tasks have been replaced.
+    """
     if address in addressing_of((view.services.get(service.id) or Service()).spec).virtual_ips:
         return
     for other in view.services.by_network(network):
@@ -101,7 +105,7 @@ def _check_former_virtual_ip(
 
 
 def on_network(view: View, network: Network, addresses: Iterable[Address]) -> list[Address]:
-    """Return those of some addresses that are in a network."""
+    """Return the ``addresses`` that lie in one of a network's subnets."""
     pools = () if is_local(network.spec) else view.pools(network.id)
     return [address for address in addresses if any(address in pool for pool in pools)]
 
@@ -109,9 +113,10 @@ def on_network(view: View, network: Network, addresses: Iterable[Address]) -> li
 def slot_addresses(
     tx: Transaction, network: Network, fixed: Sequence[Address], requested: Sequence[str]
 ) -> tuple[str, ...]:
-    """Return the addresses to allocate for a task on a network: those of its slot, and the requested ones.
+    """Return the addresses to allocate for a task: the requested ones and its slot's fixed ones.
 
-    An address is taken away from a task that was told to stop, if its node is down and so cannot confirm that.
+    A fixed address is reclaimed from a stopping task whose node is down, because that node cannot
+    confirm the stop.
 
     Raises:
         InvalidArgumentError: another address is requested in place of the slot's.

@@ -1,7 +1,7 @@
-"""The homes of sticky slots: the nodes that have their data.
+"""Records the home of each sticky slot, which is the node that has the slot's data.
 
-Homes are stored in the cluster object under the name of their service. Like volumes, they therefore outlive tasks,
-scaling to 0, and ``stack rm``.
+Homes are stored in the cluster object under the name of their service. Like volumes, they therefore
+outlive tasks, scaling to 0, and ``stack rm``.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from swarm.model import NodeAvailability, NodeState, Service, ServiceSpec, SlotH
 from swarm.settings.local_data import is_sticky
 
 MAX_STICKY_SLOTS: Final = 1000
-"""Replicas of all sticky services together."""
+"""Maximum total number of replicas across all sticky services."""
 
 MAX_HOMES: Final = 2000
-"""Beyond this, the oldest homes of slots that no longer exist are forgotten."""
+"""Number of stored slot homes above which the oldest unused ones are dropped."""
 
 
 def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
@@ -35,7 +35,7 @@ def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
 
 
 def keep_sticky(current: ServiceSpec, spec: ServiceSpec) -> ServiceSpec:
-    """Return ``spec``, sticky if the current one is and it does not say otherwise."""
+    """Return ``spec`` with the sticky label of ``current``, unless it sets that label itself."""
     if not is_sticky(current):
         return spec
     labels = {STICKY_LABEL: current.annotations.labels[STICKY_LABEL], **spec.annotations.labels}
@@ -43,7 +43,7 @@ def keep_sticky(current: ServiceSpec, spec: ServiceSpec) -> ServiceSpec:
 
 
 def homes_of(view: View, spec: ServiceSpec) -> dict[int, SlotHome]:
-    """Return the homes of a service by slot number; none if it is not sticky."""
+    """Return a sticky service's home nodes by slot number. Other services have none."""
     if not is_sticky(spec):
         return {}
     name = spec.annotations.name
@@ -51,7 +51,10 @@ def homes_of(view: View, spec: ServiceSpec) -> dict[int, SlotHome]:
 
 
 def admit(tx: Transaction, service: Service) -> None:
-    """Prepare for storing a service. One that is not sticky loses its homes, which would become wrong."""
+    """Enforce the limit on sticky replicas for a service that is about to be stored.
+
+    If the service is not sticky, delete its stored homes, which would become outdated.
+    """
     if is_sticky(service.spec):
         specs = [service.spec, *(it.spec for it in tx.services.sticky() if it.id != service.id)]
         total = sum(
@@ -71,7 +74,7 @@ def admit(tx: Transaction, service: Service) -> None:
 
 
 def set_homes(tx: Transaction, service: Service, node_ids: Mapping[int, str]) -> None:
-    """Store the nodes of some slots; an empty id releases a slot."""
+    """Store the home nodes of a service's slots. An empty node ID releases the slot."""
     cluster, name = tx.clusters.only(), service.spec.annotations.name
     homes = [it for it in cluster.slot_homes if it.service != name or it.slot not in node_ids]
     unused = (home for home in homes if not _is_in_use(tx, home))
@@ -87,7 +90,10 @@ def set_homes(tx: Transaction, service: Service, node_ids: Mapping[int, str]) ->
 def release_slot(
     tx: Transaction, service: Service, slot: int, node_id: str = "", *, force: bool = False
 ) -> None:
-    """Let a slot start on a given node, or on any; a running one only with ``force``."""
+    """Move a sticky slot to ``node_id``, or let it start on any node if that is empty.
+
+    A slot that is running on an available node is released only with ``force``.
+    """
     name = service.spec.annotations.name
     if not is_sticky(service.spec):
         raise PreconditionError(f"service {name} is not sticky, so its slots can move already")

@@ -21,9 +21,12 @@ from swarm.model import Cluster, EncryptionKey, Node
 KEY_BYTES: Final = 16
 ROTATION_PERIOD: Final = timedelta(hours=12)
 WORN_KEY_PERIOD: Final = timedelta(minutes=5)
-"""The shortest period that nodes can ask for. No link carries 2^32 packets in that time."""
+"""The key rotation period while a node reports that the IPsec key is exhausted.
+
+No link carries 2^32 packets in this time.
+"""
 GENERATION_PAUSE: Final = timedelta(seconds=10)
-"""Minimum time between two rotations: every node must have a key before others encrypt with it."""
+"""Minimum time between two key rotations, so that every node gets a key before it is used."""
 
 
 def with_first_keys(cluster: Cluster, entropy: Callable[[int], bytes]) -> Cluster:
@@ -48,7 +51,7 @@ def with_rotated_keys(cluster: Cluster, entropy: Callable[[int], bytes]) -> Clus
 
 
 def has_exposed_keys(cluster: Cluster) -> bool:
-    """Return whether a removed node knows keys that are still accepted somewhere.
+    """Return whether a removed node holds network keys that some nodes still accept.
 
     Our nodes accept the oldest key until the rotation after the one that replaces it.
     """
@@ -58,7 +61,7 @@ def has_exposed_keys(cluster: Cluster) -> bool:
 
 
 def has_worn_key(cluster: Cluster, nodes: Iterable[Node]) -> bool:
-    """Return whether a node reports that the IPsec key in use is running out of sequence numbers."""
+    """Return whether any node reports that the active IPsec key is nearly exhausted."""
     keys = cluster.network_bootstrap_keys
     times = sorted(key.lamport_time for key in keys if key.subsystem == IPSEC_KEYS)
     in_use = set(map(str, times[1:2]))
@@ -69,9 +72,10 @@ def has_worn_key(cluster: Cluster, nodes: Iterable[Node]) -> bool:
 def next_keys(
     known: Sequence[EncryptionKey], wanted: Sequence[EncryptionKey]
 ) -> tuple[EncryptionKey, ...]:
-    """Return the keys to send to an engine that has the ``known`` ones.
+    """Return the keys that take a Docker engine one step from ``known`` towards ``wanted``.
 
-    An engine replaces one key of each subsystem at a time. If it gets two new ones, it cannot send gossip.
+    An engine replaces one key of each subsystem at a time. If it gets two new ones, it cannot send
+    gossip.
     """
     if not known:
         return tuple(wanted)

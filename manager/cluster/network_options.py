@@ -1,4 +1,7 @@
-"""Checks the options for multicast, floating addresses and gateways against a network's subnets, and reserves addresses."""
+"""Validates a network's options for multicast, floating addresses and gateways.
+
+It also reserves the floating addresses in the network's subnets.
+"""
 
 from __future__ import annotations
 
@@ -48,10 +51,10 @@ def routed_prefixes(spec: NetworkSpec) -> list[HostRoute]:
 
 
 def with_options(spec: NetworkSpec, configs: tuple[IPAMConfig, ...]) -> tuple[IPAMConfig, ...]:
-    """Check the options against all subnets of a network; return these with the floating addresses reserved.
+    """Validate a network's options, and return its subnets with floating addresses reserved.
 
     Raises:
-        InvalidArgumentError: they do not fit together.
+        InvalidArgumentError: an option does not fit the subnets.
     """
     options = options_of(spec)
     for floating in options.floating:
@@ -69,7 +72,7 @@ def with_options(spec: NetworkSpec, configs: tuple[IPAMConfig, ...]) -> tuple[IP
 def _config_of(
     spec: NetworkSpec, configs: tuple[IPAMConfig, ...], address: IPAddress, option: str
 ) -> IPAMConfig:
-    """Return the subnet of an address that a container can have."""
+    """Return the user-specified subnet in which ``address`` is a valid container address."""
     chosen = {each.subnet for each in (spec.ipam.configs if spec.ipam else ())}
     for config in configs:
         subnet = parse_subnet(config.subnet)
@@ -113,7 +116,8 @@ def _check_route(
             " name, or exclude the address with --ip-range"
         )
     if floating is not None and not floating.name:
-        # Containers that may become the gateway get no route to the prefix, so then none would have one.
+        # Containers that may become the gateway get no route to the prefix, so then none would have
+        # one.
         raise InvalidArgumentError(
             f"{ROUTES_OPTION}: {route.via} is a gateway, so name the containers that may take it:"
             f" {FLOATING_OPTION}='{route.via} on NAME'"

@@ -35,24 +35,27 @@ from swarm.settings.network_options import OPTIONS, parse_options
 
 OVERLAY: Final = "overlay"
 LOCAL_DRIVERS: Final = frozenset({"bridge", "host", "ipvlan", "macvlan"})
-"""Drivers of node-local networks: each node creates them itself, and managers allocate nothing."""
+"""Drivers of node-local networks, which each node creates for itself.
+
+Managers allocate nothing for them.
+"""
 
 RESERVED_NAMES: Final = frozenset({"bridge", "host", "none", "default"})
 """Networks that exist on every engine."""
 
 MAX_RESERVED: Final = 1024
-"""Reserved addresses per subnet."""
+"""Maximum number of reserved addresses per subnet."""
 
 MAX_LABELS: Final = 256
-"""Labels of a network, and options of a driver."""
+"""Maximum number of labels on a network, and of options for a driver."""
 MAX_LABEL_BYTES: Final = 64 * 1024
-"""Total size of all labels, or of all options."""
+"""Maximum total size of a network's labels, or of a driver's options."""
 
 LONGEST_PREFIX: Final = {4: 30, 6: 126}
-"""A longer prefix has no room for a gateway and one attachment."""
+"""Longest subnet prefix by IP version that leaves room for a gateway and one container."""
 
 MIN_MTU: Final = {4: 576 + 76, 6: 1280 + 76}
-"""Smallest underlay MTU by the highest IP version in the network; the tunnel needs 76 bytes."""
+"""Minimum underlay MTU, by the network's highest IP version. The tunnel adds 76 bytes."""
 MAX_MTU: Final = 65535
 
 NO: Final = frozenset({"false", "0", "no", "off"})
@@ -94,7 +97,7 @@ def check_platform(network: Network, node: Node) -> None:
 
 
 def canonical(spec: NetworkSpec) -> NetworkSpec:
-    """Return a spec with the overlay driver's options in lower case, and subnets without host bits.
+    """Normalize a network spec: lowercase the overlay options, and clear the subnets' host bits.
 
     An overlay network has the same configuration on all nodes, so it loses its ``--config-from``.
     """
@@ -223,7 +226,7 @@ def _check_overlay_options(spec: NetworkSpec) -> None:
 
 
 def _check_unknown_options(options: Mapping[str, str]) -> None:
-    """Refuse an option that is meant to protect the network, but would have no effect."""
+    """Refuse misspelt or misplaced security options, which would silently have no effect."""
     is_plain = options.get(ENCRYPTED_OPTION, "false").lower() in NO
     for key, value in options.items():
         if is_overlay_option(key):

@@ -55,7 +55,7 @@ def create_network(tx: Transaction, spec: NetworkSpec, *, network_id: str) -> Ne
 
 
 def prepare_networks(tx: Transaction, spec: ServiceSpec) -> None:
-    """Store the predefined networks that a service is the first to use, and check its use of ``host``."""
+    """Create the predefined networks that a service uses, and validate its use of ``host``."""
     targets = [config.target for config in service_networks(spec)]
     for network in PREDEFINED:
         name = network.spec.annotations.name
@@ -78,8 +78,8 @@ def prepare_networks(tx: Transaction, spec: ServiceSpec) -> None:
 def remove_network(tx: Transaction, network_id: str) -> None:
     """Delete a network, or hide it until its last tasks have ended.
 
-    Clients remove a service and its network in one go, while the service's tasks still shut down. Engines recognise the
-    error for a network in use by ``network <id> is in use``.
+    Clients remove a service and its network in one go, while the service's tasks still shut down.
+    Engines recognise the error for a network in use by ``network <id> is in use``.
     """
     network = tx.networks.require(network_id)
     if PREDEFINED_LABEL in network.spec.annotations.labels:

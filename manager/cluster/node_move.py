@@ -1,9 +1,11 @@
 """Manager support for nodes that switch between Docker's swarm mode and our agent.
 
-An ordinary drain stops all tasks of the node at once, and with them every service whose replicas all run there. So the
-node is only paused at first, and drained once each such service has a replica running elsewhere.
+An ordinary drain stops all tasks of the node at once, and with them every service whose replicas
+all run there. So the node is only paused at first, and drained once each such service has a replica
+running elsewhere.
 
-The node itself requests the drain and ends it. This grants no privilege: it only regains its previous availability.
+The node itself requests the drain and ends it. This grants no privilege: it only regains its
+previous availability.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from swarm.specs import restart_policy_of, update_config_of
 
 
 def stranded_data(view: View, node_id: str) -> list[str]:
-    """Describe the services that a drain could start on another node, without the data that they have on this one."""
+    """Return a warning for each service that draining a node could separate from its data."""
     others = [
         node
         for node in view.nodes
@@ -54,7 +56,7 @@ def stranded_data(view: View, node_id: str) -> list[str]:
 
 
 def never_replaced(view: View, node_id: str) -> list[str]:
-    """Describe the services whose tasks a drain would end for good."""
+    """Return a warning for each service whose tasks would not be restarted after a drain."""
     return [
         f"{service.spec.annotations.name} has the restart condition none, and will not come back"
         for service in _local_services(view, node_id)
@@ -64,7 +66,10 @@ def never_replaced(view: View, node_id: str) -> list[str]:
 
 
 def running_counts(view: View, node_id: str, service_ids: Iterable[str]) -> dict[str, int]:
-    """Count the running tasks of services by name. A node learns only of services that have had a task on it."""
+    """Return the number of running tasks of each given service, by service name.
+
+    Services that have had no task on the node are omitted, so that it learns nothing about them.
+    """
     known = {task.service_id for task in view.tasks.by_node(node_id)}
     services = filter(None, map(view.services.get, known.intersection(service_ids)))
     return {
@@ -75,7 +80,7 @@ def running_counts(view: View, node_id: str, service_ids: Iterable[str]) -> dict
 
 
 def with_role(node: Node, role: NodeRole) -> Node:
-    """Return a node with a new role, which from now on is also the one that constraints see."""
+    """Return the node with a new role, which placement constraints then use as well."""
     labels = dict(node.spec.annotations.labels)
     labels.pop(FORMER_MANAGER_LABEL, None)
     annotations = replace(node.spec.annotations, labels=labels)
@@ -83,7 +88,7 @@ def with_role(node: Node, role: NodeRole) -> Node:
 
 
 def drain_step(tx: Transaction, node_id: str, *, force: bool = False) -> list[str]:
-    """Take the next step; return the names of the services that still have tasks on the node."""
+    """Advance the drain of a migrating node, and return the names of the services still on it."""
     node = tx.nodes.require(node_id)
     local = [task for task in tx.tasks.by_node(node_id) if task.status.state <= TaskState.RUNNING]
     found = [tx.services.get(service_id) for service_id in {task.service_id for task in local}]
@@ -110,7 +115,7 @@ def drain_step(tx: Transaction, node_id: str, *, force: bool = False) -> list[st
 
 
 def resume(tx: Transaction, node_id: str) -> None:
-    """Give a node its earlier availability back, unless it was drained by someone else."""
+    """Restore a migrated node's previous availability, unless an administrator has set one."""
     node = tx.nodes.require(node_id)
     labels = dict(node.spec.annotations.labels)
     before = labels.pop(AVAILABILITY_LABEL, "").upper()
@@ -118,9 +123,10 @@ def resume(tx: Transaction, node_id: str) -> None:
 
 
 def overrule(old: NodeSpec, new: NodeSpec) -> NodeSpec:
-    """Return an administrator's update such that the node cannot undo the availability that it sets.
+    """Adjust an administrator's node update so that a migration cannot undo its availability.
 
-    An update that changes nothing confirms the current availability, as when a moving node is drained again.
+    An update that changes nothing confirms the current availability, as when a moving node is
+    drained again.
     """
     if new != old and new.availability is old.availability:
         return new
@@ -131,10 +137,12 @@ def overrule(old: NodeSpec, new: NodeSpec) -> NodeSpec:
 
 
 def rewind_keys(tx: Transaction, earlier: Sequence[EncryptionKey]) -> bool:
-    """Undo one rotation of the network keys, unless ``earlier`` is only one away; return whether keys were changed.
+    """Move the network keys one rotation back towards ``earlier``, and return whether they changed.
 
-    An engine that gets two other keys at once cannot gossip with engines that start later. In each step here, as in a
-    rotation, the key that comes into use is one that all nodes have had before.
+    Nothing changes once they are at most one rotation apart.
+
+    An engine that gets two other keys at once cannot gossip with engines that start later. In each
+    step here, as in a rotation, the key that comes into use is one that all nodes have had before.
     """
     cluster = tx.clusters.only()
     keys = list(cluster.network_bootstrap_keys)
@@ -175,20 +183,20 @@ def _local_services(view: View, node_id: str) -> list[Service]:
 
 
 def _local_data(service: Service) -> list[str]:
-    """Name the mounts in which a service's tasks can keep data on their node."""
+    """Describe the volumes and bind mounts in which a service's tasks keep node-local data."""
     sources = unprotected_data(service.spec)
     return [f"its {'files in' if each.startswith('/') else 'volume'} {each}" for each in sources]
 
 
 def _runs_only_on(view: View, service: Service, node_id: str) -> bool:
-    """Return whether a service with several replicas would be unreachable without a node."""
+    """Return whether a service has several replicas, and all running ones are on this node."""
     if service.spec.replicated is None or service.spec.replicated.replicas < 2:
         return False
     return {task.node_id for task in _serving(view, service)} == {node_id}
 
 
 def _send_one_ahead(tx: Transaction, service: Service, node_id: str) -> None:
-    """Stop one task, so that the scheduler replaces it on another node; but only if all replicas run."""
+    """Stop one task so that it is rescheduled elsewhere, provided all replicas are running."""
     serving = _serving(tx, service)
     assert service.spec.replicated is not None  # noqa: S101  # see _runs_only_on
     if len(serving) >= service.spec.replicated.replicas:

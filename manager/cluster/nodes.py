@@ -1,4 +1,4 @@
-"""Nodes: join, change of state or role, removal.
+"""Adds, updates and removes the nodes of the cluster.
 
 Source: SwarmKit ``manager/controlapi/node.go`` and ``manager/dispatcher/dispatcher.go``.
 """
@@ -51,7 +51,10 @@ class QuorumError(PreconditionError):
 
 
 def issued_certificate(node_id: str, role: NodeRole, csr: bytes, certificate: bytes) -> Certificate:
-    """Describe an issued certificate. Engines compare ``csr`` with their own request byte by byte."""
+    """Build the stored record of an issued certificate.
+
+    Docker engines compare ``csr`` byte by byte with their own request.
+    """
     return Certificate(
         role=role,
         csr=csr,
@@ -102,10 +105,10 @@ def register_node(
     *,
     clones: str = "",
 ) -> None:
-    """Mark a node that opened a session as ready. If it returns as it was, nothing is written.
+    """Mark a node that has opened a session as ready. An unchanged node causes no write.
 
-    A node that reports a problem is marked as disconnected: it keeps its tasks, and gets no new ones. ``clones`` is as
-    in :func:`report_clones`.
+    A node that reports a problem is marked as disconnected: it keeps its tasks, and gets no new
+    ones. ``clones`` is as in :func:`report_clones`.
     """
     node = tx.nodes.require(node_id)
     state = NodeState.DISCONNECTED if problem else NodeState.READY
@@ -117,7 +120,7 @@ def register_node(
 
 
 def report_clones(tx: Transaction, node_id: str, clones: str) -> None:
-    """Store which other hosts use the identity of a node that is ready; ``clones`` is empty if none does any more."""
+    """Store a report of cloned hosts in a ready node's status. An empty report clears it."""
     node = tx.nodes.get(node_id)
     if node is not None and node.status.state is NodeState.READY:
         set_node_state(tx, node_id, NodeState.READY, _ready_message(node.description, clones))
@@ -161,7 +164,7 @@ def update_node(
 def remove_node(
     tx: Transaction, node_id: str, managers: Mapping[str, ManagerStatus], *, force: bool
 ) -> None:
-    """Delete a node and end its tasks, refuse its certificate from now on, and replace the keys that it knows."""
+    """Delete a node, end its tasks, revoke its certificate, and trigger a key rotation."""
     node = tx.nodes.require(node_id)
     if node_id in managers:
         raise PreconditionError(
@@ -187,7 +190,7 @@ def remove_node(
 
 
 def _has_slot_state(tx: Transaction, task: Task) -> bool:
-    """Tell whether a task must outlive its node, because it records a slot's restarts or a job's completion."""
+    """Return whether a task records restarts or job completion, and so must outlive its node."""
     if task.job_iteration is None:
         return bool(task.slot) and task.slot_state is not None
     service = tx.services.get(task.service_id)
@@ -195,7 +198,7 @@ def _has_slot_state(tx: Transaction, task: Task) -> bool:
 
 
 def demote_lost_managers(tx: Transaction, managers: Container[str]) -> None:
-    """Make workers of all managers that are not in the Raft group after disaster recovery."""
+    """Demote all managers that are not in the Raft group after disaster recovery."""
     for node in tx.nodes.all():
         if node.role is NodeRole.MANAGER and node.id not in managers:
             spec = replace(node.spec, desired_role=NodeRole.WORKER)
@@ -228,13 +231,16 @@ def runs_own_agent(description: NodeDescription | None) -> bool:
 
 
 def check_version(name: str, description: NodeDescription | None) -> None:
-    """Raise PreconditionError if a node runs a release of this project that does not work with this one."""
+    """Raise PreconditionError if a node runs an incompatible release of Overswarm."""
     if (theirs := engine_of(description).labels.get(AGENT_VERSION_LABEL)) is not None:
         require_compatible(name, theirs)
 
 
 def can_run(description: NodeDescription | None, runtime: str) -> bool:
-    """Return whether a node can run tasks of a runtime, which is one of ``manager.cluster.tasks.runtime_of``."""
+    """Return whether a node can run tasks of a runtime.
+
+    ``runtime`` is a result of :func:`manager.cluster.tasks.runtime_of`.
+    """
     if runtime == "attachment":
         return True
     if not runs_own_agent(description):
@@ -243,12 +249,12 @@ def can_run(description: NodeDescription | None, runtime: str) -> bool:
 
 
 def engine_of(description: NodeDescription | None) -> EngineDescription:
-    """Return what a node says about its engine; empty before it has registered."""
+    """Return a node's engine description, which is empty until the node has registered."""
     return (description.engine if description else None) or EngineDescription()
 
 
 def has_overlay_driver(description: NodeDescription | None) -> bool:
-    """Return whether a node supports overlay networks; assumed before it has registered."""
+    """Return whether a node supports overlay networks. Assume so until it has registered."""
     if description is None or description.engine is None:
         return True
     return any(

@@ -1,4 +1,4 @@
-"""Tasks that a scheduler places on nodes: checks, addresses and names.
+"""Validates a scheduler's placements, and creates their tasks with addresses and names.
 
 A placement that cannot be carried out raises :class:`PlacementError`, with a reason.
 
@@ -59,7 +59,7 @@ _Attachment: TypeAlias = tuple[Network, NetworkAttachmentConfig]
 
 
 class PlacementError(SwarmError):
-    """A placement that cannot be carried out; ``refusal`` tells the scheduler why."""
+    """Raised when a task cannot be placed. ``refusal`` holds the reason for the scheduler."""
 
     def __init__(self, refusal: Refusal) -> None:
         super().__init__(refusal.message)
@@ -68,13 +68,13 @@ class PlacementError(SwarmError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Template:
-    """What the tasks of a service have in common."""
+    """The settings shared by all new tasks of a service."""
 
     service: Service
     attachments: tuple[_Attachment, ...]
     endpoint: Endpoint | None = None
     ipv4_endpoint: Endpoint | None = None
-    """For Docker engines, which support one virtual IP per network."""
+    """The endpoint without IPv6, for Docker engines, which allow one virtual IP per network."""
     host_ports: tuple[PortConfig, ...] = ()
     log_driver: Driver | None = None
 
@@ -96,7 +96,7 @@ def place_tasks(
 
 
 def placed(task: Task) -> PlacedTask:
-    """Return what a scheduler is told about a task it created."""
+    """Return the result that is sent to a scheduler for a successfully placed task."""
     return PlacedTask(
         task_id=task.id,
         node_id=task.node_id,
@@ -105,7 +105,7 @@ def placed(task: Task) -> PlacedTask:
 
 
 def set_desired_state(tx: Transaction, task_id: str, state: TaskState) -> Refusal | None:
-    """Raise the desired state of a service's task; return a refusal if that is not possible."""
+    """Advance the desired state of a service's task, or return a refusal if that is impossible."""
     task = tx.tasks.get(task_id)
     if task is None or not task.service_id:
         return Refusal(
@@ -128,7 +128,7 @@ def set_desired_state(tx: Transaction, task_id: str, state: TaskState) -> Refusa
 
 
 class Placer:
-    """Creates the tasks of one request."""
+    """Creates the tasks for a batch of placements within one transaction."""
 
     def __init__(self, tx: Transaction) -> None:
         self._tx = tx
@@ -151,7 +151,10 @@ class Placer:
         slot_state: SlotState | None = None,
         resources: Sequence[GenericResource] = (),
     ) -> Task:
-        """Create a task, or assign a pending one; if that fails, raise PlacementError and change nothing."""
+        """Create a task on a node, or assign a pending one.
+
+        On failure, raise PlacementError and leave the transaction unchanged.
+        """
         try:
             with self._tx.part():
                 return self._place(placement, task_id, slot_state, resources)
@@ -372,7 +375,10 @@ class Placer:
         )
 
     def _check_host_port(self, node_id: str, port: PortConfig) -> None:
-        """Check that no task of the node publishes the same port on its host; the node checks again."""
+        """Check that no other task on the node publishes the same host-mode port.
+
+        The node checks this again when the task starts.
+        """
         for task in self._tx.tasks.by_node(node_id):
             if task.desired_state > TaskState.RUNNING or not holds_addresses(task):
                 continue
@@ -401,7 +407,7 @@ def _refused(reason: RefusalReason, message: str, help_: str, **about: object) -
 
 
 def _check_node(tx: Transaction, node_id: str) -> bool:
-    """Check that a node accepts tasks; return whether it runs our own agent."""
+    """Check that a node accepts tasks, and return whether it runs Overswarm's agent."""
     node = tx.nodes.get(node_id)
     if node is None:
         raise _refused(

@@ -1,4 +1,4 @@
-"""Network policies: which settings are valid, and which nodes may have containers under them."""
+"""Validates network policies, and checks which nodes can enforce them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ from swarm.specs import container_of
 
 
 def requirements(spec: ServiceSpec | NetworkSpec) -> Iterator[tuple[Feature, str]]:
-    """Yield what all managers must support: an older leader would place tasks where nothing enforces it."""
+    """Yield the features that all managers need for a spec's policy labels.
+
+    An older leader would place tasks on nodes that cannot enforce the policy.
+    """
     labels = spec.annotations.labels
     if policy.mode_of(labels) is not Mode.OPEN:
         yield Feature.POLICY, f"label {policy.MODE}"
@@ -42,7 +45,7 @@ def _names_hosts(labels: Mapping[str, str]) -> bool:
     return policy.OUTBOUND in labels and _has_names(labels[policy.OUTBOUND])
 
 
-@functools.lru_cache(maxsize=256)  # the scheduler asks for every node
+@functools.lru_cache(maxsize=256)  # the scheduler calls this once per node
 def _has_names(text: str) -> bool:
     try:
         return bool(policy.names_in(policy.parse_outbound(text)))
@@ -51,7 +54,7 @@ def _has_names(text: str) -> bool:
 
 
 def check_service_policy(spec: ServiceSpec, networks: Iterable[Network]) -> None:
-    """Check the rules of a service on these networks."""
+    """Validate a service's policy labels against the networks that it uses."""
     policy.check_labels(spec.annotations.labels)
     for key, value in container_of(spec.task).labels.items():
         if policy.is_policy_label(key, value):
@@ -74,7 +77,7 @@ def is_limited(spec: ServiceSpec) -> bool:
 
 
 def escapes_limits(spec: ServiceSpec, task: Task) -> bool:
-    """Return whether a task is older than its service's first outbound rule, and so has another way out."""
+    """Return whether a task predates its service's outbound rules, and so can bypass them."""
     return is_limited(spec) and policy.OUTBOUND not in task.service_annotations.labels
 
 
@@ -83,7 +86,10 @@ def why_unfit(
     networks: Iterable[Network],
     spec: ServiceSpec | None = None,
 ) -> str:
-    """Return why a node cannot have a container on these networks, or with a service's outbound rules; empty if it can."""
+    """Return why a node cannot enforce the policies of ``networks`` or the rules in ``spec``.
+
+    The result is an empty string if it can.
+    """
     settings = [
         f"the policy of network {network.spec.annotations.name}"
         for network in networks
@@ -99,7 +105,10 @@ def why_unfit(
 
 
 def check_running_tasks(tx: Transaction, spec: ServiceSpec) -> None:
-    """Check that a service's first rule with a host name can take effect in the tasks that it does not replace."""
+    """Check that a service's current nodes can enforce its first outbound rule with a host name.
+
+    Tasks that the update replaces anyway are ignored.
+    """
     service = (
         tx.services.find(spec.annotations.name) if _names_hosts(spec.annotations.labels) else None
     )
@@ -120,7 +129,7 @@ def check_running_tasks(tx: Transaction, spec: ServiceSpec) -> None:
 
 
 def check_node_policy(network: Network, node: Node) -> None:
-    """Check that a standalone container of a node may join a network."""
+    """Check that a node can enforce a network's policy for a standalone container."""
     if reason := why_unfit(node.description, [network]):
         raise PreconditionError(
             f"node {name_of(node) or node.id} {reason}: start the container on a node with the"
@@ -174,7 +183,7 @@ def _check_nodes_in_use(tx: Transaction, network: Network) -> None:
 
 
 def _lacking(tx: Transaction, node_ids: Iterable[str], feature: Feature) -> str:
-    """Name some of these nodes that lack a feature, with the reason; empty if all have it."""
+    """List the nodes that lack a feature, for an error message. Empty if all have it."""
     reasons = sorted(
         f"{name_of(node) or node.id} {reason}"
         for node in filter(None, map(tx.nodes.get, node_ids))

@@ -1,4 +1,7 @@
-"""Removed networks keep their subnets and VNIs until their last tasks have ended. This says what they wait for."""
+"""Explains conflicts with networks whose removal is still pending.
+
+A removed network keeps its subnets and VNIs until its last tasks have ended.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +13,14 @@ from swarm.errors import ConflictError
 from swarm.model import Network, NodeState, Task
 
 MAX_NAMED: Final = 5
-"""Nodes that an error names."""
+"""Maximum number of nodes listed in an error message."""
 
 
 class RemovalPendingError(ConflictError):
-    """A removed network has the subnet or VNI; ``ends_by_itself`` unless it waits for a node that is down."""
+    """Raised when a subnet or VNI still belongs to a network that is being removed.
+
+    ``ends_by_itself`` is false if the removal is waiting for a node that is down.
+    """
 
     def __init__(self, text: str, *, ends_by_itself: bool) -> None:
         super().__init__(text)
@@ -38,7 +44,10 @@ def check_released(view: View, network: Network) -> None:
 
 
 def explain_down_nodes(view: View, tasks: Iterable[Task]) -> str:
-    """Return the end of an error that says what to do about tasks on nodes that are down; empty if there are none."""
+    """Return advice to append to an error if any of ``tasks`` is on a node that is down.
+
+    The result is empty otherwise.
+    """
     nodes = filter(None, (view.nodes.get(task.node_id) for task in tasks))
     down = {_node_name(view, node.id) for node in nodes if node.status.state is NodeState.DOWN}
     if not down:
@@ -50,7 +59,7 @@ def explain_down_nodes(view: View, tasks: Iterable[Task]) -> str:
 
 
 def _holders(view: View, network: Network) -> Iterator[tuple[str, str]]:
-    """Yield the subnets and VNIs of a network that another one has, each with the id of that."""
+    """Yield each subnet and VNI of a network that is already taken, with its owner's ID."""
     for config in network.ipam.configs if network.ipam else ():
         if taken := view.subnets.overlap(parse_subnet(config.subnet), but=network.id):
             yield f"subnet {taken.subnet}", taken.owner

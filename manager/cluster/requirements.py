@@ -1,7 +1,9 @@
-"""Which features the stored settings need, so that every node that takes part honours them.
+"""Ensures that the nodes support every feature that the stored settings need.
 
-A setting is refused while a node lacks its feature (:mod:`manager.cluster.features`). Here is the other direction: a
-node that lacks a feature is refused while a setting needs it, and a manager of release 0.1.0 from its first use on.
+A setting is refused while a node lacks its feature (:mod:`manager.cluster.features`). Conversely, a
+node that lacks a feature is refused while a setting needs it.
+
+Compatibility with 0.1: its managers are refused permanently once any feature has been used.
 """
 
 from __future__ import annotations
@@ -63,11 +65,17 @@ _PER_TASK: Final = frozenset(
         Feature.BOOLEANS,
     }
 )
-"""Features that only managers must have. Other nodes stay, and get no containers that need them."""
+"""Features that are required only on managers.
+
+Workers without them stay in the swarm, but get no containers that need them.
+"""
 
 
 def use_features(tx: Transaction, spec: ServiceSpec | NetworkSpec) -> None:
-    """Check that all nodes can honour a spec that is about to be stored. Raises as :func:`require_features`."""
+    """Check that the nodes support the features of a spec, and record that they are in use.
+
+    Raises the same errors as :func:`require_features`.
+    """
     if needed := _requirements(spec):
         only_managers = all(feature in _PER_TASK for feature, _ in needed)
         try:
@@ -85,7 +93,10 @@ def use_features(tx: Transaction, spec: ServiceSpec | NetworkSpec) -> None:
 
 
 def needs_nothing_new(view: View, spec: ServiceSpec | NetworkSpec) -> bool:
-    """Return whether a service has these settings already, which older managers may have stored."""
+    """Return whether the stored service already needs every feature that ``spec`` needs.
+
+    Older managers may have stored such settings without checking them.
+    """
     stored = view.services.find(spec.annotations.name) if isinstance(spec, ServiceSpec) else None
     return stored is not None and set(_requirements(spec)) <= set(_requirements(stored.spec))
 
@@ -109,10 +120,13 @@ def unsupported(description: NodeDescription | None, spec: ServiceSpec | Network
 
 
 def why_refused(view: View, node_id: str, description: NodeDescription) -> str:
-    """Return why a node may not open a session: it joins without a feature in use, or has lost one. Else empty.
+    """Return why a node may not open a session, or an empty string if it may.
 
-    A node that is already known to lack a feature keeps its session. The setting then comes from managers that did not
-    check it, and refusing all such nodes would stop the cluster. They get no tasks that need the feature.
+    A node is refused if it joins without a feature that is in use, or has lost one.
+
+    A node that is already known to lack a feature keeps its session. The setting then comes from
+    managers that did not check it, and refusing all such nodes would stop the cluster. They get no
+    tasks that need the feature.
     """
     known = view.nodes.require(node_id).description
     lost = {each for each in Feature if lacks(description, each) and not lacks(known, each)}
@@ -151,7 +165,11 @@ def _requirements(spec: ServiceSpec | NetworkSpec) -> list[Requirement]:
 def _is_exempt(
     description: NodeDescription | None, feature: Feature, spec: ServiceSpec | NetworkSpec
 ) -> bool:
-    """Docker engines use any IPv4 address that the managers allocate, and never become managers themselves."""
+    """Return whether a node can honour a setting although it does not report the feature.
+
+    This holds for fixed IPv4 addresses on Docker engines. They use whichever address the managers
+    allocate, and never become managers themselves.
+    """
     return (
         feature is Feature.FIXED_ADDRESSES
         and isinstance(spec, ServiceSpec)

@@ -20,7 +20,7 @@ _RESERVED_KINDS: Final = frozenset({"container", "attachment", "default"})
 
 
 class FileReference(NamedTuple):
-    """A secret or config that a container needs; ``kind`` is one of these words."""
+    """A container's reference to a secret or config. ``kind`` is ``secret`` or ``config``."""
 
     kind: str
     id: str
@@ -42,7 +42,7 @@ def _files_of(container: bytes) -> tuple[FileReference, ...]:
 
 
 def with_file_ids(task: TaskSpec, ids: Mapping[str, str]) -> TaskSpec:
-    """Return a spec in which some ids of secrets and configs are replaced."""
+    """Return a task spec whose secret and config IDs are replaced according to ``ids``."""
     if not files_of(task):
         return task
     container = container_of(task)
@@ -56,7 +56,7 @@ def with_file_ids(task: TaskSpec, ids: Mapping[str, str]) -> TaskSpec:
 
 
 def check_generic(generic: GenericRuntimeSpec) -> None:
-    """Check a generic runtime; only the payload of kind ``process`` is known here."""
+    """Validate a generic runtime spec. Only a payload of kind ``process`` is checked in full."""
     kind = generic.kind
     if not 3 <= len(kind) <= MAX_NAME or not DNS_LABEL.fullmatch(kind):
         raise InvalidArgumentError(f"Generic runtime: Invalid name {kind[:256]!r}")

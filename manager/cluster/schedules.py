@@ -1,7 +1,7 @@
 """Jobs that run on a schedule.
 
-The time of the next run is stored in the job, and the transaction that starts a run replaces it. So every run happens
-once, whichever manager leads.
+The time of the next run is stored in the job, and the transaction that starts a run replaces it. So
+every run happens once, whichever manager leads.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from swarm.settings.cron import SECOND, next_time
 from swarm.settings.label_values import is_on, parse_duration
 
 MAX_ERROR: Final = 1024
-"""Characters that are kept of the reason why a run failed."""
+"""Maximum length of the stored error message of a failed run, in characters."""
 
 RETRY_PAUSE: Final = 60 * SECOND
-"""After a manager could not evaluate a schedule."""
+"""Delay before retrying a schedule that could not be evaluated, in nanoseconds."""
 
 
 def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
@@ -39,7 +39,7 @@ def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
 
 
 def time_limit(spec: ServiceSpec) -> int | None:
-    """Return how many nanoseconds a run may take; None without a valid limit."""
+    """Return the time limit for a job's run in nanoseconds, or None if it has no valid one."""
     try:
         return parse_duration(TIMEOUT_LABEL, spec.annotations.labels.get(TIMEOUT_LABEL, ""))
     except InvalidArgumentError:
@@ -47,7 +47,7 @@ def time_limit(spec: ServiceSpec) -> int | None:
 
 
 def next_run(spec: ServiceSpec, after: int) -> int:
-    """Return the first time of a job's schedule after a given one, or raise InvalidArgumentError."""
+    """Return a job's first scheduled time after ``after``, or raise InvalidArgumentError."""
     return next_time(*_schedule(spec), after)
 
 
@@ -59,7 +59,10 @@ def first_status(spec: ServiceSpec, now: int) -> JobStatus:
 
 
 def after_update(status: JobStatus, old: ServiceSpec, new: ServiceSpec, now: int) -> JobStatus:
-    """Return the status of an updated job: it runs again at once, unless it has a schedule and is not forced to."""
+    """Return the status of a job after its spec has been updated.
+
+    A job without a schedule runs again at once. A scheduled job does so only on a forced update.
+    """
     labels = new.annotations.labels
     # An earlier release may have stored a label that never was a schedule.
     is_unreadable = not is_scheduled(status) and not _is_readable(new)
@@ -86,7 +89,10 @@ def update_status(status: JobStatus, now: int) -> UpdateStatus | None:
 
 
 def start_run(status: JobStatus, spec: ServiceSpec, now: int) -> JobStatus:
-    """Return the status of a job whose time has come. One run stands for all that were missed."""
+    """Return the status of a job whose scheduled run starts now.
+
+    A single run makes up for all missed ones.
+    """
     try:
         following = next_run(spec, max(now, status.next_execution or 0))
     except InvalidArgumentError as error:  # this manager lacks the time zone
@@ -121,7 +127,8 @@ def _rescheduled(status: JobStatus, spec: ServiceSpec, now: int) -> JobStatus:
 
 def _started(status: JobStatus, now: int) -> JobStatus:
     if status.last_result == "completed" and not (status.last_success or status.running):
-        status = replace(status, last_success=status.last_execution)  # 0.3 did not record it
+        # Compatibility with 0.3 and earlier: they did not record the last success.
+        status = replace(status, last_success=status.last_execution)
     # The first run keeps the iteration for which ``docker service create`` waits.
     iteration = status.job_iteration if status.last_execution is None else _following(status)
     return replace(status, job_iteration=iteration, last_execution=now, running=True)

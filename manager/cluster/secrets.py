@@ -1,6 +1,7 @@
 """Secrets and configs: files that managers send only to the nodes whose tasks need them.
 
-Both have the same rules, except for their size. Like all of the managers' state, they are sealed on disk.
+Both have the same rules, except for their size. Like all of the managers' state, they are sealed on
+disk.
 
 Source: SwarmKit ``manager/controlapi/secret.go`` and ``config.go``.
 """
@@ -21,8 +22,9 @@ File: TypeAlias = Secret | Config
 FileSpec: TypeAlias = SecretSpec | ConfigSpec
 
 MAX_SECRET: Final = 500 * 1024
+"""Size limit for the data of a secret, in bytes. Docker has the same limit."""
 MAX_CONFIG: Final = 1000 * 1024
-"""Sizes of the data in bytes; engines have the same limits."""
+"""Size limit for the data of a config, in bytes. Docker has the same limit."""
 
 MAX_NAME: Final = 64
 
@@ -73,7 +75,7 @@ def remove_file(tx: Transaction, item: File) -> None:
 
 
 def check_files_exist(tx: Transaction, task: TaskSpec) -> None:
-    """Check that the secrets and configs exist that a service's tasks need."""
+    """Check that all secrets and configs referenced by a task spec exist."""
     tables: dict[str, ObjectTable[Any]] = {"secret": tx.secrets, "config": tx.configs}
     for kind, table in tables.items():
         missing = [

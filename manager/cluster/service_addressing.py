@@ -1,4 +1,7 @@
-"""What the labels of :mod:`swarm.settings.addressing` mean for a service and its tasks. Nothing here reads the store."""
+"""Applies the labels of :mod:`swarm.settings.addressing` to a service and its tasks.
+
+Nothing here reads the store.
+"""
 
 from __future__ import annotations
 
@@ -25,12 +28,15 @@ _FEATURES: Final = {
 
 
 def addressing_of(spec: ServiceSpec) -> Addressing:
-    """Return the settings of a stored service. Managers of release 0.1.0 stored any labels."""
+    """Return the addressing settings of a stored service, ignoring invalid labels.
+
+    Compatibility with 0.1: its managers stored labels without validating them.
+    """
     return addressing.parse_lenient(spec.annotations.labels)
 
 
 def check_addressing(spec: ServiceSpec) -> None:
-    """Check the labels of a service against the rest of its spec."""
+    """Check a service's addressing labels against the rest of its spec."""
     has_ports = bool(spec.endpoint and spec.endpoint.ports)
     settings = addressing.parse(spec.annotations.labels, has_ports=has_ports)
     if has_ports:
@@ -57,7 +63,10 @@ def check_addressing(spec: ServiceSpec) -> None:
 
 
 def _check_restrictions(spec: ServiceSpec, settings: Addressing) -> None:
-    """Refuse a restriction of published ports that would have no effect, and so leave a port open on all addresses."""
+    """Refuse publish restrictions that would have no effect.
+
+    They would silently leave a port open on all addresses.
+    """
     for key, value in spec.annotations.labels.items():
         if _is_restriction(key, value) and not addressing.is_publish_key(key):
             raise InvalidArgumentError(f"label {key[:80]} is unknown: did you mean {PUBLISH}?")
@@ -84,7 +93,7 @@ def _is_restriction(key: str, value: str) -> bool:
 
 
 def restricted_host_ports(spec: ServiceSpec) -> list[tuple[PortConfig, tuple[IPNetwork, ...]]]:
-    """Return the host-mode ports that are published on some addresses only, with their prefixes."""
+    """Return the host-mode ports that are limited to certain addresses, with those prefixes."""
     settings = addressing_of(spec)
     return [
         (port, prefixes)
@@ -104,12 +113,15 @@ def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
 
 
 def has_fixed_ipv6(spec: ServiceSpec) -> bool:
-    """Return whether a service has chosen an IPv6 address."""
+    """Return whether a service's labels set a fixed IPv6 address."""
     return any(address.version == 6 for address, _ in addressing_of(spec).fixed())
 
 
 def has_stable_slots(spec: ServiceSpec) -> bool:
-    """Return whether others rely on the slots of a service, so that N replicas must have the slots 1 to N."""
+    """Return whether a service with N replicas must use exactly the slots 1 to N.
+
+    That is the case when clients rely on its per-slot addresses or names.
+    """
     settings = addressing_of(spec)
     return bool(settings.slots) or settings.early
 

@@ -1,6 +1,7 @@
 """Validation of the container in a service's spec.
 
-Source: SwarmKit ``manager/controlapi/service.go``, also for the messages, and ``distribution/reference``.
+Source: SwarmKit ``manager/controlapi/service.go``, also for the messages, and
+``distribution/reference``.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from swarm.model import Annotations, TaskSpec
 from swarm.specs import container_of
 
 MIN_HEALTH_DURATION: Final = 1_000_000
-"""Nanoseconds."""
+"""Minimum for the intervals, timeout and start period of a health check, in nanoseconds."""
 MAX_IMAGE_NAME: Final = 255
 
 _CLUSTER_MOUNT: Final = 4

@@ -1,7 +1,9 @@
 """Validation of service and task specs. Nothing here reads the store.
 
-Source: SwarmKit ``manager/controlapi/service.go``; the size limits are ours. What SwarmKit refuses, but an earlier release
-ran, is accepted (``docs/reference/compatibility.md``), and :mod:`swarmctl.spec_warnings` warns if it has no effect.
+A setting that SwarmKit refuses is still accepted if an earlier release ran it
+(``docs/reference/compatibility.md``). :mod:`swarmctl.spec_warnings` warns if it has no effect.
+
+Source: SwarmKit ``manager/controlapi/service.go``. Overswarm adds the size limits.
 """
 
 from __future__ import annotations
@@ -28,17 +30,17 @@ from swarm.scheduler.constraints import check_constraints, check_preferences
 from swarm.settings.labels import Place, check_values, mode_errors
 
 MAX_SPEC: Final = 256 * 1024
-"""Size of a service or task spec in bytes. Every task sends a copy to its node."""
+"""Maximum size of a service or task spec, in bytes. Every task carries a copy to its node."""
 MAX_PORTS: Final = 1024
-"""Published ports of one service. Port ranges are expanded."""
+"""Maximum number of published ports of one service, counting each port of a range."""
 MAX_REPLICAS: Final = 1_000_000
 MAX_NETWORKS: Final = 64
-"""Networks of one task."""
+"""Maximum number of networks of one task."""
 MAX_ADDRESSES: Final = 16
 MAX_ALIASES: Final = 256
-"""Aliases, and driver options, of one attachment."""
+"""Maximum number of aliases, and of driver options, in one network attachment."""
 MAX_DURATION: Final = 2**63 - 1
-"""Nanoseconds; the most that Docker's clients can represent."""
+"""The longest duration that Docker's clients can represent, in nanoseconds."""
 MIN_NANO_CPUS: Final = 1_000_000
 MIN_MEMORY: Final = 4 * 1024 * 1024
 MAX_TEXT: Final = 256
@@ -52,7 +54,7 @@ def check_service_spec(spec: ServiceSpec) -> None:
 
 
 def check_docker_settings(spec: ServiceSpec) -> None:
-    """Check everything but the ``overswarm.*`` labels."""
+    """Validate a service spec, except for its ``overswarm.*`` labels."""
     check_name(spec.annotations.name)
     check_labels(spec.annotations.labels)
     _check_task(spec)
@@ -71,7 +73,7 @@ def check_docker_settings(spec: ServiceSpec) -> None:
 
 
 def check_own_settings(spec: ServiceSpec) -> None:
-    """Check the ``overswarm.*`` labels: their values, and then against the rest of the spec."""
+    """Validate a service's ``overswarm.*`` labels, alone and against the rest of its spec."""
     check_values(spec.annotations.labels, Place.SERVICE)
     check_addressing(spec)
     check_devices(spec)
@@ -95,7 +97,10 @@ def _check_task(service: ServiceSpec) -> None:
 
 
 def _check_limits(resources: Resources, *, has_image: bool) -> None:
-    """Refuse limits that nodes cannot set. For a service without an image, they round a CPU limit up."""
+    """Refuse resource limits that are too small for nodes to apply.
+
+    A small CPU limit is allowed for a service without an image, because nodes round it up.
+    """
     if has_image and 0 != resources.nano_cpus < MIN_NANO_CPUS:
         raise InvalidArgumentError(
             f"invalid cpu value {resources.nano_cpus / 1e9:g}: Must be at least 0.001"
@@ -160,7 +165,7 @@ def mode_of(spec: ServiceSpec) -> str:
 
 
 def is_job(spec: ServiceSpec) -> bool:
-    """Return whether the tasks of a service end by themselves and are not repeated."""
+    """Return whether a service is a job, whose tasks run to completion."""
     return mode_of(spec).endswith("_job")
 
 

@@ -28,7 +28,10 @@ def is_up_to_date(view: View, task: Task) -> bool:
 
 
 def count_tasks(view: View, service_id: str) -> TaskCounts:
-    """Count the tasks of a service as Docker does, except that none runs on a node that is down."""
+    """Count a service's desired, running and completed tasks.
+
+    Unlike in Docker, tasks on a node that is down do not count as running.
+    """
     service = view.services.get(service_id)
     if service is None:
         return TaskCounts()

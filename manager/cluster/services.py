@@ -53,7 +53,10 @@ PAUSED: Final = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
 """States in which no more tasks are replaced until the user updates the service again."""
 
 SHUTDOWN_AT_ONCE: Final = 1000
-"""Tasks of a removed service that are stopped in its transaction; the task reaper stops the others."""
+"""Maximum number of tasks stopped in the transaction that removes their service.
+
+The task reaper stops the rest.
+"""
 
 
 def create_service(tx: Transaction, spec: ServiceSpec, *, service_id: str) -> Service:
@@ -81,7 +84,10 @@ def update_service(tx: Transaction, service: Service, spec: ServiceSpec) -> None
 
 
 def _update(tx: Transaction, service: Service, spec: ServiceSpec, *, continues: bool) -> None:
-    """Store a spec. If it ``continues`` the last change, a rollback undoes both."""
+    """Store a service's new spec, and start a rolling update if tasks must be replaced.
+
+    If ``continues`` is true, a rollback undoes this change together with the previous one.
+    """
     current, status = service.spec, service.update_status
     state = status.state if status else UpdateState.UNKNOWN
     same_tasks = _for_tasks(spec) == _for_tasks(current)
@@ -107,9 +113,9 @@ def _update(tx: Transaction, service: Service, spec: ServiceSpec, *, continues: 
 
 
 def switch_files(tx: Transaction, service: Service, ids: Mapping[str, str], stack: str) -> None:
-    """Update a service to other versions of its secrets and configs. A job uses them when it next runs.
+    """Update a service to other versions of its secrets and configs.
 
-    ``stack`` is set if this is a step of its deployment.
+    A job uses them from its next run on. ``stack`` names the stack that is being deployed, if any.
     """
     spec = replace(service.spec, task=with_file_ids(service.spec.task, ids))
     continues = continues_deployment(service, stack, tx.now, ids)
@@ -123,8 +129,8 @@ def switch_files(tx: Transaction, service: Service, ids: Mapping[str, str], stac
 def roll_back_service(tx: Transaction, service: Service, *, failure: str = "") -> None:
     """Revert a service to its previous spec.
 
-    ``failure`` is why an update is rolled back automatically. Its spec is then forgotten, so that no further rollback
-    deploys it again.
+    ``failure`` is why an update is rolled back automatically. Its spec is then forgotten, so that
+    no further rollback deploys it again.
     """
     if service.previous_spec is None:
         raise PreconditionError(f"service {service.id} does not have a previous spec")
@@ -163,7 +169,7 @@ def has_external_scheduler(view: View, service: Service) -> bool:
 
 
 def leave_to_external_scheduler(tx: Transaction, service: Service) -> None:
-    """Label a service whose tasks an external scheduler places, so that the built-in one does not fight it."""
+    """Label a service as externally scheduled, so that the built-in scheduler ignores it."""
     annotations = service.spec.annotations
     labels = {**annotations.labels, SCHEDULER_LABEL: "detected"}
     spec = replace(service.spec, annotations=replace(annotations, labels=labels))
@@ -197,7 +203,8 @@ def _check_change(current: ServiceSpec, spec: ServiceSpec) -> None:
 
 def _with_spec(service: Service, spec: ServiceSpec, *, keeps_previous: bool = False) -> Service:
     if keeps_previous and service.previous_spec is not None:
-        previous = replace(service.previous_spec, replicated=spec.replicated)  # in its new size
+        # A rollback keeps the new number of replicas.
+        previous = replace(service.previous_spec, replicated=spec.replicated)
         return replace(
             service, spec=spec, spec_version=_next_spec_version(service), previous_spec=previous
         )
@@ -211,10 +218,11 @@ def _with_spec(service: Service, spec: ServiceSpec, *, keeps_previous: bool = Fa
 
 
 def _next_spec_version(service: Service) -> Version:
-    """Return a version that no earlier spec has, because tasks with the service's version count as up to date.
+    """Return a spec version that the service has never had.
 
-    As in Docker, it is the version of the service before the change. That alone can repeat: all writes of a log entry
-    have the same version.
+    It must be unique, because tasks with the service's spec version count as up to date. Docker
+    uses the version of the service before the change. Here, that alone could repeat, because all
+    writes of a log entry have the same version.
     """
     earlier = (service.spec_version, service.previous_spec_version)
     after = [version.index + 1 for version in earlier if version is not None]
@@ -222,7 +230,7 @@ def _next_spec_version(service: Service) -> Version:
 
 
 def _has_outdated_task(view: View, service: Service) -> bool:
-    """Return whether a slot's latest task, or any that is to run, does not match the service's spec."""
+    """Return whether any active task, or any slot's latest task, differs from the spec."""
     tasks = [t for t in view.tasks.by_service(service.id) if t.desired_state < TaskState.REMOVE]
     tasks.sort(key=lambda t: (is_active(t), t.slot_state is not None, t.meta.created_at or 0))
     latest = {(task.slot, "" if task.slot else task.node_id): task for task in tasks}
@@ -241,7 +249,10 @@ def _store(tx: Transaction, service: Service, status: UpdateStatus | None) -> No
 
 
 def remove_service(tx: Transaction, service_id: str, *, at_once: int = SHUTDOWN_AT_ONCE) -> None:
-    """Delete a service and stop some of its tasks; the task reaper deletes them once they have stopped."""
+    """Delete a service, and stop up to ``at_once`` of its tasks.
+
+    The task reaper stops the rest, and deletes all of them once they have stopped.
+    """
     tx.delete(tx.services.require(service_id))
     for task in tx.tasks.by_service(service_id)[:at_once]:
         tx.update(replace(task, desired_state=TaskState.REMOVE))

@@ -1,6 +1,7 @@
-"""Subnets and VNIs of networks: allocated at creation, and again when a network is full.
+"""Allocates subnets and VNIs when a network is created, and again when it is full.
 
-Source: libnetwork ``cnmallocator`` and ``drivers/overlay/ovmanager``; IPv6 subnets and growth are ours.
+Source: libnetwork ``cnmallocator`` and ``drivers/overlay/ovmanager``; IPv6 subnets and growth are
+ours.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from swarm.settings.routes import ROUTES_LABEL, HostRoute, decode_routes
 DEFAULT_POOL: Final = "10.0.0.0/8"
 DEFAULT_SUBNET_SIZE: Final = 24
 IPV6_SUBNET_SIZE: Final = 64
-"""RFC 4291 requires a /64 for networks with interfaces."""
+"""Prefix length of automatic IPv6 subnets. RFC 4291 requires a /64."""
 
 
 def grow_network(tx: Transaction, network: Network) -> Network:
@@ -108,7 +109,7 @@ def _has_chosen_subnet(spec: NetworkSpec) -> bool:
 
 
 def address_pools(view: View, family: IPAMFamily) -> tuple[tuple[Subnet, ...], int]:
-    """Return the pools that subnets of an IP version are taken from, and the default prefix length.
+    """Return the address pools for an IP version, and the default prefix length of subnets.
 
     IPv4: the cluster's default address pools and subnet size. IPv6: the cluster's IPv6 pools, or a
     unique local /48 derived from the cluster id (RFC 4193).
@@ -124,7 +125,7 @@ def address_pools(view: View, family: IPAMFamily) -> tuple[tuple[Subnet, ...], i
 
 
 def requested_subnets(spec: NetworkSpec) -> tuple[IPAMConfig, ...]:
-    """Return the subnets a spec asks for, with their IP version. There is always an IPv4 subnet."""
+    """Return the subnets that a spec requests, which always include one for IPv4."""
     configs = tuple(
         replace(each, family=_family(each)) for each in (spec.ipam.configs if spec.ipam else ())
     )
@@ -145,7 +146,10 @@ def _family(config: IPAMConfig) -> IPAMFamily:
 def allocate_subnets(
     view: View, requested: tuple[IPAMConfig, ...], routes: Collection[HostRoute] = ()
 ) -> tuple[IPAMConfig, ...]:
-    """Fill in subnets and gateways. Automatic subnets avoid what the nodes reach, and ``routes``."""
+    """Fill in the missing subnets and gateways of a network's IPAM configuration.
+
+    Automatic subnets avoid ``routes`` and the routes of all nodes.
+    """
     parsed = [parse_subnet(each.subnet) if each.subnet else None for each in requested]
     # Subnets that the user chose come first, so that no automatic one overlaps them.
     taken = [each for each in parsed if each is not None and not is_any_subnet(each)]
@@ -161,7 +165,10 @@ def allocate_subnets(
 
 
 def _node_routes(view: View) -> Iterator[HostRoute]:
-    """Yield the subnets that nodes report, and their addresses: Docker engines report nothing else."""
+    """Yield the routes that nodes report, and a host route for each node's address.
+
+    Docker engines report only their address.
+    """
     labels = set()
     for node in view.nodes:
         if node.description and node.description.engine:
@@ -179,10 +186,10 @@ def _free_subnet(
     taken: Collection[Subnet],
     routes: Collection[HostRoute],
 ) -> Subnet:
-    """Return the lowest free subnet of the cluster's pools that overlaps neither ``taken`` nor ``routes``.
+    """Return the lowest free subnet in the cluster's pools, avoiding ``taken`` and ``routes``.
 
-    If there is none, it may be a part of a wider route through a gateway: a site that routes all of 10.0.0.0/8
-    rarely uses all of it.
+    If there is none, it may be a part of a wider route through a gateway: a site that routes all of
+    10.0.0.0/8 rarely uses all of it.
     """
     pools, default_size = address_pools(view, family)
     size = size or default_size

@@ -1,4 +1,4 @@
-"""Finds the running task that a user means."""
+"""Resolves a name or ID given by a user to a running task."""
 
 from __future__ import annotations
 
@@ -11,13 +11,17 @@ from swarm.model import Service, Task, TaskState
 from swarm.util.lookup import lookup
 
 MAX_NAMED: Final = 5
-"""Tasks that an error suggests."""
+"""Maximum number of tasks suggested in an error message."""
 
 
 def running_task(view: View, reference: str) -> Task:
-    """Return the task for ``SERVICE.SLOT``, ``SERVICE.NODE``, a task's full name or id, or a service with one task.
+    """Return the running task that ``reference`` identifies.
 
-    A task counts while it waits for its first health check. Of two in a slot, the newer one is chosen once it runs.
+    The reference is ``SERVICE.SLOT``, ``SERVICE.NODE``, a task's full name or ID, or the name of a
+    service with one task.
+
+    A task counts while it waits for its first health check. Of two in a slot, the newer one is
+    chosen once it runs.
 
     Raises:
         NotFoundError: nothing has this name.
@@ -61,7 +65,10 @@ def _hostname(view: View, task: Task) -> str:
 
 
 def _places(view: View, task: Task) -> set[str]:
-    """Return what may follow the service's name. A number is always a slot, even if a host has that name."""
+    """Return the suffixes that identify a task in a reference of the form ``SERVICE.SUFFIX``.
+
+    For a task with a slot, a number always means the slot, even if a host has that name.
+    """
     own, hostname = str(task.slot or task.node_id), _hostname(view, task)
     names = {own, f"{own}.{task.id}", task.node_id}
     return names if task.slot and hostname.isdecimal() else {*names, hostname}

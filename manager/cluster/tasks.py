@@ -1,4 +1,4 @@
-"""Tasks: containers attached to networks, and the termination of all kinds of tasks.
+"""Creates attachment tasks, and inspects and removes tasks of every kind.
 
 A container that an engine runs itself (``docker run --network``) is represented by an attachment
 task, which holds its addresses. Tasks of services are created in ``manager.cluster.placement``.
@@ -87,7 +87,7 @@ def attach_container(
 
 
 def delete_task(tx: Transaction, task: Task) -> None:
-    """Delete a task and free its addresses, with the load-balancer addresses only it needed."""
+    """Delete a task, and free its addresses and any load-balancer addresses left unused."""
     tx.delete(task)
     free_load_balancers(tx, task.node_id, [each.network for each in task.networks])
 
@@ -101,7 +101,7 @@ def remove_task(tx: Transaction, task: Task) -> None:
 
 
 def has_ended(view: View, task: Task) -> bool:
-    """Return whether nothing runs for a task: it has ended or is pending, or its node was removed."""
+    """Return whether a task cannot be running: it has ended, is pending, or has lost its node."""
     return not is_live(task) or task.node_id not in view.nodes
 
 
@@ -111,12 +111,12 @@ def is_assigned(task: Task) -> bool:
 
 
 def is_live(task: Task) -> bool:
-    """Return whether a task was sent to a node that has not reported its end."""
+    """Return whether a task is assigned to a node and has not been reported as ended."""
     return TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING
 
 
 def is_active(task: Task) -> bool:
-    """Return whether a task has not been told to stop."""
+    """Return whether a task's desired state is at most RUNNING, so it is not being stopped."""
     return task.desired_state <= TaskState.RUNNING
 
 
@@ -142,7 +142,7 @@ def status_time(task: Task) -> int:
 
 
 def runtime_of(spec: TaskSpec) -> str:
-    """Return what runs a task: ``container``, ``attachment``, or the kind of a generic runtime."""
+    """Return a task's runtime: ``container``, ``attachment``, or a generic runtime's kind."""
     if spec.attachment is not None:
         return "attachment"
     return "container" if spec.generic is None else spec.generic.kind
@@ -156,8 +156,9 @@ def job_iteration(service: Service) -> Version | None:
 def is_current(service: Service, task: Task, node: Node | None = None) -> bool:
     """Return whether a task matches its service's spec, so that an update leaves it alone.
 
-    Replicas do not affect tasks, nor do labels other than those of :mod:`swarm.settings.addressing` and :mod:`swarm.settings.devices`.
-    Neither do placement rules if the task's ``node`` meets the constraints, nor registry credentials once it has its image.
+    Replicas do not affect tasks, nor do labels other than those of :mod:`swarm.settings.addressing`
+    and :mod:`swarm.settings.devices`. Neither do placement rules if the task's ``node`` meets the
+    constraints, nor registry credentials once it has its image.
 
     Source: SwarmKit ``manager/orchestrator/task.go``.
     """
