@@ -62,8 +62,8 @@ def allocate_addresses(
     if is_local(network.spec):
         if wanted:
             raise InvalidArgumentError(
-                f"network {name} ({driver_of(network.spec)}) assigns addresses on each node; none can"
-                " be requested here"
+                f"network {name} ({driver_of(network.spec)}) assigns addresses on each node;"
+                " none can be requested here"
             )
         return ()
     pools = tx.pools(network.id)
@@ -88,7 +88,9 @@ def assign_load_balancer(tx: Transaction, node_id: str, network: Network) -> Non
     on each network that its tasks use.
     """
     node = tx.nodes.require(node_id)
-    if is_local(network.spec) or any(each.network.id == network.id for each in node.attachments):
+    if is_local(network.spec) or any(
+        existing.network.id == network.id for existing in node.attachments
+    ):
         return
     attachment = NetworkAttachment(network=network, addresses=allocate_addresses(tx, network))
     tx.update(replace(node, attachments=(*node.attachments, attachment)))
@@ -103,25 +105,30 @@ def free_load_balancers(tx: Transaction, node_id: str, networks: Iterable[Networ
     }
     node = tx.nodes.get(node_id)
     if node is not None and unused:
-        kept = tuple(each for each in node.attachments if each.network.id not in unused)
+        kept = tuple(
+            attachment for attachment in node.attachments if attachment.network.id not in unused
+        )
         tx.update(replace(node, attachments=kept))
 
 
 def holder_of(view: View, network: Network, address: Address) -> str | None:
     """Return the owner of an address, such as ``task ID`` or ``the gateway``, or None if free."""
-    pools = (pool for pool in view.pools(network.id) if address in pool)
-    return next((pool.holders.get(int(address)) for pool in pools), None)
+    for pool in view.pools(network.id):
+        if address in pool:
+            return pool.holders.get(int(address))
+    return None
 
 
 def address_in_use(view: View, network: Network, address: Address) -> AddressTakenError:
     """Build the error for an address that is in use, naming the object that has it."""
     holder = holder_of(view, network, address) or ""
-    object_id = holder.partition(" ")[2]
+    _, _, object_id = holder.partition(" ")
     item = view.tasks.get(object_id) or view.services.get(object_id) or view.nodes.get(object_id)
     name = name_of(item) if item else ""
     if isinstance(item, Task) and item.spec.attachment is not None:
         node = view.nodes.get(item.node_id)
-        name = f"a container on {(node and name_of(node)) or item.node_id}"
+        hostname = name_of(node) if node else ""
+        name = f"a container on {hostname or item.node_id}"
     text = f"in use by {holder} ({name})" if name else f"in use by {holder}"
     return _taken(network, address, holder, text)
 
@@ -134,9 +141,12 @@ def check_unreserved(view: View, network: Network, address: Address, *, but: str
     for service in view.services.reserving(address):
         if service.id != but:
             slot = dict(addressing_of(service.spec).fixed()).get(address)
-            use = {None: "for a rollback", 0: "as the virtual address"}.get(
-                slot, f"for slot {slot}"
-            )
+            if slot is None:
+                use = "for a rollback"
+            elif slot == 0:
+                use = "as the virtual address"
+            else:
+                use = f"for slot {slot}"
             text = f"reserved {use} of service {name_of(service)}"
             raise _taken(network, address, f"service {service.id}", text)
 
@@ -153,14 +163,14 @@ def _parse_requested(requested: Sequence[str]) -> dict[int, Address]:
     """Return the requested address of each IP version."""
     if len(requested) > MAX_REQUESTED:
         raise InvalidArgumentError(f"at most {MAX_REQUESTED} addresses may be requested")
-    found: dict[int, Address] = {}
+    by_version: dict[int, Address] = {}
     for address in map(parse_address, filter(None, requested)):
-        if found.setdefault(address.version, address) != address:
+        if by_version.setdefault(address.version, address) != address:
             raise InvalidArgumentError(
                 f"only one IPv{address.version} address may be requested, not both"
-                f" {found[address.version]} and {address}"
+                f" {by_version[address.version]} and {address}"
             )
-    return found
+    return by_version
 
 
 def _take_requested(
@@ -191,4 +201,5 @@ def _take_from_new_subnet(tx: Transaction, network: Network, version: int) -> st
     if version != 4:
         raise ExhaustedError(f"no IPv6 address is left on network {network.spec.annotations.name}")
     grow_network(tx, network)
-    return _take_next(tx, tx.pools(network.id)[-1:])
+    new_pool = tx.pools(network.id)[-1]
+    return _take_next(tx, [new_pool])

@@ -33,26 +33,28 @@ class ChangeFeed:
         None means that the caller must read the whole state: at the first call, and when changes
         were missed.
         """
-        found: list[Change] = []
         try:
             if self._synced:
                 async with asyncio.timeout(max_wait):
-                    while not found:
-                        commit: Commit | None = await anext(self._watch)
-                        while commit is not None:
-                            found += (
-                                each
-                                for each in commit.changes
-                                if isinstance(each.item, self._kinds)
-                            )
-                            commit = self._watch.next_nowait()
-                return found
+                    return await self._collect()
         except TimeoutError:
             return []
         except StaleError:
             self._watch = self._store.watch()
         self._synced = True
         return None
+
+    async def _collect(self) -> list[Change]:
+        """Wait for a relevant change, and return it with all others that are already queued."""
+        changes: list[Change] = []
+        while not changes:
+            commit: Commit | None = await anext(self._watch)
+            while commit is not None:
+                changes.extend(
+                    change for change in commit.changes if isinstance(change.item, self._kinds)
+                )
+                commit = self._watch.next_nowait()
+        return changes
 
 
 async def transact_in_batches(
@@ -66,8 +68,8 @@ async def transact_in_batches(
     while batch := items[start : start + count]:
 
         def build_batch(tx: Transaction, batch: Sequence[T] = batch) -> None:
-            for each in batch:
-                build(tx, each)
+            for item in batch:
+                build(tx, item)
 
         try:
             await store.transact(build_batch)

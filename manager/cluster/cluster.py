@@ -94,7 +94,8 @@ def new_cluster(
 
 def new_root_ca(root: SigningCA, entropy: Entropy, *, fips: bool = False) -> RootCA:
     """Return a root CA as the cluster object stores it, with new join tokens for it."""
-    worker, manager = (str(new_token(root.cert_pem, entropy, fips=fips)) for _ in range(2))
+    worker = str(new_token(root.cert_pem, entropy, fips=fips))
+    manager = str(new_token(root.cert_pem, entropy, fips=fips))
     return RootCA(
         ca_key=root.key_pem or b"",
         ca_cert=root.cert_pem,
@@ -134,9 +135,8 @@ def update_cluster(
     ca_config = replace(spec.ca_config, signing_ca_cert=b"", signing_ca_key=b"")
     spec = keep_encryption_setting(cluster.spec, spec)
     root = cluster.root_ca
-    worker, manager = (
-        str(new_token(root.ca_cert, secrets.token_bytes, fips=cluster.fips)) for _ in range(2)
-    )
+    worker = str(new_token(root.ca_cert, secrets.token_bytes, fips=cluster.fips))
+    manager = str(new_token(root.ca_cert, secrets.token_bytes, fips=cluster.fips))
     tokens = JoinTokens(
         worker=worker if new_worker_token else root.join_tokens.worker,
         manager=manager if new_manager_token else root.join_tokens.manager,
@@ -152,7 +152,10 @@ def update_cluster(
 
 def unlock_key(cluster: Cluster) -> bytes | None:
     """Return the key that unlocks managers; None while autolock is disabled."""
-    return next((each.key for each in cluster.unlock_keys if each.subsystem == UNLOCK_KEY), None)
+    for entry in cluster.unlock_keys:
+        if entry.subsystem == UNLOCK_KEY:
+            return entry.key
+    return None
 
 
 def _with_unlock_key(cluster: Cluster, entropy: Entropy) -> Cluster:
@@ -186,12 +189,12 @@ def refuse_certificate(cluster: Cluster, node: Node, now: int) -> Cluster:
 def removed_addresses(view: View, now: int) -> tuple[str, ...]:
     """Return the addresses of recently removed nodes, except any that a current node has."""
     since = now - TELL_REMOVED
-    found = {
+    addresses = {
         entry.address
         for entry in view.clusters.only().blacklisted_certificates.values()
         if entry.address and (entry.removed_at or 0) > since
     }
-    return tuple(sorted(each for each in found if not view.nodes.has_address(each)))
+    return tuple(sorted(address for address in addresses if not view.nodes.has_address(address)))
 
 
 def expiry_of(chain_pem: bytes) -> int:

@@ -87,7 +87,7 @@ def _allocate_virtual_ips(
     if is_local(network.spec):
         return ()
     current = service.endpoint.virtual_ips if service.endpoint else ()
-    kept = [each.addr for each in current if each.network_id == network.id and each.addr]
+    kept = [vip.addr for vip in current if vip.network_id == network.id and vip.addr]
     fixed = on_network(tx, network, addressing_of(service.spec).virtual_ips)
     if not kept:
         kept += allocate_addresses(tx, network, [str(address) for address in fixed], own=fixed)
@@ -109,8 +109,10 @@ def _check_restricted_host_ports(
     """
     for port, prefixes in restricted_host_ports(spec):
         name = f"host-mode port {port.published_port or port.target_port}"
-        external = [each for each in (*networks, *_ingress(tx, spec)) if not each.spec.internal]
-        if not external or any(is_local(each.spec) for each in networks):
+        external = [
+            network for network in (*networks, *_ingress(tx, spec)) if not network.spec.internal
+        ]
+        if not external or any(is_local(network.spec) for network in networks):
             raise InvalidArgumentError(
                 f"to publish {name} on some addresses only, attach the service to overlay networks"
                 " only, of which one is not internal"
@@ -140,10 +142,15 @@ def _allocate_ports(
         if port.publish_mode is PublishMode.HOST or port.published_port:
             ports.append(port)
             continue
-        kept = (each for each in assigned.get(port, ()) if (port.protocol, each) not in taken)
+        kept = (
+            previous
+            for previous in assigned.get(port, ())
+            if (port.protocol, previous) not in taken
+        )
         number = next(kept, 0)
         if not number:
-            number = last[port.protocol] = _next_port(tx, port.protocol, last[port.protocol], taken)
+            number = _next_port(tx, port.protocol, last[port.protocol], taken)
+            last[port.protocol] = number
         taken.add((port.protocol, number))
         ports.append(replace(port, published_port=number))
     return tuple(ports)
@@ -154,11 +161,11 @@ def _assigned_ports(service: Service) -> dict[PortConfig, list[int]]:
     endpoint = service.endpoint
     if endpoint is None or endpoint.spec is None:
         return {}
-    found: dict[PortConfig, list[int]] = {}
+    assigned: dict[PortConfig, list[int]] = {}
     for requested, port in zip(endpoint.spec.ports, endpoint.ports, strict=False):
         if requested.publish_mode is PublishMode.INGRESS and not requested.published_port:
-            found.setdefault(requested, []).append(port.published_port)
-    return found
+            assigned.setdefault(requested, []).append(port.published_port)
+    return assigned
 
 
 def _check_port(view: View, service: Service, port: PortConfig) -> None:
@@ -168,8 +175,8 @@ def _check_port(view: View, service: Service, port: PortConfig) -> None:
     """
     if (port.protocol, port.published_port) in _ports_of_cluster(view):
         raise ConflictError(
-            f"port '{port.published_port}' ({port.protocol.name.lower()}) is used by the cluster itself;"
-            " publish another port"
+            f"port '{port.published_port}' ({port.protocol.name.lower()}) is used by the cluster"
+            " itself; publish another port"
         )
     holder = view.holder(("port", port.protocol.name.lower(), port.published_port))
     if holder is not None and holder != service.id:
@@ -182,7 +189,7 @@ def _check_port(view: View, service: Service, port: PortConfig) -> None:
 
 def _ports_of_cluster(view: View) -> set[_Port]:
     """Return the ports that nodes use to reach each other. Publishing one would cut them off."""
-    vxlan = next((each.vxlan_udp_port for each in view.clusters.all()), 0) or VXLAN_PORT
+    vxlan = next((cluster.vxlan_udp_port for cluster in view.clusters.all()), 0) or VXLAN_PORT
     return {
         (PortProtocol.TCP, MANAGER_PORT),
         (PortProtocol.TCP, GOSSIP_PORT),
@@ -212,6 +219,6 @@ def _next_port(view: View, protocol: PortProtocol, last: int, taken: set[_Port])
         ):
             return port
     raise ExhaustedError(
-        f"no {name} port in {LOWEST_PORT}-{HIGHEST_PORT} is free; choose a port outside that range, or"
-        " remove services that publish ports"
+        f"no {name} port in {LOWEST_PORT}-{HIGHEST_PORT} is free; choose a port outside that range,"
+        " or remove services that publish ports"
     )

@@ -38,11 +38,12 @@ def require_feature(nodes: Iterable[Node], feature: Feature, setting: str) -> No
     Raises:
         PreconditionError: some lack it. The error names them.
     """
-    reasons = sorted(
-        f"{node.description.hostname or node.id} {reason}"
-        for node in nodes
-        if node.description and (reason := lacks(node.description, feature))
-    )
+    reasons = []
+    for node in nodes:
+        reason = lacks(node.description, feature)
+        if reason and node.description:
+            reasons.append(f"{node.description.hostname or node.id} {reason}")
+    reasons.sort()
     if not reasons:
         return
     more = f", and {len(reasons) - MAX_NAMED} more" if len(reasons) > MAX_NAMED else ""

@@ -66,7 +66,7 @@ def update_file(
     else:
         _write(tx, item, retired=True)
     # Restored content gets its old ID back, so services that were rolled back to it need no update.
-    earlier = next((it for it in versions if _content(it.spec) == _content(spec)), None)
+    earlier = next((old for old in versions if _content(old.spec) == _content(spec)), None)
     if earlier is None:
         created: Any = type(item)(id=new_id)
         tx.create(replace(created, spec=spec))

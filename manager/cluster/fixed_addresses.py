@@ -31,9 +31,8 @@ def check_fixed_addresses(view: View, service: Service, networks: Sequence[Netwo
     for address, slot in addressing_of(service.spec).fixed():
         try:
             network = _network_of(view, networks, address)
-            _check_same(
-                network, seen.setdefault((slot, network.id, address.version), address), address
-            )
+            first = seen.setdefault((slot, network.id, address.version), address)
+            _check_same(network, first, address)
             check_unreserved(view, network, address, but=service.id)
             _check_holder(view, service, slot, network, address)
         except (InvalidArgumentError, ConflictError) as error:
@@ -67,19 +66,20 @@ def _check_holder(
     view: View, service: Service, slot: int, network: Network, address: Address
 ) -> None:
     holder = holder_of(view, network, address)
-    task = _task(view, holder)
-    if not slot:
-        if holder not in {None, f"service {service.id}"}:
-            raise address_in_use(view, network, address)
-    elif holder is not None and not (
-        task is not None
-        and task.service_id
-        # The slot's next task waits for it to end.
-        and ((task.service_id, task.slot) == (service.id, slot) or _is_leaving(view, task))
-    ):
-        raise address_in_use(view, network, address)
     if holder is None:
         _check_former_virtual_ip(view, service, network, address)
+        return
+    task = _task(view, holder)
+    if not slot:
+        is_available = holder == f"service {service.id}"
+    elif task is not None and task.service_id:
+        # The slot's next task waits for this one to end.
+        is_predecessor = task.service_id == service.id and task.slot == slot
+        is_available = is_predecessor or _is_leaving(view, task)
+    else:
+        is_available = False
+    if not is_available:
+        raise address_in_use(view, network, address)
 
 
 def _check_former_virtual_ip(
@@ -97,7 +97,7 @@ def _check_former_virtual_ip(
         for task in view.tasks.by_service(other.id):
             virtual_ips = task.endpoint.virtual_ips if task.endpoint else ()
             in_use = holds_addresses(task) and not _is_leaving(view, task)
-            if in_use and any(parse_address(each.addr) == address for each in virtual_ips):
+            if in_use and any(parse_address(vip.addr) == address for vip in virtual_ips):
                 raise ConflictError(
                     f"address {address} remains the virtual address of service"
                     f" {other.spec.annotations.name} until its update has replaced all tasks"
@@ -147,8 +147,8 @@ def _is_lost(view: View, task: Task) -> bool:
 
 
 def _without(task: Task, address: Address) -> Task:
-    networks = (
-        replace(each, addresses=tuple(a for a in each.addresses if parse_address(a) != address))
-        for each in task.networks
-    )
+    networks = []
+    for attachment in task.networks:
+        kept = tuple(text for text in attachment.addresses if parse_address(text) != address)
+        networks.append(replace(attachment, addresses=kept))
     return replace(task, networks=tuple(networks))

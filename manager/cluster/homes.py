@@ -56,11 +56,10 @@ def admit(tx: Transaction, service: Service) -> None:
     If the service is not sticky, delete its stored homes, which would become outdated.
     """
     if is_sticky(service.spec):
-        specs = [service.spec, *(it.spec for it in tx.services.sticky() if it.id != service.id)]
-        total = sum(
-            spec.replicated.replicas if spec.replicated else job_size(spec).completions
-            for spec in specs
-        )
+        specs = [other.spec for other in tx.services.sticky() if other.id != service.id]
+        total = 0
+        for spec in (service.spec, *specs):
+            total += spec.replicated.replicas if spec.replicated else job_size(spec).completions
         if total > MAX_STICKY_SLOTS:
             raise InvalidArgumentError(
                 f"all sticky services together may have at most {MAX_STICKY_SLOTS} replicas"
@@ -76,9 +75,10 @@ def admit(tx: Transaction, service: Service) -> None:
 def set_homes(tx: Transaction, service: Service, node_ids: Mapping[int, str]) -> None:
     """Store the home nodes of a service's slots. An empty node ID releases the slot."""
     cluster, name = tx.clusters.only(), service.spec.annotations.name
-    homes = [it for it in cluster.slot_homes if it.service != name or it.slot not in node_ids]
+    homes = [old for old in cluster.slot_homes if old.service != name or old.slot not in node_ids]
     unused = (home for home in homes if not _is_in_use(tx, home))
-    forgotten = set(islice(unused, max(len(homes) + len(node_ids) - MAX_HOMES, 0)))
+    excess = max(len(homes) + len(node_ids) - MAX_HOMES, 0)
+    forgotten = set(islice(unused, excess))
     homes = [home for home in homes if home not in forgotten]
     for slot, node_id in sorted(node_ids.items()):
         node = tx.nodes.get(node_id)

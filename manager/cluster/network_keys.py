@@ -64,9 +64,14 @@ def has_worn_key(cluster: Cluster, nodes: Iterable[Node]) -> bool:
     """Return whether any node reports that the active IPsec key is nearly exhausted."""
     keys = cluster.network_bootstrap_keys
     times = sorted(key.lamport_time for key in keys if key.subsystem == IPSEC_KEYS)
-    in_use = set(map(str, times[1:2]))
-    engines = (node.description.engine for node in nodes if node.description)
-    return any(engine.labels.get(WORN_KEY_LABEL) in in_use for engine in engines if engine)
+    if len(times) < 2:
+        return False
+    active_key = str(times[1])  # nodes encrypt with the middle one of the three keys
+    for node in nodes:
+        engine = node.description.engine if node.description else None
+        if engine is not None and engine.labels.get(WORN_KEY_LABEL) == active_key:
+            return True
+    return False
 
 
 def next_keys(
@@ -81,16 +86,21 @@ def next_keys(
         return tuple(wanted)
     result: list[EncryptionKey] = []
     for subsystem in KEY_SUBSYSTEMS:
-        old, new = (
-            sorted(
-                (key for key in keys if key.subsystem == subsystem),
-                key=lambda key: key.lamport_time,
-            )
-            for keys in (known, wanted)
-        )
+        old = _oldest_first(known, subsystem)
+        new = _oldest_first(wanted, subsystem)
         missing = [key for key in new if key not in old]
-        result += [*old[1:], missing[0]] if len(missing) > 1 else new
+        if len(missing) > 1:
+            # Replace only the engine's oldest key, by the oldest one that it lacks.
+            result += old[1:]
+            result.append(missing[0])
+        else:
+            result += new
     return tuple(result)
+
+
+def _oldest_first(keys: Iterable[EncryptionKey], subsystem: str) -> list[EncryptionKey]:
+    selected = [key for key in keys if key.subsystem == subsystem]
+    return sorted(selected, key=lambda key: key.lamport_time)
 
 
 def rotate_network_keys(tx: Transaction, clock: int) -> None:

@@ -62,7 +62,7 @@ def with_options(spec: NetworkSpec, configs: tuple[IPAMConfig, ...]) -> tuple[IP
         if floating.address not in map(parse_address, config.reserved.values()):
             reserved = {**config.reserved, f"floating-{floating.address}": str(floating.address)}
             configs = tuple(
-                replace(each, reserved=reserved) if each is config else each for each in configs
+                replace(other, reserved=reserved) if other is config else other for other in configs
             )
     for route in options.routes:
         _check_route(spec, options, configs, route)
@@ -73,7 +73,7 @@ def _config_of(
     spec: NetworkSpec, configs: tuple[IPAMConfig, ...], address: IPAddress, option: str
 ) -> IPAMConfig:
     """Return the user-specified subnet in which ``address`` is a valid container address."""
-    chosen = {each.subnet for each in (spec.ipam.configs if spec.ipam else ())}
+    chosen = {given.subnet for given in (spec.ipam.configs if spec.ipam else ())}
     for config in configs:
         subnet = parse_subnet(config.subnet)
         if address in subnet and config.subnet in chosen:
@@ -93,7 +93,7 @@ def _config_of(
 def _check_route(
     spec: NetworkSpec, options: NetworkOptions, configs: tuple[IPAMConfig, ...], route: GatewayRoute
 ) -> None:
-    prefix, subnets = route.prefix, [parse_subnet(each.subnet) for each in configs]
+    prefix, subnets = route.prefix, [parse_subnet(config.subnet) for config in configs]
     if all(subnet.version != prefix.version for subnet in subnets):
         raise InvalidArgumentError(f"{ROUTES_OPTION}: {prefix} needs a network with --ipv6")
     for subnet in subnets:
@@ -106,7 +106,8 @@ def _check_route(
         return
     if route.via.version != prefix.version:
         raise InvalidArgumentError(
-            f"{ROUTES_OPTION}: the gateway of {prefix} must be a name or an IPv{prefix.version} address"
+            f"{ROUTES_OPTION}: the gateway of {prefix} must be a name"
+            f" or an IPv{prefix.version} address"
         )
     config = _config_of(spec, configs, route.via, ROUTES_OPTION)
     floating = options.floating_at(route.via)

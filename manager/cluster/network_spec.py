@@ -234,7 +234,8 @@ def _check_unknown_options(options: Mapping[str, str]) -> None:
         name = key.lower()
         if policy.is_policy_label(key, value):
             raise InvalidArgumentError(
-                f"{key[:128]} is a label, not a driver option: use --label, or labels in a stack file"
+                f"{key[:128]} is a label, not a driver option:"
+                " use --label, or labels in a stack file"
             )
         encrypts = "encrypt" in name or get_close_matches(name, [ENCRYPTED_OPTION], cutoff=0.75)
         if encrypts and is_plain and value.lower() not in NO:
@@ -273,8 +274,8 @@ def _check_subnet(config: IPAMConfig, subnet: Subnet) -> None:
     if is_any_subnet(subnet):
         if config.range or config.gateway or config.reserved:
             raise InvalidArgumentError(
-                f"ipam configuration: {subnet} means any subnet of that size, so a range, gateway or"
-                " reserved address cannot be given"
+                f"ipam configuration: {subnet} means any subnet of that size, so a range, gateway"
+                " or reserved address cannot be given"
             )
         return
     if subnet.is_multicast or subnet.is_loopback:

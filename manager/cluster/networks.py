@@ -68,8 +68,8 @@ def prepare_networks(tx: Transaction, spec: ServiceSpec) -> None:
             )
         if name == HOST and needs_ingress(spec):
             raise InvalidArgumentError(
-                "a service on the host network cannot publish ports through the routing mesh: remove"
-                " them, because its tasks listen on their node's own addresses"
+                "a service on the host network cannot publish ports through the routing mesh:"
+                " remove them, because its tasks listen on their node's own addresses"
             )
         if stored is None:
             tx.create(allocate_network(tx, network))
@@ -119,7 +119,9 @@ def _delete_network(tx: Transaction, network: Network) -> None:
     for task in tx.tasks.by_network(network.id):
         tx.delete(task)
     for node in tx.nodes.by_network(network.id):
-        kept = tuple(each for each in node.attachments if each.network.id != network.id)
+        kept = tuple(
+            attachment for attachment in node.attachments if attachment.network.id != network.id
+        )
         tx.update(replace(node, attachments=kept))
     tx.delete(network)
 
@@ -135,7 +137,8 @@ def allocate_network(view: View, network: Network) -> Network:
     else:
         configs = allocate_subnets(view, requested_subnets(spec), routed_prefixes(spec))
         configs = with_options(spec, configs)
-        vnis = allocate_vnis(view, spec, sum(each.family is IPAMFamily.IPV4 for each in configs))
+        ipv4_count = sum(config.family is IPAMFamily.IPV4 for config in configs)
+        vnis = allocate_vnis(view, spec, ipv4_count)
         options = {**_driver_options(spec), VNI_OPTION: ",".join(map(str, vnis))}
         state = Driver(name=driver_of(spec), options=options)
         driver = (spec.ipam.driver if spec.ipam else None) or Driver()

@@ -47,12 +47,13 @@ def stranded_data(view: View, node_id: str) -> list[str]:
         and node.spec.availability is NodeAvailability.ACTIVE
         and node.status.state is not NodeState.DOWN
     ]
-    return [
-        f"{service.spec.annotations.name} may start on another node, without {', '.join(data)}"
-        for service in _local_services(view, node_id)
-        if (data := _local_data(service))
-        and any(satisfies(service.spec.task.placement, node) for node in others)
-    ]
+    warnings = []
+    for service in _local_services(view, node_id):
+        data = _local_data(service)
+        if data and any(satisfies(service.spec.task.placement, node) for node in others):
+            name = service.spec.annotations.name
+            warnings.append(f"{name} may start on another node, without {', '.join(data)}")
+    return warnings
 
 
 def never_replaced(view: View, node_id: str) -> list[str]:
@@ -91,10 +92,12 @@ def drain_step(tx: Transaction, node_id: str, *, force: bool = False) -> list[st
     """Advance the drain of a migrating node, and return the names of the services still on it."""
     node = tx.nodes.require(node_id)
     local = [task for task in tx.tasks.by_node(node_id) if task.status.state <= TaskState.RUNNING]
-    found = [tx.services.get(service_id) for service_id in {task.service_id for task in local}]
-    services = [service for service in found if service is not None]
+    service_ids = {task.service_id for task in local}
+    services = list(filter(None, map(tx.services.get, service_ids)))
     if node.spec.availability is not NodeAvailability.DRAIN:
-        exposed = [] if force else [each for each in services if _runs_only_on(tx, each, node_id)]
+        exposed = []
+        if not force:
+            exposed = [service for service in services if _runs_only_on(tx, service, node_id)]
         labels = {
             AVAILABILITY_LABEL: node.spec.availability.name.lower(),
             **node.spec.annotations.labels,
@@ -103,11 +106,10 @@ def drain_step(tx: Transaction, node_id: str, *, force: bool = False) -> list[st
         for service in exposed:
             _send_one_ahead(tx, service, node_id)
     if force:  # with start-first, a task on a drained node would wait for its replacement
-        waiting = {
-            each.id
-            for each in services
-            if each.spec.replicated is not None and update_config_of(each.spec).start_first
-        }
+        waiting = set()
+        for service in services:
+            if service.spec.replicated is not None and update_config_of(service.spec).start_first:
+                waiting.add(service.id)
         for task in local:
             if task.service_id in waiting and task.desired_state <= TaskState.RUNNING:
                 tx.update(replace(task, desired_state=TaskState.SHUTDOWN))
@@ -184,8 +186,11 @@ def _local_services(view: View, node_id: str) -> list[Service]:
 
 def _local_data(service: Service) -> list[str]:
     """Describe the volumes and bind mounts in which a service's tasks keep node-local data."""
-    sources = unprotected_data(service.spec)
-    return [f"its {'files in' if each.startswith('/') else 'volume'} {each}" for each in sources]
+    descriptions = []
+    for source in unprotected_data(service.spec):
+        kind = "files in" if source.startswith("/") else "volume"
+        descriptions.append(f"its {kind} {source}")
+    return descriptions
 
 
 def _runs_only_on(view: View, service: Service, node_id: str) -> bool:
@@ -200,7 +205,8 @@ def _send_one_ahead(tx: Transaction, service: Service, node_id: str) -> None:
     serving = _serving(tx, service)
     assert service.spec.replicated is not None  # noqa: S101  # see _runs_only_on
     if len(serving) >= service.spec.replicated.replicas:
-        task = max((each for each in serving if each.node_id == node_id), key=lambda t: t.slot)
+        local = [task for task in serving if task.node_id == node_id]
+        task = max(local, key=lambda task: task.slot)
         tx.update(replace(task, desired_state=TaskState.SHUTDOWN))
 
 
@@ -208,5 +214,5 @@ def _serving(view: View, service: Service) -> list[Task]:
     return [
         task
         for task in view.tasks.by_service(service.id)
-        if task.status.state is task.desired_state is TaskState.RUNNING
+        if task.status.state is TaskState.RUNNING and task.desired_state is TaskState.RUNNING
     ]

@@ -258,5 +258,6 @@ def has_overlay_driver(description: NodeDescription | None) -> bool:
     if description is None or description.engine is None:
         return True
     return any(
-        each.type == "Network" and each.name == "overlay" for each in description.engine.plugins
+        plugin.type == "Network" and plugin.name == "overlay"
+        for plugin in description.engine.plugins
     )

@@ -100,7 +100,7 @@ def placed(task: Task) -> PlacedTask:
     return PlacedTask(
         task_id=task.id,
         node_id=task.node_id,
-        networks={each.network.id: each.addresses for each in task.networks},
+        networks={attachment.network.id: attachment.addresses for attachment in task.networks},
     )
 
 
@@ -117,7 +117,9 @@ def set_desired_state(tx: Transaction, task_id: str, state: TaskState) -> Refusa
     if state < task.desired_state:
         return Refusal(
             reason=RefusalReason.STATE_BACKWARDS,
-            message=f"the desired state of task {task_id} is already {task.desired_state.name.lower()}",
+            message=(
+                f"the desired state of task {task_id} is already {task.desired_state.name.lower()}"
+            ),
             help="create a new task; the desired state cannot move backwards",
             task_id=task_id,
             node_id=task.node_id,
@@ -192,7 +194,9 @@ class Placer:
             service_annotations=annotations_for_tasks(service.spec),
             status=self._status,
             desired_state=placement.desired_state,
-            networks=tuple(self._attach(*each, fixed) for each in template.attachments),
+            networks=tuple(
+                self._attach(network, config, fixed) for network, config in template.attachments
+            ),
             endpoint=template.endpoint if self._own_agents[node_id] else template.ipv4_endpoint,
             log_driver=template.log_driver,
             spec_version=service.spec_version,
@@ -222,20 +226,20 @@ class Placer:
         if not placement.networks:
             return template
         check_networks(placement.networks)
-        requested = {self._network(each).id: each.addresses for each in placement.networks}
-        attachments = tuple(
-            (network, replace(config, addresses=requested.pop(network.id, config.addresses)))
-            for network, config in template.attachments
-        )
+        requested = {self._network(config).id: config.addresses for config in placement.networks}
+        attachments = []
+        for network, config in template.attachments:
+            addresses = requested.pop(network.id, config.addresses)
+            attachments.append((network, replace(config, addresses=addresses)))
         if requested:
             raise InvalidArgumentError(
                 f"the service is not connected to network {next(iter(requested))}"
             )
-        return replace(template, attachments=attachments)
+        return replace(template, attachments=tuple(attachments))
 
     def _make_template(self, service: Service) -> _Template:
         spec = service.spec.task
-        attachments = [(self._network(each), each) for each in service_networks(service.spec)]
+        attachments = [(self._network(config), config) for config in service_networks(service.spec)]
         if len({network.id for network, _ in attachments}) < len(attachments):
             raise InvalidArgumentError("a network is given twice, by id and by name")
         cluster = next(iter(self._tx.clusters.all()), None)
@@ -272,8 +276,8 @@ class Placer:
         if ingress is None:
             raise _refused(
                 RefusalReason.NO_INGRESS,
-                f"service {service.spec.annotations.name} publishes ports on every node, but there is no"
-                " ingress network",
+                f"service {service.spec.annotations.name} publishes ports on every node,"
+                " but there is no ingress network",
                 "create one with network create --ingress, or publish in host mode",
                 service_id=service.id,
             )
@@ -313,9 +317,10 @@ class Placer:
     def _check_features(self, node_id: str, template: _Template) -> None:
         node, service = self._tx.nodes.require(node_id), template.service
         networks = (network for network, _ in template.attachments)
-        if reason := unsupported(node.description, service.spec) or why_unfit(
-            node.description, networks, service.spec
-        ):
+        reason = unsupported(node.description, service.spec)
+        if not reason:
+            reason = why_unfit(node.description, networks, service.spec)
+        if reason:
             raise _refused(
                 RefusalReason.NODE_LACKS_DRIVER,
                 f"node {name_of(node) or node_id} {reason}",
@@ -383,15 +388,13 @@ class Placer:
             if task.desired_state > TaskState.RUNNING or not holds_addresses(task):
                 continue
             for other in task.endpoint.ports if task.endpoint else ():
-                if (other.publish_mode, other.protocol, other.published_port) == (
-                    PublishMode.HOST,
-                    port.protocol,
-                    port.published_port,
-                ):
+                if other.publish_mode is not PublishMode.HOST:
+                    continue
+                if other.protocol == port.protocol and other.published_port == port.published_port:
                     raise _refused(
                         RefusalReason.PORT_TAKEN,
-                        f"port {port.published_port}/{port.protocol.name.lower()} of node {node_id} is"
-                        f" published by task {task.annotations.name or task.id}",
+                        f"port {port.published_port}/{port.protocol.name.lower()} of node {node_id}"
+                        f" is published by task {task.annotations.name or task.id}",
                         "place the task on another node, or end the task that publishes the port",
                         node_id=node_id,
                         task_id=task.id,
@@ -466,5 +469,5 @@ def _annotations(placement: TaskPlacement, service: Service, task_id: str) -> An
 def _without_ipv6(endpoint: Endpoint | None) -> Endpoint | None:
     if endpoint is None:
         return None
-    ipv4 = tuple(each for each in endpoint.virtual_ips if ":" not in each.addr)
+    ipv4 = tuple(vip for vip in endpoint.virtual_ips if ":" not in vip.addr)
     return replace(endpoint, virtual_ips=ipv4)

@@ -63,8 +63,10 @@ def check_service_policy(spec: ServiceSpec, networks: Iterable[Network]) -> None
                 " file, move it to deploy.labels"
             )
     if policy.OUTBOUND in spec.annotations.labels:
-        local = [is_local(network.spec) for network in networks]
-        if any(local) or not (local or needs_ingress(spec)):
+        attached = list(networks)
+        has_local_network = any(is_local(network.spec) for network in attached)
+        has_any_network = bool(attached) or needs_ingress(spec)
+        if has_local_network or not has_any_network:
             raise InvalidArgumentError(
                 f"label {policy.OUTBOUND} needs a service that is on overlay networks only:"
                 " attach it to one, and to no host, bridge or macvlan network"
@@ -97,11 +99,15 @@ def why_unfit(
     ]
     if spec is not None and is_limited(spec):
         settings.append("outbound rules")
-    if settings and (reason := lacks(description, Feature.POLICY)):
-        return f"{reason}, which cannot enforce {settings[0]}"
-    needs_names = spec is not None and _names_hosts(spec.annotations.labels)
-    reason = lacks(description, Feature.OUTBOUND_NAMES) if needs_names else None
-    return f"{reason}, which cannot enforce outbound rules with host names" if reason else ""
+    if settings:
+        reason = lacks(description, Feature.POLICY)
+        if reason:
+            return f"{reason}, which cannot enforce {settings[0]}"
+    if spec is not None and _names_hosts(spec.annotations.labels):
+        reason = lacks(description, Feature.OUTBOUND_NAMES)
+        if reason:
+            return f"{reason}, which cannot enforce outbound rules with host names"
+    return ""
 
 
 def check_running_tasks(tx: Transaction, spec: ServiceSpec) -> None:
@@ -109,9 +115,9 @@ def check_running_tasks(tx: Transaction, spec: ServiceSpec) -> None:
 
     Tasks that the update replaces anyway are ignored.
     """
-    service = (
-        tx.services.find(spec.annotations.name) if _names_hosts(spec.annotations.labels) else None
-    )
+    if not _names_hosts(spec.annotations.labels):
+        return
+    service = tx.services.find(spec.annotations.name)
     if service is None or _names_hosts(service.spec.annotations.labels):
         return
     used = {
@@ -142,15 +148,16 @@ def set_policy(tx: Transaction, network_id: str, mode: str, targets: Mapping[str
 
     Args:
         tx: the transaction.
-        network_id: of an overlay network.
-        mode: empty for no change.
+        network_id: the ID of an overlay network.
+        mode: the new mode, or empty to keep the current one.
         targets: rules by container name or prefix; an empty value removes them.
     """
     network = tx.networks.require(network_id)
     name, labels = network.spec.annotations.name, dict(network.spec.annotations.labels)
     if is_local(network.spec) or network.spec.ingress:
         raise InvalidArgumentError(
-            f"network {name} cannot have a policy: use an overlay network other than the ingress network"
+            f"network {name} cannot have a policy:"
+            " use an overlay network other than the ingress network"
         )
     if mode:
         labels[policy.MODE] = mode
@@ -184,10 +191,11 @@ def _check_nodes_in_use(tx: Transaction, network: Network) -> None:
 
 def _lacking(tx: Transaction, node_ids: Iterable[str], feature: Feature) -> str:
     """List the nodes that lack a feature, for an error message. Empty if all have it."""
-    reasons = sorted(
-        f"{name_of(node) or node.id} {reason}"
-        for node in filter(None, map(tx.nodes.get, node_ids))
-        if (reason := lacks(node.description, feature))
-    )
+    reasons = []
+    for node in filter(None, map(tx.nodes.get, node_ids)):
+        reason = lacks(node.description, feature)
+        if reason:
+            reasons.append(f"{name_of(node) or node.id} {reason}")
+    reasons.sort()
     more = f", and {len(reasons) - MAX_NAMED} more" if len(reasons) > MAX_NAMED else ""
     return ", ".join(reasons[:MAX_NAMED]) + more

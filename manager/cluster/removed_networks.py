@@ -36,9 +36,11 @@ def check_released(view: View, network: Network) -> None:
         tasks = list(filter(holds_addresses, view.tasks.by_network(holder_id)))
         remedy = explain_down_nodes(view, tasks)
         nodes = _list(_node_name(view, task.node_id) for task in tasks if task.node_id)
+        location = f" on {nodes}" if nodes else ""
+        advice = remedy or f"{location}: try again then"
         raise RemovalPendingError(
-            f"{what} belongs to the removed network {name_of(holder)} until its last tasks have stopped"
-            + (remedy or f"{nodes and ' on '}{nodes}: try again then"),
+            f"{what} belongs to the removed network {name_of(holder)}"
+            f" until its last tasks have stopped{advice}",
             ends_by_itself=not remedy,
         )
 
@@ -54,8 +56,14 @@ def explain_down_nodes(view: View, tasks: Iterable[Task]) -> str:
         return ""
     if len(down) == 1:
         (name,) = down
-        return f", and node {name} is down: start it, or run 'docker node rm {name}' if it will not return"
-    return f", and nodes {_list(down)} are down: start them, or run 'docker node rm' for those that will not return"
+        return (
+            f", and node {name} is down: start it,"
+            f" or run 'docker node rm {name}' if it will not return"
+        )
+    return (
+        f", and nodes {_list(down)} are down: start them,"
+        " or run 'docker node rm' for those that will not return"
+    )
 
 
 def _holders(view: View, network: Network) -> Iterator[tuple[str, str]]:
@@ -70,7 +78,9 @@ def _holders(view: View, network: Network) -> Iterator[tuple[str, str]]:
 
 def _node_name(view: View, node_id: str) -> str:
     node = view.nodes.get(node_id)
-    return (node and name_of(node)) or node_id
+    if node is None:
+        return node_id
+    return name_of(node) or node_id
 
 
 def _list(names: Iterable[str]) -> str:

@@ -129,11 +129,13 @@ def why_refused(view: View, node_id: str, description: NodeDescription) -> str:
     tasks that need the feature.
     """
     known = view.nodes.require(node_id).description
-    lost = {each for each in Feature if lacks(description, each) and not lacks(known, each)}
+    lost = {
+        feature for feature in Feature if lacks(description, feature) and not lacks(known, feature)
+    }
     if not lost:
         return ""
-    specs: list[ServiceSpec | NetworkSpec] = [each.spec for each in view.services]
-    specs += (each.spec for each in view.networks)
+    specs: list[ServiceSpec | NetworkSpec] = [service.spec for service in view.services]
+    specs += (network.spec for network in view.networks)
     for spec in specs:
         for feature, reason in _unmet(description, spec):
             if feature in lost:
@@ -151,15 +153,21 @@ def _unmet(
     for feature, setting in _requirements(spec):
         if feature in _PER_TASK:
             continue
-        if (why := lacks(description, feature)) and not _is_exempt(description, feature, spec):
+        why = lacks(description, feature)
+        if why and not _is_exempt(description, feature, spec):
             owner = f"{kind} {spec.annotations.name}"
             yield feature, f"{why}, which does not support {setting} of {owner}"
 
 
 def _requirements(spec: ServiceSpec | NetworkSpec) -> list[Requirement]:
+    needed: list[Requirement] = []
     if isinstance(spec, ServiceSpec):
-        return [each for find in _OF_SERVICES for each in find(spec)]
-    return [each for find in _OF_NETWORKS for each in find(spec)]
+        for service_requirements in _OF_SERVICES:
+            needed.extend(service_requirements(spec))
+    else:
+        for network_requirements in _OF_NETWORKS:
+            needed.extend(network_requirements(spec))
+    return needed
 
 
 def _is_exempt(

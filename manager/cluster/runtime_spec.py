@@ -35,10 +35,9 @@ def files_of(task: TaskSpec) -> tuple[FileReference, ...]:
 @bytes_cache(maxsize=4096)
 def _files_of(container: bytes) -> tuple[FileReference, ...]:
     spec = container_of(TaskSpec(container=container))
-    return (
-        *(FileReference("secret", each.secret_id, each.secret_name) for each in spec.secrets),
-        *(FileReference("config", each.config_id, each.config_name) for each in spec.configs),
-    )
+    secrets = [FileReference("secret", ref.secret_id, ref.secret_name) for ref in spec.secrets]
+    configs = [FileReference("config", ref.config_id, ref.config_name) for ref in spec.configs]
+    return tuple(secrets + configs)
 
 
 def with_file_ids(task: TaskSpec, ids: Mapping[str, str]) -> TaskSpec:
@@ -50,7 +49,8 @@ def with_file_ids(task: TaskSpec, ids: Mapping[str, str]) -> TaskSpec:
         secret.secret_id = ids.get(secret.secret_id, secret.secret_id)
     for config in container.configs:
         config.config_id = ids.get(config.config_id, config.config_id)
-    if (credentials := container.privileges.credential_spec).config in ids:
+    credentials = container.privileges.credential_spec
+    if credentials.config in ids:
         credentials.config = ids[credentials.config]
     return replace(task, container=container.SerializeToString(deterministic=True))
 
@@ -77,15 +77,15 @@ def _check_process(payload: any_pb2.Any) -> None:
     process = scheduler_pb2.Process()
     if not payload.Is(process.DESCRIPTOR):
         raise InvalidArgumentError(
-            f"a task of kind {PROCESS_KIND!r} needs a payload of type {process.DESCRIPTOR.full_name}, not"
-            f" {payload.type_url[:256]}"
+            f"a task of kind {PROCESS_KIND!r} needs a payload of type"
+            f" {process.DESCRIPTOR.full_name}, not {payload.type_url[:256]}"
         )
     process = parse(process, payload.value)
     if not process.argv or not process.argv[0]:
         raise InvalidArgumentError("Process: the command is empty")
     if any("\0" in text for text in (*process.argv, *process.env, process.cwd)):
         raise InvalidArgumentError("Process: the command contains a NUL character")
-    if any(each.find("=") < 1 for each in process.env):
+    if any(entry.find("=") < 1 for entry in process.env):
         raise InvalidArgumentError("Process: an environment entry is not KEY=VALUE")
     if process.hostname and (
         len(process.hostname) > MAX_NAME or not DNS_LABEL.fullmatch(process.hostname)

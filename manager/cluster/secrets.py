@@ -35,8 +35,8 @@ def check_file(spec: FileSpec) -> None:
     name = spec.annotations.name
     if not _is_name(name):
         raise InvalidArgumentError(
-            f"invalid name, only {MAX_NAME} [a-zA-Z0-9-_.] characters allowed, and the start and end"
-            " character must be [a-zA-Z0-9]"
+            f"invalid name, only {MAX_NAME} [a-zA-Z0-9-_.] characters allowed, and the start and"
+            " end character must be [a-zA-Z0-9]"
         )
     check_labels(spec.annotations.labels)
     check_values(spec.annotations.labels, Place.FILE)
@@ -79,9 +79,9 @@ def check_files_exist(tx: Transaction, task: TaskSpec) -> None:
     tables: dict[str, ObjectTable[Any]] = {"secret": tx.secrets, "config": tx.configs}
     for kind, table in tables.items():
         missing = [
-            each.name or each.id
-            for each in files_of(task)
-            if each.kind == kind and each.id not in table
+            file.name or file.id
+            for file in files_of(task)
+            if file.kind == kind and file.id not in table
         ]
         if missing:
             raise InvalidArgumentError(
@@ -95,5 +95,5 @@ def _is_name(text: str) -> bool:
         and text.isascii()
         and text[0].isalnum()
         and text[-1].isalnum()
-        and all(each.isalnum() or each in "-_." for each in text)
+        and all(char.isalnum() or char in "-_." for char in text)
     )

@@ -77,7 +77,10 @@ def _check_restrictions(spec: ServiceSpec, settings: Addressing) -> None:
                 " or under deploy.labels in a stack file"
             )
     ports = [addressing.port_key(port) for port in (spec.endpoint.ports if spec.endpoint else ())]
-    known = {key for port in ports for key in (port, (port[0], ""), (0, ""))}
+    known: set[tuple[int, str]] = set()
+    for number, protocol in ports:
+        # A label applies to a port with one protocol, to a port with any, or to all ports.
+        known |= {(number, protocol), (number, ""), (0, "")}
     for number, protocol in sorted(settings.publish.keys() - known):
         port = f"{number}/{protocol}" if protocol else f"{number}"
         raise InvalidArgumentError(
@@ -95,11 +98,14 @@ def _is_restriction(key: str, value: str) -> bool:
 def restricted_host_ports(spec: ServiceSpec) -> list[tuple[PortConfig, tuple[IPNetwork, ...]]]:
     """Return the host-mode ports that are limited to certain addresses, with those prefixes."""
     settings = addressing_of(spec)
-    return [
-        (port, prefixes)
-        for port in (spec.endpoint.ports if spec.endpoint and settings.publish else ())
-        if port.publish_mode is PublishMode.HOST and (prefixes := settings.prefixes(port))
-    ]
+    if spec.endpoint is None or not settings.publish:
+        return []
+    restricted = []
+    for port in spec.endpoint.ports:
+        prefixes = settings.prefixes(port)
+        if port.publish_mode is PublishMode.HOST and prefixes:
+            restricted.append((port, prefixes))
+    return restricted
 
 
 def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
@@ -137,16 +143,16 @@ def has_addressing(spec: ServiceSpec, task: Task) -> bool:
     ports = spec.endpoint.ports if spec.endpoint and wanted.publish != actual.publish else ()
     if any(set(wanted.prefixes(port)) != set(actual.prefixes(port)) for port in ports):
         return False
-    virtual_ips = (each.addr for each in (task.endpoint.virtual_ips if task.endpoint else ()))
-    addresses = (text for each in task.networks for text in each.addresses)
-    # A task keeps running if a label only pins the address that it has.
-    return all(
-        {*fixed} <= {*asked, *_parsed(texts)}
-        for fixed, asked, texts in (
-            (wanted.virtual_ips, actual.virtual_ips, virtual_ips),
-            (wanted.slots.get(task.slot, ()), actual.slots.get(task.slot, ()), addresses),
-        )
-    )
+    # A task keeps running if a label only pins an address that it already has.
+    virtual_ips: set[object] = set(actual.virtual_ips)
+    if task.endpoint is not None:
+        virtual_ips.update(_parsed(vip.addr for vip in task.endpoint.virtual_ips))
+    if not virtual_ips.issuperset(wanted.virtual_ips):
+        return False
+    addresses: set[object] = set(actual.slots.get(task.slot, ()))
+    for attachment in task.networks:
+        addresses.update(_parsed(attachment.addresses))
+    return addresses.issuperset(wanted.slots.get(task.slot, ()))
 
 
 def _parsed(texts: Iterable[str]) -> Iterator[object]:

@@ -49,8 +49,8 @@ def _check_image(image: str) -> None:
     if not image:
         raise InvalidArgumentError("ContainerSpec: image reference must be provided")
     registry, slash, rest = image.partition("/")
-    found = _REPOSITORY.fullmatch(rest if slash and _REGISTRY.fullmatch(registry) else image)
-    if found is None or len(found["path"]) > MAX_IMAGE_NAME or _IMAGE_ID.fullmatch(image):
+    match = _REPOSITORY.fullmatch(rest if slash and _REGISTRY.fullmatch(registry) else image)
+    if match is None or len(match["path"]) > MAX_IMAGE_NAME or _IMAGE_ID.fullmatch(image):
         raise InvalidArgumentError(
             f"ContainerSpec: {json.dumps(image[:512])} is not a valid repository/tag"
         )
@@ -81,7 +81,8 @@ def _check_health(health: Any) -> None:
         ("StartPeriod", health.start_period),
         ("StartInterval", health.start_interval),
     ):
-        if 0 != duration.ToNanoseconds() < MIN_HEALTH_DURATION:
+        nanoseconds = duration.ToNanoseconds()
+        if nanoseconds != 0 and nanoseconds < MIN_HEALTH_DURATION:
             raise InvalidArgumentError(
                 f"ContainerSpec: {name} in HealthConfig cannot be less than 1ms"
             )

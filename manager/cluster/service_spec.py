@@ -101,11 +101,11 @@ def _check_limits(resources: Resources, *, has_image: bool) -> None:
 
     A small CPU limit is allowed for a service without an image, because nodes round it up.
     """
-    if has_image and 0 != resources.nano_cpus < MIN_NANO_CPUS:
+    if has_image and resources.nano_cpus != 0 and resources.nano_cpus < MIN_NANO_CPUS:
         raise InvalidArgumentError(
             f"invalid cpu value {resources.nano_cpus / 1e9:g}: Must be at least 0.001"
         )
-    if 0 != resources.memory_bytes < MIN_MEMORY:
+    if resources.memory_bytes != 0 and resources.memory_bytes < MIN_MEMORY:
         raise InvalidArgumentError(
             f"invalid memory value {resources.memory_bytes}: Must be at least 4MiB"
         )

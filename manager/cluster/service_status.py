@@ -49,10 +49,10 @@ def count_tasks(view: View, service_id: str) -> TaskCounts:
             task.desired_state is TaskState.RUNNING and task.status.state is not TaskState.COMPLETE
             for task in tasks
         )
-    running = sum(
-        task.status.state is TaskState.RUNNING
-        and (node := view.nodes.get(task.node_id)) is not None
-        and node.status.state is not NodeState.DOWN
-        for task in tasks
-    )
+    running = 0
+    for task in tasks:
+        if task.status.state is TaskState.RUNNING:
+            node = view.nodes.get(task.node_id)
+            if node is not None and node.status.state is not NodeState.DOWN:
+                running += 1
     return TaskCounts(desired, running, completed)

@@ -37,6 +37,7 @@ from swarm.model import (
     Network,
     Service,
     ServiceSpec,
+    Task,
     TaskState,
     UpdateState,
     UpdateStatus,
@@ -63,7 +64,8 @@ def create_service(tx: Transaction, spec: ServiceSpec, *, service_id: str) -> Se
     """Allocate the endpoint of a service and store it."""
     if tx.services.find(spec.annotations.name):
         raise ConflictError(
-            f"name conflicts with an existing object: service {spec.annotations.name} already exists"
+            "name conflicts with an existing object:"
+            f" service {spec.annotations.name} already exists"
         )
     service = edited(tx, Service(id=service_id, spec=spec, spec_version=Version()))
     if is_job(spec):
@@ -104,8 +106,11 @@ def _update(tx: Transaction, service: Service, spec: ServiceSpec, *, continues: 
         updated = _with_spec(service, spec, keeps_previous=continues or joins_update)
     if not (same_tasks and state in ACTIVE):
         status = None
-        is_external = has_external_scheduler(tx, updated)
-        if not same_tasks if is_external else _has_outdated_task(tx, updated):
+        if has_external_scheduler(tx, updated):
+            needs_update = not same_tasks
+        else:
+            needs_update = _has_outdated_task(tx, updated)
+        if needs_update:
             status = UpdateStatus(
                 state=UpdateState.UPDATING, started_at=tx.now, message="update in progress"
             )
@@ -231,8 +236,13 @@ def _next_spec_version(service: Service) -> Version:
 
 def _has_outdated_task(view: View, service: Service) -> bool:
     """Return whether any active task, or any slot's latest task, differs from the spec."""
-    tasks = [t for t in view.tasks.by_service(service.id) if t.desired_state < TaskState.REMOVE]
-    tasks.sort(key=lambda t: (is_active(t), t.slot_state is not None, t.meta.created_at or 0))
+
+    def recency(task: Task) -> tuple[bool, bool, int]:
+        return is_active(task), task.slot_state is not None, task.meta.created_at or 0
+
+    history = view.tasks.by_service(service.id)
+    tasks = [task for task in history if task.desired_state < TaskState.REMOVE]
+    tasks.sort(key=recency)
     latest = {(task.slot, "" if task.slot else task.node_id): task for task in tasks}
     return not all(
         is_current(service, task, view.nodes.get(task.node_id))
@@ -279,7 +289,7 @@ def _with_endpoint(tx: Transaction, service: Service) -> Service:
 
 
 def _resolve_networks(tx: Transaction, spec: ServiceSpec) -> tuple[Network, ...]:
-    found: dict[str, Network] = {}
+    by_id: dict[str, Network] = {}
     for config in service_networks(spec):
         try:
             network = tx.networks.resolve(config.target)
@@ -290,7 +300,7 @@ def _resolve_networks(tx: Transaction, spec: ServiceSpec) -> tuple[Network, ...]
                 "Service cannot be explicitly attached to the ingress network"
                 f' "{network.spec.annotations.name}"'
             )
-        if network.id in found:
+        if network.id in by_id:
             raise InvalidArgumentError(f"network {config.target} is given twice")
-        found[network.id] = network
-    return tuple(found.values())
+        by_id[network.id] = network
+    return tuple(by_id.values())

@@ -28,7 +28,7 @@ from manager.store import (
 )
 from swarm.contract import MAX_SUBNETS, VNI_OPTION
 from swarm.errors import ExhaustedError, InvalidArgumentError, PreconditionError
-from swarm.model import IPAMConfig, IPAMFamily, IPAMOptions, Network, NetworkSpec
+from swarm.model import IPAMConfig, IPAMFamily, Network, NetworkSpec
 from swarm.settings.routes import ROUTES_LABEL, HostRoute, decode_routes
 
 DEFAULT_POOL: Final = "10.0.0.0/8"
@@ -46,16 +46,18 @@ def grow_network(tx: Transaction, network: Network) -> Network:
     name = network.spec.annotations.name or network.id
     configs = _configs(network)
     sizes = [
-        parse_subnet(each.subnet).num_addresses
-        for each in configs
-        if _family(each) is IPAMFamily.IPV4
+        parse_subnet(config.subnet).num_addresses
+        for config in configs
+        if _family(config) is IPAMFamily.IPV4
     ]
     if _has_chosen_subnet(network.spec) or len(configs) >= MAX_SUBNETS:
+        subnets = ", ".join(config.subnet for config in configs)
         raise ExhaustedError(
-            f"no address is left on network {name} ({', '.join(each.subnet for each in configs)}): add a"
-            f" subnet with 'swarm network update {name} --subnet CIDR', or detach containers that are not"
-            " needed"
+            f"no address is left on network {name} ({subnets}): add a subnet with"
+            f" 'swarm network update {name} --subnet CIDR',"
+            " or detach containers that are not needed"
         )
+    # Start with the largest subnet that is no larger than all existing ones together.
     length = 33 - sum(sizes).bit_length()
     while True:
         try:
@@ -79,14 +81,16 @@ def add_subnets(tx: Transaction, network: Network, requested: tuple[IPAMConfig, 
     name, state, ipam = network.spec.annotations.name, network.driver_state, network.ipam
     if is_local(network.spec) or state is None or ipam is None:
         raise PreconditionError(f"the subnets of network {name} are not managed by this swarm")
-    requested = tuple(replace(each, family=_family(each)) for each in requested)
-    if not network.spec.ipv6_enabled and any(each.family is IPAMFamily.IPV6 for each in requested):
+    requested = tuple(replace(config, family=_family(config)) for config in requested)
+    if not network.spec.ipv6_enabled and any(
+        config.family is IPAMFamily.IPV6 for config in requested
+    ):
         raise PreconditionError(f"network {name} was created without --ipv6")
     check_subnets((*ipam.configs, *requested))
     added = allocate_subnets(tx, requested, routed_prefixes(network.spec))
     configs = with_options(network.spec, (*ipam.configs, *added))
     vnis = vnis_of(state)
-    missing = sum(each.family is IPAMFamily.IPV4 for each in configs) - len(vnis)
+    missing = sum(config.family is IPAMFamily.IPV4 for config in configs) - len(vnis)
     vnis += next_vnis(tx, max(missing, 0))
     options = {**state.options, VNI_OPTION: ",".join(map(str, vnis))}
     grown = replace(
@@ -102,10 +106,9 @@ def _configs(network: Network) -> tuple[IPAMConfig, ...]:
 
 def _has_chosen_subnet(spec: NetworkSpec) -> bool:
     """Return whether the user chose an IPv4 subnet."""
-    subnets = [
-        parse_subnet(each.subnet) for each in (spec.ipam or IPAMOptions()).configs if each.subnet
-    ]
-    return any(each.version == 4 and not is_any_subnet(each) for each in subnets)
+    configs = spec.ipam.configs if spec.ipam else ()
+    subnets = [parse_subnet(config.subnet) for config in configs if config.subnet]
+    return any(subnet.version == 4 and not is_any_subnet(subnet) for subnet in subnets)
 
 
 def address_pools(view: View, family: IPAMFamily) -> tuple[tuple[Subnet, ...], int]:
@@ -127,12 +130,13 @@ def address_pools(view: View, family: IPAMFamily) -> tuple[tuple[Subnet, ...], i
 def requested_subnets(spec: NetworkSpec) -> tuple[IPAMConfig, ...]:
     """Return the subnets that a spec requests, which always include one for IPv4."""
     configs = tuple(
-        replace(each, family=_family(each)) for each in (spec.ipam.configs if spec.ipam else ())
+        replace(config, family=_family(config))
+        for config in (spec.ipam.configs if spec.ipam else ())
     )
-    if not any(each.family is IPAMFamily.IPV4 for each in configs):
+    if not any(config.family is IPAMFamily.IPV4 for config in configs):
         # Engines do not create overlay networks without an IPv4 subnet.
         configs = (IPAMConfig(family=IPAMFamily.IPV4), *configs)
-    if spec.ipv6_enabled and not any(each.family is IPAMFamily.IPV6 for each in configs):
+    if spec.ipv6_enabled and not any(config.family is IPAMFamily.IPV6 for config in configs):
         configs = (*configs, IPAMConfig(family=IPAMFamily.IPV6))
     return configs
 
@@ -150,9 +154,9 @@ def allocate_subnets(
 
     Automatic subnets avoid ``routes`` and the routes of all nodes.
     """
-    parsed = [parse_subnet(each.subnet) if each.subnet else None for each in requested]
+    parsed = [parse_subnet(config.subnet) if config.subnet else None for config in requested]
     # Subnets that the user chose come first, so that no automatic one overlaps them.
-    taken = [each for each in parsed if each is not None and not is_any_subnet(each)]
+    taken = [subnet for subnet in parsed if subnet is not None and not is_any_subnet(subnet)]
     configs = []
     for config, subnet in zip(requested, parsed, strict=True):
         if subnet is None or is_any_subnet(subnet):
@@ -194,15 +198,16 @@ def _free_subnet(
     pools, default_size = address_pools(view, family)
     size = size or default_size
     in_pools = [route for route in routes if any(map(route.overlaps, pools))]
-    avoided = [*(HostRoute(each, direct=True) for each in taken), *in_pools]
+    avoided = [*(HostRoute(used, direct=True) for used in taken), *in_pools]
     for conflicts in (HostRoute.overlaps, HostRoute.rules_out):
         for pool in pools:
-            if (found := _lowest_free(view, pool, size, avoided, conflicts)) is not None:
-                return found
+            if (subnet := _lowest_free(view, pool, size, avoided, conflicts)) is not None:
+                return subnet
     reason = f" (nodes have routes into it, such as {min(in_pools).target})" if in_pools else ""
     raise ExhaustedError(
-        f"no free /{size} subnet is left in the address pool {', '.join(map(str, pools))}{reason}; remove unused"
-        " networks, choose a subnet yourself, or create the swarm with another --default-addr-pool"
+        f"no free /{size} subnet is left in the address pool {', '.join(map(str, pools))}{reason};"
+        " remove unused networks, choose a subnet yourself,"
+        " or create the swarm with another --default-addr-pool"
     )
 
 
@@ -215,18 +220,18 @@ def _lowest_free(
 ) -> Subnet | None:
     start = 0
     while size >= pool.prefixlen:
-        found = view.subnets.lowest_free(pool, size, start=start)
-        if found is None:
+        candidate = view.subnets.lowest_free(pool, size, start=start)
+        if candidate is None:
             break
-        other = next((each for each in avoided if conflicts(each, found)), None)
+        other = next((route for route in avoided if conflicts(route, candidate)), None)
         if other is None:
-            return found
-        start = max(int(other.target.broadcast_address), int(found.broadcast_address)) + 1
+            return candidate
+        start = max(int(other.target.broadcast_address), int(candidate.broadcast_address)) + 1
     return None
 
 
 def _default_gateway(subnet: Subnet, config: IPAMConfig) -> str:
-    reserved = {parse_address(each) for each in config.reserved.values()}
+    reserved = {parse_address(text) for text in config.reserved.values()}
     address = subnet.network_address + 1
     while address in reserved:
         address += 1

@@ -32,7 +32,7 @@ def running_task(view: View, reference: str) -> Task:
     service = view.services.get(name) or view.services.find(name)
     if service is None:
         tasks = (task for task in view.tasks.with_id_prefix([reference]) if task.service_id)
-        task = lookup("task", reference, tasks, lambda each: (each.id, ""))
+        task = lookup("task", reference, tasks, lambda candidate: (candidate.id, ""))
         if task is None:
             raise NotFoundError(f"no such service or task: {reference[:200]}")
         if not _is_running(task):
@@ -61,7 +61,9 @@ def _is_running(task: Task) -> bool:
 
 def _hostname(view: View, task: Task) -> str:
     node = view.nodes.get(task.node_id)
-    return (node and node.description and node.description.hostname) or task.node_id
+    if node is None or node.description is None:
+        return task.node_id
+    return node.description.hostname or task.node_id
 
 
 def _places(view: View, task: Task) -> set[str]:

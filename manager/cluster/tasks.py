@@ -89,7 +89,7 @@ def attach_container(
 def delete_task(tx: Transaction, task: Task) -> None:
     """Delete a task, and free its addresses and any load-balancer addresses left unused."""
     tx.delete(task)
-    free_load_balancers(tx, task.node_id, [each.network for each in task.networks])
+    free_load_balancers(tx, task.node_id, [attachment.network for attachment in task.networks])
 
 
 def remove_task(tx: Transaction, task: Task) -> None:
@@ -179,7 +179,7 @@ def is_current(service: Service, task: Task, node: Node | None = None) -> bool:
         return True
     if node is not None and is_assigned(task) and satisfies(wanted.placement, node):
         actual = replace(actual, placement=wanted.placement)
-    has_image = TaskState.READY <= task.status.state != TaskState.REJECTED
+    has_image = task.status.state >= TaskState.READY and task.status.state != TaskState.REJECTED
     if has_image and _without_login(actual.container) == _without_login(wanted.container):
         actual = replace(actual, container=wanted.container)
     return actual == wanted
@@ -231,7 +231,8 @@ def _active_node(tx: Transaction, node_id: str) -> Node:
     availability = node.spec.availability
     if availability is not NodeAvailability.ACTIVE:
         raise PreconditionError(
-            f"node {node_id} accepts no attachments: its availability is {availability.name.lower()}"
+            f"node {node_id} accepts no attachments:"
+            f" its availability is {availability.name.lower()}"
         )
     if not has_overlay_driver(node.description):
         raise PreconditionError(f"node {node_id} has no overlay network driver")
