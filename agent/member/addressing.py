@@ -110,7 +110,9 @@ async def move(member: Member, info: MemberInfo) -> None:
     member.run_dir.forget_gossip_name()
     member.state_dir.save_nat_problem("")
     member.state_dir.save(info)
-    member.info, member.damage, member.address_problem = info, "", ""
+    member.info = info
+    member.damage = ""
+    member.address_problem = ""
     if member.manager is not None:
         member.manager.reconfigure()
 

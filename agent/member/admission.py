@@ -142,7 +142,8 @@ async def join(member: Member, options: JoinOptions) -> MemberInfo:
         managers = joining.manager_addresses(options.remote_addrs)
         addresses = await choose_addresses(options, managers[0])
         async with _all_or_nothing(member):
-            credentials, manager = options.credentials, managers[0]
+            credentials = options.credentials
+            manager = managers[0]
             if credentials is not None:
                 joining.check_worker(credentials)
             else:

@@ -41,7 +41,8 @@ def seal(state: bytes, passphrase: str) -> bytes:
         raise ExhaustedError(
             f"the state of this cluster is too large for a backup ({len(state)} bytes)"
         )
-    salt, nonce = os.urandom(_SALT), os.urandom(_NONCE)
+    salt = os.urandom(_SALT)
+    nonce = os.urandom(_NONCE)
     sealed = AESGCM(_key(passphrase, salt)).encrypt(nonce, zlib.compress(state), _HEADER)
     return _HEADER + salt + nonce + sealed
 

@@ -341,7 +341,8 @@ class Member:
     def set_migration(self, notice: str, timeout: float = 0.0) -> None:
         """Record that a migration is in progress, or that it has ended if ``notice`` is empty."""
         self.state_dir.save_migration(notice)
-        self.migration, self.min_timeout = notice, timeout
+        self.migration = notice
+        self.min_timeout = timeout
 
     async def leave(self, *, force: bool = False) -> None:
         """Leave the cluster and delete its local state.
@@ -432,7 +433,8 @@ class Member:
         self.info = None
         self.changes.notify()
         self._failure = self.damage = self.address_problem = ""
-        self._unlock_key, self._credentials = b"", None
+        self._unlock_key = b""
+        self._credentials = None
         await asyncio.to_thread(RuntimeFiles(self.settings.run_dir).remove)
         await asyncio.to_thread(self.state_dir.wipe)
         await asyncio.to_thread(self.run_dir.wipe)
@@ -460,7 +462,8 @@ class Member:
 
     async def unlock(self, key: str) -> None:
         """Start a locked manager with its unlock key (``SWMKEY-1-...``)."""
-        info, manager = self._require_member(), self.manager
+        info = self._require_member()
+        manager = self.manager
         if manager is None or not manager.locked:
             raise PreconditionError("swarm is not locked")
         unlock_key = parse_unlock_key(key)
@@ -473,7 +476,8 @@ class Member:
                     "swarm could not be unlocked: invalid key provided"
                 ) from error
             raise
-        self._unlock_key, self._failure = unlock_key, ""
+        self._unlock_key = unlock_key
+        self._failure = ""
         self._retry.set()
         log.info("member.unlocked", node=info.node_id)
         await self.wait_until_active(UNLOCK_TIMEOUT)
@@ -561,7 +565,8 @@ class Member:
         If a crash interrupts a change of role after the certificate is saved, the next start
         completes it.
         """
-        info, manager = self.info, is_manager(credentials)
+        info = self.info
+        manager = is_manager(credentials)
         if info is None or manager is info.manager:
             if not manager:  # else the manager process has written the files
                 await self.save_credentials(credentials)
@@ -612,7 +617,8 @@ class Member:
         self.check_addresses.set()
         if self.running is not None:
             self._credentials = self.running.credentials
-        task, self._running_task = self._running_task, None
+        task = self._running_task
+        self._running_task = None
         await cancel(task)
 
     def resume_running(self) -> None:
@@ -622,7 +628,8 @@ class Member:
 
     async def _run_once(self, accepted: asyncio.Future[None] | None) -> None:
         credentials = self._credentials or await load_credentials(self.settings, self._unlock_key)
-        self._unlock_key, self._credentials = b"", None
+        self._unlock_key = b""
+        self._credentials = None
         assert self.info is not None  # noqa: S101  # this task runs only in a cluster
         if is_manager(credentials) is not self.info.manager:
             await self._install(credentials)  # complete a change of role that a crash interrupted

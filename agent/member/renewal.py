@@ -223,7 +223,8 @@ class CertificateRenewer:
 
     async def _take_root(self) -> None:
         """Trust the roots that a manager offered if they verify the current certificate."""
-        root_pem, self._offered_root = self._offered_root, b""
+        root_pem = self._offered_root
+        self._offered_root = b""
         now = datetime.now(UTC)
         try:
             roots_untrusted(root_pem, now)

@@ -383,7 +383,8 @@ class RunningMember:
         group.create_task(self.flows.run())
         group.create_task(service.run())
         await networks.local.restored.wait()
-        self._service, self.networks = service, networks
+        self._service = service
+        self.networks = networks
         networks.local.exchange.nodes_removed(self.session.removed)
         if self._node is not None:
             service.events.node_changed(self._node)

@@ -340,10 +340,8 @@ class RunDirectory:
 
     def save_session(self, session: SavedSession) -> None:
         """Save the session. Raises HostError."""
-        keys, node = (
-            tuple(map(codec.dumps, session.keys)),
-            None if session.node is None else codec.dumps(session.node),
-        )
+        keys = tuple(map(codec.dumps, session.keys))
+        node = None if session.node is None else codec.dumps(session.node)
         write_json(self.path / "session.json", _StoredSession(session.session_id, keys, node))
 
     def former_nodes(self, node_id: str) -> tuple[str, ...]:
@@ -352,7 +350,8 @@ class RunDirectory:
         Their containers may still be running if the state directory was lost. Call this before a
         new session is saved.
         """
-        path, last = self.path / "former-nodes", self.load_session().node
+        path = self.path / "former-nodes"
+        last = self.load_session().node
         known = path.read_text(encoding="ascii", errors="replace").split() if path.exists() else []
         if last is not None and last.id not in {node_id, *known}:
             known.append(last.id)

@@ -200,7 +200,9 @@ class Bundle:
                     return Path(source + inside[len(destination) :])
             return (self.path / "rootfs").resolve() / inside.lstrip("/")
 
-        resolved, remaining, links = Path("/"), [part for part in path.split("/") if part], 0
+        resolved = Path("/")
+        remaining = [part for part in path.split("/") if part]
+        links = 0
         while remaining:
             resolved = Path(os.path.normpath(resolved / remaining.pop(0)))
             here = on_host(str(resolved))

@@ -105,7 +105,9 @@ Unlisted calls fail with ENOSYS instead, so that programs fall back to older one
 """
 
 _NAMESPACE_FLAGS: Final = 0x7E02_0000
-_AF_ALG, _AF_VSOCK, _AF_MAX = 38, 40, 46
+_AF_ALG = 38
+_AF_VSOCK = 40
+_AF_MAX = 46
 _SOCKET_FAMILIES: Final = sorted(set(range(_AF_MAX)) - {_AF_ALG, _AF_VSOCK})
 """The socket address families that containers may use.
 

@@ -60,7 +60,8 @@ class LogReader:
                 current.close()
                 return entries
             self.close()
-            self._file, self._rest = current, b""
+            self._file = current
+            self._rest = b""
 
     def close(self) -> None:
         if self._file is not None:

@@ -192,7 +192,8 @@ class Runtime:
         return container.current
 
     async def _create(self, container: _Container) -> None:
-        spec, bundle = container.current.spec, container.bundle
+        spec = container.current.spec
+        bundle = container.bundle
         namespace = self._namespaces.path(spec.id)
         bundle.create()
         try:
@@ -413,7 +414,8 @@ class Runtime:
             while True:
                 self._refresh(container)
                 ended = not follow or container.current.state.over
-                lines, tail = deque(reader.read(), maxlen=tail), None
+                lines = deque(reader.read(), maxlen=tail)
+                tail = None
                 for line in lines:
                     yield line
                 if ended:
@@ -460,14 +462,16 @@ class Runtime:
             await self._check_monitor(container)
 
     async def _finished(self, container: _Container) -> int:
-        code, watcher = await self._ended(container), container.watcher
+        code = await self._ended(container)
+        watcher = container.watcher
         if container.current.spec.auto_remove and watcher and watcher is not asyncio.current_task():
             await asyncio.wait({watcher}, timeout=REMOVAL_TIMEOUT)
         return code
 
     async def _check_monitor(self, container: _Container) -> None:
         """Kill a container whose conmon has died, because its exit could not be observed."""
-        path, identity = container.path, container.current.spec.id
+        path = container.path
+        identity = container.current.spec.id
         if (path / "failure.json").exists() or oci.ConmonProcess(path, identity).running():
             return
         self._refresh(container)

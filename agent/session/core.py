@@ -155,7 +155,8 @@ class SessionCore:
         self.heartbeat_period = DEFAULT_HEARTBEAT
 
     def take_outputs(self) -> list[SessionOutput]:
-        outputs, self._outputs = self._outputs, []
+        outputs = self._outputs
+        self._outputs = []
         return outputs
 
     def deadline(self) -> float | None:
@@ -188,7 +189,8 @@ class SessionCore:
         """Try ``peer`` next and soon, because it is probably a manager with a new address."""
         if self.phase is SessionPhase.ACTIVE:
             return
-        self._suggested, self._backoff = peer, 0.0
+        self._suggested = peer
+        self._backoff = 0.0
         if self.phase is SessionPhase.WAITING and not self._is_told_to_wait:
             soon = now + self._rng.random() * URGENT_BACKOFF
             self._deadline = min(self._deadline or now, soon)
@@ -270,7 +272,8 @@ class SessionCore:
         if self._is_stale(epoch) or self.phase is not SessionPhase.ACTIVE:
             return
         period = min(max(period, MIN_HEARTBEAT), MAX_HEARTBEAT)
-        self._heartbeat_at, self.heartbeat_period = now + period, period
+        self._heartbeat_at = now + period
+        self.heartbeat_period = period
 
     def on_assignments(self, epoch: int, update: AssignmentsUpdate, now: float) -> None:
         """Handle a message of the Assignments stream; a gap ends the session."""
@@ -356,7 +359,8 @@ class SessionCore:
 
         After several failures, alternate between known managers and nodes that may be managers.
         """
-        suggested, self._suggested = self._suggested, None
+        suggested = self._suggested
+        self._suggested = None
         if suggested is not None:
             return suggested
         if self._candidates and self._failures >= CANDIDATES_AFTER and self._failures % 2:
@@ -417,7 +421,8 @@ class SessionCore:
         self._outputs.append(KeysChanged(keys=keys))
 
     def _update_node(self, node: Node) -> None:
-        old, self.node = self.node, node
+        old = self.node
+        self.node = node
         role = node.spec.desired_role
         # A different CSR means that a second rotation was requested after the last renewal.
         demanded = node.certificate.status.state is IssuanceState.ROTATE and (

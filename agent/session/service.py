@@ -470,7 +470,8 @@ class Session:
 
 async def _was_held_up(work: Awaitable[object], seconds: float) -> bool:
     """Await ``work``, and return whether the event loop lagged by ``seconds`` or more in total."""
-    loop, late = asyncio.get_running_loop(), 0.0
+    loop = asyncio.get_running_loop()
+    late = 0.0
 
     async def measure() -> None:
         nonlocal late

@@ -46,7 +46,9 @@ class AdoptedContainer(ImageContainer):
         others = [listed for listed in containers if listed not in outdated]
         super()._recognize(others)
         if outdated and all(listed["State"] == "created" for listed in others):
-            self._id, self._spare_id, self._is_outdated = outdated[0]["Id"], self._id, True
+            self._spare_id = self._id
+            self._id = outdated[0]["Id"]
+            self._is_outdated = True
         elif outdated:
             self._spare_id = outdated[0]["Id"]
 
@@ -121,10 +123,13 @@ class AdoptedContainer(ImageContainer):
             await self._create()
         finally:
             if self._id != old_id:
-                self._id, self._spare_id = old_id, self._id
+                self._spare_id = self._id
+                self._id = old_id
         await self.stop(TaskTiming().grace if self.grace is None else self.grace)
         await self._host.networks.detach_container(old_id)
-        self._id, self._spare_id, self.observed = self._spare_id, old_id, None
+        self._id = self._spare_id
+        self._spare_id = old_id
+        self.observed = None
         await self._start()
 
     async def healthy(self) -> None:

@@ -50,13 +50,15 @@ class DeviceWatcher:
         """Call ``changed`` when a device appears or disappears."""
         while self._settings.allow_devices:
             await asyncio.sleep(SCAN_SECONDS)
-            known, self.labels = self.labels, await asyncio.to_thread(self._read)
+            known = self.labels
+            self.labels = await asyncio.to_thread(self._read)
             if self.labels != known:
                 changed()
 
     def _read(self) -> dict[str, str]:
         paths = ",".join(sorted(find_devices(self._settings.allow_devices)))
-        was_cut, self._is_cut = self._is_cut, len(paths) > MAX_OFFER
+        was_cut = self._is_cut
+        self._is_cut = len(paths) > MAX_OFFER
         if self._is_cut:
             paths = paths[: MAX_OFFER + 1].rpartition(",")[0]
             if not was_cut:

@@ -31,7 +31,8 @@ async def read_lines(
     With a terminal, the stream has no frames and no separate stderr. A line without a timestamp,
     such as an error from the engine, inherits that of the previous line.
     """
-    rest, parser = b"", _Parser(details=details)
+    rest = b""
+    parser = _Parser(details=details)
     async for chunk in chunks:
         frames, rest = _split_lines(rest + chunk) if tty else split_frames(rest + chunk)
         if frames:
@@ -45,7 +46,8 @@ def _split_lines(data: bytes) -> tuple[list[tuple[str, bytes]], bytes]:
     messages = [part for line in lines for part in _parts(line + b"\n")]
     *complete, rest = _parts(rest)
     if len(rest) > MAX_LINE:
-        complete, rest = [*complete, rest], b""
+        complete = [*complete, rest]
+        rest = b""
     return [("stdout", message) for message in (*messages, *complete)], rest
 
 
@@ -74,7 +76,9 @@ class _Parser:
     def parse(self, frames: Iterable[tuple[str, bytes]]) -> list[LogLine]:
         lines = []
         for stream, line in frames:
-            end, digits, last = 29 + len(self._after), line[20:29], self._last
+            end = 29 + len(self._after)
+            digits = line[20:29]
+            last = self._last
             if line[:20] == self._before and line[29:end] == self._after and digits.isdigit():
                 last = LogLine(stream, last.seconds, int(digits), line[end:], last.attributes)
             else:
@@ -84,11 +88,13 @@ class _Parser:
         return lines
 
     def _parse_fully(self, stream: str, line: bytes) -> LogLine:
-        match, self._before = _TIME.match(line), b""
+        match = _TIME.match(line)
+        self._before = b""
         if match is None:
             return LogLine(stream, self._last.seconds, self._last.nanos, line)
         second, fraction, zone = match.groups(b"")
-        attributes, text = b"", line[match.end() :]
+        attributes = b""
+        text = line[match.end() :]
         if self._details:
             attributes, _, text = text.partition(b" ")
         if len(fraction) == 9 and text:

@@ -47,7 +47,8 @@ class OutputBuffer:
         self._now = asyncio.get_running_loop().time
         self._data = bytearray()
         self._is_closed = False
-        self._has_data, self._has_room = asyncio.Event(), asyncio.Event()
+        self._has_data = asyncio.Event()
+        self._has_room = asyncio.Event()
         self._reading_since: float | None = None
         self._safe_at = self._now()
         """The last time at which the command was running or the engine had no pending output."""
@@ -104,4 +105,5 @@ class OutputBuffer:
             with contextlib.suppress(SwarmError):  # without an answer, the last check expires
                 if await self._has_ended():
                     return
-                self._safe_at, self._late_bytes = asked, 0
+                self._safe_at = asked
+                self._late_bytes = 0

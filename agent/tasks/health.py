@@ -27,7 +27,8 @@ class Health:
     """
 
     def __init__(self, container: Mapping[str, Any]) -> None:
-        config, state = container["Config"], container["State"].get("Health") or {}
+        config = container["Config"]
+        state = container["State"].get("Health") or {}
         check = config.get("Healthcheck") or {}
         kind, *words = check.get("Test") or ["NONE"]
         self.command: list[str] = words
@@ -71,7 +72,8 @@ class StartChecks:
             if not self._has_passed and not self._exec_id and self._is_due(container):
                 await self._start(engine, container)
         except EngineError:  # the container is paused or has ended, or the command does not exist
-            self._exec_id, self._last_end = "", time.time()
+            self._exec_id = ""
+            self._last_end = time.time()
         return self._has_passed
 
     def _is_due(self, container: Mapping[str, Any]) -> bool:
@@ -89,5 +91,6 @@ class StartChecks:
     async def _collect(self, engine: Engine) -> None:
         state = await engine.call("GET", f"/exec/{self._exec_id}/json")
         if not state["Running"] and state["ExitCode"] is not None:
-            self._exec_id, self._last_end = "", time.time()
+            self._exec_id = ""
+            self._last_end = time.time()
             self._has_passed = state["ExitCode"] == 0

@@ -169,7 +169,8 @@ class ImageContainer:
             self.observed = self._leftover  # somebody has removed it
             return self.observed
         self._restarts.note(description["State"])
-        health, self._finished_at = Health(description), description["State"].get("FinishedAt", "")
+        health = Health(description)
+        self._finished_at = description["State"].get("FinishedAt", "")
         self._health_interval = max(health.interval, MIN_HEALTH_INTERVAL) if health.command else 0
         observed = _observed(description, health)
         if observed.state is State.RUNNING and not observed.healthy and not observed.unhealthy:
@@ -180,7 +181,8 @@ class ImageContainer:
     @cached_property
     def _start_checks(self) -> StartChecks | None:
         check = specs.container_of(self._task.spec).healthcheck
-        interval, period = check.start_interval.ToNanoseconds(), check.start_period.ToNanoseconds()
+        interval = check.start_interval.ToNanoseconds()
+        period = check.start_period.ToNanoseconds()
         return StartChecks(interval / 1e9, period / 1e9) if interval and period else None
 
     async def _has_passed_start_check(self, description: Mapping[str, Any]) -> bool:
@@ -363,7 +365,8 @@ class ImageContainer:
                 except SwarmError:  # the next inspection reveals the cause
                     await asyncio.sleep(RETRY_SECONDS)
         if self._finished_at and observed is not None and observed.exit_code is not None:
-            finished_at, engine = datetime.fromisoformat(self._finished_at), await self._engine.up()
+            finished_at = datetime.fromisoformat(self._finished_at)
+            engine = await self._engine.up()
             if finished_at.year > 1 and await engine.has_interrupted(finished_at.timestamp()):
                 raise ContainerLostError("the container was stopped with its engine or its host")
 
@@ -421,7 +424,9 @@ class ImageContainer:
             await self._find()
         last: tuple[int, ...] = ()  # seconds and nanoseconds of the last line
         while True:
-            before, asked_at, known = self._engine.state.value, time.time(), last
+            before = self._engine.state.value
+            asked_at = time.time()
+            known = last
             restarts = self._restarts.count.value
             try:
                 async for lines in self._read_log(options):
@@ -441,7 +446,8 @@ class ImageContainer:
 
     async def _has_restarted(self, engine_state: EngineState, restarts: int | None) -> bool:
         """Return whether a log stream ended because of a restart, waiting until that is known."""
-        state, count = self._engine.state, self._restarts.count
+        state = self._engine.state
+        count = self._restarts.count
         await first_of(
             state.until(lambda: state.value != engine_state),
             count.until(lambda: count.value is None or count.value != restarts),
@@ -460,10 +466,12 @@ class ImageContainer:
             "tail": "all" if options.tail is None else str(options.tail),
             "since": f"{options.since:.9f}",
         }
-        path, tty = f"/containers/{self._id}/logs", specs.container_of(self._task.spec).tty
+        path = f"/containers/{self._id}/logs"
+        tty = specs.container_of(self._task.spec).tty
         if tty and engine.version.podman:
             # Only frames delimit the parts of a line, and only Podman's own route always has them.
-            path, tty = f"/v4.0.0/libpod{path}", False
+            path = f"/v4.0.0/libpod{path}"
+            tty = False
         async with engine.plain.stream("GET", path, query=query) as content:
             async for lines in read_lines(content.iter_any(), tty=tty, details=details):
                 yield lines

@@ -103,7 +103,8 @@ def check_supported(task: Task, spec: specs_pb2.ContainerSpec, engine: EngineVer
             raise UnimplementedError(f"the named pipe {mount.target} needs a Windows node")
         if mount.type == specs_pb2.MOUNT_TYPE_CLUSTER:
             raise UnimplementedError(f"{mount.target}: cluster volumes are not supported")
-        bind, volume = mount.bind_options, mount.volume_options
+        bind = mount.bind_options
+        volume = mount.volume_options
         for option, used, since in (
             ("volume-subpath", volume.subpath, _SUBPATH_SINCE),
             ("bind-recursive=readonly", bind.read_only_force_recursive, _FORCE_RECURSIVE_SINCE),

@@ -123,7 +123,8 @@ class _Batches(Changes):
     def take(self) -> pb.PublishLogsMessage:
         batch = pb.PublishLogsMessage.FromString(b"".join(self._lines))
         batch.subscription_id = self._subscription_id
-        self._lines, self.size = [], 0
+        self._lines = []
+        self.size = 0
         self.notify()
         return batch
 
@@ -137,7 +138,8 @@ def _encode(
     """
     batch = pb.PublishLogsMessage()
     message = batch.messages.add(context=context)
-    time, serialize = message.timestamp, batch.SerializeToString
+    time = message.timestamp
+    serialize = batch.SerializeToString
     last_attributes: object = ()
     for stream, seconds, nanos, data, attributes in lines:
         if stream not in streams:
@@ -146,8 +148,10 @@ def _encode(
             last_attributes = attributes
             del message.attrs[:]
             message.attrs.extend(pb.LogAttr(key=key, value=value) for key, value in attributes)
-        message.stream, message.data = _STREAMS[stream], data
-        time.seconds, time.nanos = seconds, nanos
+        message.stream = _STREAMS[stream]
+        message.data = data
+        time.seconds = seconds
+        time.nanos = nanos
         yield serialize()
 
 

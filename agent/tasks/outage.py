@@ -59,7 +59,9 @@ class OutageGuard:
 
     async def run(self) -> None:
         """Raise ContainerLostError after a long engine outage or an unreported container exit."""
-        engine, session, loop = self._host.engine, self._host.session, asyncio.get_running_loop()
+        engine = self._host.engine
+        session = self._host.session
+        loop = asyncio.get_running_loop()
         while True:
             await self._await_outage()
             await asyncio.sleep(POLL)  # there is no notification for another namespace's process
@@ -78,7 +80,8 @@ class OutageGuard:
 
         If the process exits while containerd restarts, Docker shows it as running forever.
         """
-        engine, looks = self._host.engine, 0
+        engine = self._host.engine
+        looks = 0
         while looks < MAX_LOOKS:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LOOK_INTERVAL):
@@ -97,7 +100,8 @@ class OutageGuard:
 
     def _needs_exit_code(self) -> bool:
         """Return whether to wait for the exit code, to avoid rerunning a command that succeeded."""
-        task, engine = self._task, self._host.engine
+        task = self._task
+        engine = self._host.engine
         may_finish = (
             task.job_iteration is not None or not restart_policy_of(task.spec).after_success
         )

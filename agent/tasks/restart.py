@@ -68,7 +68,8 @@ class RestartWatch:
 
     def take_restart(self) -> bool:
         """Return whether the running container has started again since the last call."""
-        earlier, self._started_at = self._started_at, self._state["StartedAt"] or ""
+        earlier = self._started_at
+        self._started_at = self._state["StartedAt"] or ""
         if earlier in {"", self._started_at} or self.count.value is None:
             return False
         self._was_signalled = False

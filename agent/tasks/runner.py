@@ -127,7 +127,8 @@ class TaskRunner:
 
     async def _delete_orphans(self) -> None:
         """Delete the containers of unassigned tasks, periodically and after engine outages."""
-        session, engine = self._session, self._host.engine.state
+        session = self._session
+        engine = self._host.engine.state
         await session.changes.until(lambda: session.has_all_tasks)
         while True:
             seen = engine.value

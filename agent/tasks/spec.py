@@ -92,7 +92,8 @@ def workload_spec(task: Task, created_at: float) -> ContainerSpec:
 def _process(payload: bytes) -> scheduler_pb2.Process:
     if len(payload) > MAX_PAYLOAD:
         raise InvalidArgumentError(f"the payload of a task has more than {MAX_PAYLOAD} bytes")
-    packed, process = Packed(), scheduler_pb2.Process()
+    packed = Packed()
+    process = scheduler_pb2.Process()
     try:
         packed.ParseFromString(payload)
         if not packed.Unpack(process):

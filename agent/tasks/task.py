@@ -109,7 +109,8 @@ class ServiceTask:
     def update(self, task: Task | None) -> None:
         """Apply the latest version of the task, which is None if the manager has removed it."""
         if task is not self.task or self.removed:
-            self.removed, self.task = task is None, task or self.task
+            self.removed = task is None
+            self.task = task or self.task
             is_given_up = self.removed or self.task.status.state is TaskState.ORPHANED
             if is_given_up and self._is_live:  # managers no longer hold back its replacement
                 self.is_stray.set(True)
@@ -301,7 +302,8 @@ class ServiceTask:
     async def _announce(self, ended: asyncio.Future[None]) -> None:
         """Announce a healthy task's names, make it a backend once it listens, and report it."""
         loop = asyncio.get_running_loop()
-        began, ports = loop.time(), spec.target_ports(self.task)
+        began = loop.time()
+        ports = spec.target_ports(self.task)
 
         def is_well() -> bool:
             observed = self.container.observed
@@ -379,7 +381,8 @@ class ServiceTask:
         Without another backend, waiting would only prolong the outage. In that case, wait only if
         the label ``overswarm.grace`` is set.
         """
-        container_id, timing = self._id, self._timing
+        container_id = self._id
+        timing = self._timing
         attachments = self._networks.attachments(container_id)
         if not any(
             attachment.service is not None and attachment.service.service_id

@@ -172,7 +172,8 @@ class Wiring:
         self, container_id: str, container: specs_pb2.ContainerSpec
     ) -> contextlib.AbstractContextManager[None]:
         """Return a context in which the container gets the task's addresses on every start."""
-        gateway, wanted = self._gateway, self._endpoints(container_id, container)
+        gateway = self._gateway
+        wanted = self._endpoints(container_id, container)
         adapted = [self._for_engine(endpoint, gateway) for endpoint in wanted]
         return self._networks.expected.expecting(container_id, adapted)
 

@@ -155,7 +155,8 @@ def _taken(network: Network, address: Address, holder: str, text: str) -> Addres
     error = AddressTakenError(
         f"address {address} on network {name_of(network) or network.id} is {text}"
     )
-    error.address, error.holder = str(address), holder
+    error.address = str(address)
+    error.holder = holder
     return error
 
 

@@ -64,7 +64,8 @@ async def transact_in_batches(
 
     The batch size is halved whenever a transaction is too large.
     """
-    start, count = 0, BATCH_SIZE
+    start = 0
+    count = BATCH_SIZE
     while batch := items[start : start + count]:
 
         def build_batch(tx: Transaction, batch: Sequence[T] = batch) -> None:

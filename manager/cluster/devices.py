@@ -44,7 +44,8 @@ def annotations_for_tasks(spec: ServiceSpec) -> Annotations:
 
 def has_access(spec: ServiceSpec, task: Task) -> bool:
     """Return whether a task has exactly the devices and privileges that its service asks for."""
-    wanted, actual = spec.annotations.labels, task.service_annotations.labels
+    wanted = spec.annotations.labels
+    actual = task.service_annotations.labels
     return devices.parse_lenient(wanted) == devices.parse_lenient(actual)
 
 

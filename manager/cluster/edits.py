@@ -46,7 +46,8 @@ def continues_deployment(
     ``replaced`` holds the IDs of the secret or config that the edit replaces. A deployment never
     replaces the same one twice.
     """
-    edit, previous = service.last_edit, service.previous_spec
+    edit = service.last_edit
+    previous = service.previous_spec
     if not stack or edit is None or previous is None:
         return False
     new_files = set(files_of(service.spec.task)) - set(files_of(previous.task))

@@ -33,7 +33,8 @@ def update_file(
     ``deploying`` is true during a stack deployment, which always sends the content.
     """
     table: ObjectTable[Any] = tx.secrets if isinstance(item, Secret) else tx.configs
-    current, labels = item.spec, spec.annotations.labels
+    current = item.spec
+    labels = spec.annotations.labels
     if item.retired:
         raise PreconditionError(
             f"{item.id} is an earlier version of {table.id.noun} {name_of(item)}: update it by name"

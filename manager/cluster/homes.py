@@ -74,7 +74,8 @@ def admit(tx: Transaction, service: Service) -> None:
 
 def set_homes(tx: Transaction, service: Service, node_ids: Mapping[int, str]) -> None:
     """Store the home nodes of a service's slots. An empty node ID releases the slot."""
-    cluster, name = tx.clusters.only(), service.spec.annotations.name
+    cluster = tx.clusters.only()
+    name = service.spec.annotations.name
     homes = [old for old in cluster.slot_homes if old.service != name or old.slot not in node_ids]
     unused = (home for home in homes if not _is_in_use(tx, home))
     excess = max(len(homes) + len(node_ids) - MAX_HOMES, 0)

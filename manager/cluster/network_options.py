@@ -93,7 +93,8 @@ def _config_of(
 def _check_route(
     spec: NetworkSpec, options: NetworkOptions, configs: tuple[IPAMConfig, ...], route: GatewayRoute
 ) -> None:
-    prefix, subnets = route.prefix, [parse_subnet(config.subnet) for config in configs]
+    prefix = route.prefix
+    subnets = [parse_subnet(config.subnet) for config in configs]
     if all(subnet.version != prefix.version for subnet in subnets):
         raise InvalidArgumentError(f"{ROUTES_OPTION}: {prefix} needs a network with --ipv6")
     for subnet in subnets:

@@ -131,7 +131,8 @@ def canonical_subnet(config: IPAMConfig) -> IPAMConfig:
 
 def check_network_spec(spec: NetworkSpec) -> None:
     """Check the spec of a new network."""
-    name, labels = spec.annotations.name, spec.annotations.labels
+    name = spec.annotations.name
+    labels = spec.annotations.labels
     if name.lower() in RESERVED_NAMES:
         raise PermissionDeniedError(f"{name} is a pre-defined network and cannot be created")
     check_name(name)

@@ -133,7 +133,8 @@ def allocate_network(view: View, network: Network) -> Network:
     """
     spec = network.spec
     if is_local(spec):
-        state, ipam = Driver(name=driver_of(spec)), IPAMOptions(driver=Driver())
+        state = Driver(name=driver_of(spec))
+        ipam = IPAMOptions(driver=Driver())
     else:
         configs = allocate_subnets(view, requested_subnets(spec), routed_prefixes(spec))
         configs = with_options(spec, configs)

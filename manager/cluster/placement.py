@@ -170,7 +170,8 @@ class Placer:
         slot_state: SlotState | None,
         resources: Sequence[GenericResource],
     ) -> Task:
-        tx, node_id = self._tx, placement.node_id
+        tx = self._tx
+        node_id = placement.node_id
         if node_id not in self._own_agents:
             self._own_agents[node_id] = _check_node(tx, node_id)
         template = self._template(placement)
@@ -315,7 +316,8 @@ class Placer:
                 ) from error
 
     def _check_features(self, node_id: str, template: _Template) -> None:
-        node, service = self._tx.nodes.require(node_id), template.service
+        node = self._tx.nodes.require(node_id)
+        service = template.service
         networks = (network for network, _ in template.attachments)
         reason = unsupported(node.description, service.spec)
         if not reason:

@@ -153,7 +153,8 @@ def set_policy(tx: Transaction, network_id: str, mode: str, targets: Mapping[str
         targets: rules by container name or prefix; an empty value removes them.
     """
     network = tx.networks.require(network_id)
-    name, labels = network.spec.annotations.name, dict(network.spec.annotations.labels)
+    name = network.spec.annotations.name
+    labels = dict(network.spec.annotations.labels)
     if is_local(network.spec) or network.spec.ingress:
         raise InvalidArgumentError(
             f"network {name} cannot have a policy:"

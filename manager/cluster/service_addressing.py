@@ -134,10 +134,12 @@ def has_stable_slots(spec: ServiceSpec) -> bool:
 
 def has_addressing(spec: ServiceSpec, task: Task) -> bool:
     """Return whether a task has the addresses and names that its service's labels ask for."""
-    labels, own_labels = spec.annotations.labels, task.service_annotations.labels
+    labels = spec.annotations.labels
+    own_labels = task.service_annotations.labels
     if labels == own_labels:
         return True
-    wanted, actual = addressing_of(spec), addressing.parse_lenient(own_labels)
+    wanted = addressing_of(spec)
+    actual = addressing.parse_lenient(own_labels)
     if (wanted.early, wanted.named_ports) != (actual.early, actual.named_ports):
         return False
     ports = spec.endpoint.ports if spec.endpoint and wanted.publish != actual.publish else ()

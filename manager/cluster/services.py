@@ -90,7 +90,8 @@ def _update(tx: Transaction, service: Service, spec: ServiceSpec, *, continues: 
 
     If ``continues`` is true, a rollback undoes this change together with the previous one.
     """
-    current, status = service.spec, service.update_status
+    current = service.spec
+    status = service.update_status
     state = status.state if status else UpdateState.UNKNOWN
     same_tasks = _for_tasks(spec) == _for_tasks(current)
     if spec == current:
@@ -191,7 +192,8 @@ def _has_only_new_files(service: Service) -> bool:
     """Return whether the last update only changed the content of secrets or configs."""
     if service.previous_spec is None:
         return False
-    old, new = service.previous_spec.task, service.spec.task
+    old = service.previous_spec.task
+    new = service.spec.task
     names = {file.id: file.name for file in (*files_of(old), *files_of(new))}
     return files_of(old) != files_of(new) and with_file_ids(old, names) == with_file_ids(new, names)
 
@@ -254,7 +256,8 @@ def _store(tx: Transaction, service: Service, status: UpdateStatus | None) -> No
     if service.job_status is not None:  # a job has no rolling update
         old = tx.services.require(service.id).spec
         job = schedules.after_update(service.job_status, old, service.spec, tx.now)
-        service, status = replace(service, job_status=job), schedules.update_status(job, tx.now)
+        service = replace(service, job_status=job)
+        status = schedules.update_status(job, tx.now)
     tx.update(_with_endpoint(tx, replace(service, update_status=status)))
 
 

@@ -78,7 +78,9 @@ def add_subnets(tx: Transaction, network: Network, requested: tuple[IPAMConfig, 
         ExhaustedError: no subnet of the requested size is free.
     """
     network = tx.networks.require(network.id)
-    name, state, ipam = network.spec.annotations.name, network.driver_state, network.ipam
+    name = network.spec.annotations.name
+    state = network.driver_state
+    ipam = network.ipam
     if is_local(network.spec) or state is None or ipam is None:
         raise PreconditionError(f"the subnets of network {name} are not managed by this swarm")
     requested = tuple(replace(config, family=_family(config)) for config in requested)

@@ -71,7 +71,8 @@ def _places(view: View, task: Task) -> set[str]:
 
     For a task with a slot, a number always means the slot, even if a host has that name.
     """
-    own, hostname = str(task.slot or task.node_id), _hostname(view, task)
+    own = str(task.slot or task.node_id)
+    hostname = _hostname(view, task)
     names = {own, f"{own}.{task.id}", task.node_id}
     return names if task.slot and hostname.isdecimal() else {*names, hostname}
 

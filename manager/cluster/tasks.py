@@ -174,7 +174,8 @@ def is_current(service: Service, task: Task, node: Node | None = None) -> bool:
         default = EndpointSpec()
         if (task.endpoint.spec or default) != (service.spec.endpoint or default):
             return False
-    actual, wanted = task.spec, service.spec.task
+    actual = task.spec
+    wanted = service.spec.task
     if actual == wanted:
         return True
     if node is not None and is_assigned(task) and satisfies(wanted.placement, node):

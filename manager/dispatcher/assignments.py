@@ -229,7 +229,8 @@ class AssignmentFeed:
         A stored task keeps the labels it was created with, so that a label change takes one write
         for any number of tasks. The tasks of a removed service keep the labels that were last sent.
         """
-        own, service = task.service_annotations, self._service_of(task.service_id)
+        own = task.service_annotations
+        service = self._service_of(task.service_id)
         last = self._sent.get(task.id, task).service_annotations
         current = live_labels(last if service is None else service.spec.annotations)
         if current == live_labels(own):
@@ -257,7 +258,8 @@ class AssignmentFeed:
         return ready
 
     def _message(self, updates: Iterable[Task], removals: Iterable[str]) -> Assignments:
-        updates, removals = tuple(updates), tuple(removals)
+        updates = tuple(updates)
+        removals = tuple(removals)
         sent = {task_id: task for task_id, task in self._sent.items() if task_id not in removals}
         sent.update((task.id, task) for task in updates)
         needed: set[FileReference] = set()
@@ -279,7 +281,8 @@ class AssignmentFeed:
             released=tuple(released),
         )
         self._sequence += 1
-        self._sent, self._files = sent, needed
+        self._sent = sent
+        self._files = needed
         return message
 
 

@@ -128,7 +128,9 @@ class Clones:
             self._drop_duplicate(node_id, address)
         if session_id != holder.session_id:
             holder.previous_id = holder.session_id
-        holder.address, holder.session_id, holder.overdue_at = address, session_id, overdue_at
+        holder.address = address
+        holder.session_id = session_id
+        holder.overdue_at = overdue_at
 
     def heartbeat(self, node_id: str, overdue_at: int) -> None:
         """Record a heartbeat from the host that holds a node's session."""

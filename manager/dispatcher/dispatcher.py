@@ -197,7 +197,8 @@ class Dispatcher:
         finally:
             self._running = False
             self.ready.clear()
-            open_streams, self._streams = self._streams, {}
+            open_streams = self._streams
+            self._streams = {}
             for streams in open_streams.values():
                 streams.lost_leadership = True
             async for streams in _paced(open_streams.values()):
@@ -328,7 +329,8 @@ class Dispatcher:
         while True:
             streams.assignments_changed.clear()
             self._check_assignments(streams, number)
-            view, now = self._store.view, self._now()
+            view = self._store.view
+            now = self._now()
             node = view.nodes.get(node_id)
             addresses = load_balancers(node) if node is not None else {}
             if streams.feed.started:

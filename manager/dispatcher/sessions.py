@@ -154,7 +154,8 @@ class Sessions:
             if len(recent) == RATE_LIMIT and now - recent[0] < RATE_WINDOW:
                 raise UnavailableError(f"node {node_id} attempted registration too recently")
             recent.append(now)
-            entry.session_id, entry.held_until = new_id(), 0
+            entry.session_id = new_id()
+            entry.held_until = 0
         if entry.phase in _RETURNING:
             self._return_until = now + MISSED_HEARTBEATS * self.period
             self._expected_until = now + RETURN_GAP
@@ -185,19 +186,22 @@ class Sessions:
             if entry.deadline is None or now < max(entry.deadline, entry.held_until):
                 continue
             if entry.phase is Phase.DOWN:
-                entry.phase, entry.deadline = Phase.ORPHANED, None
+                entry.phase = Phase.ORPHANED
+                entry.deadline = None
             elif entry.phase is Phase.EXPECTED:
                 latest = entry.deadline + (MISSED_HEARTBEATS - ABSENT_PERIODS) * self.period
                 if now < min(self._expected_until, latest):
                     continue
                 left = RECONNECT_PERIODS - ABSENT_PERIODS
-                entry.phase, entry.deadline = Phase.ABSENT, entry.deadline + left * self.period
+                entry.phase = Phase.ABSENT
+                entry.deadline = entry.deadline + left * self.period
             elif now < min(self._postponed_to, entry.deadline + MAX_POSTPONED) or (
                 entry.phase is Phase.ABSENT and now < self._return_until
             ):
                 continue
             else:
-                entry.phase, entry.deadline = Phase.DOWN, now + ORPHAN_AFTER
+                entry.phase = Phase.DOWN
+                entry.deadline = now + ORPHAN_AFTER
             expired.append((node_id, entry.phase))
         return expired
 

@@ -49,7 +49,8 @@ def correct(tx: Transaction, object_id: str) -> None:
 
 def _task_at(task: Task, now: int) -> Task:
     """Return the task with corrected times, or the same object if none needs correcting."""
-    state, status = task.slot_state, task.status
+    state = task.slot_state
+    status = task.status
     if (status.applied_at or 0) > now + TOLERANCE:
         task = replace(task, status=replace(status, applied_at=now))
     if state is None:

@@ -66,12 +66,14 @@ def write_slots(
     """
     if tx.services.get(service.id) != service:
         return Outcome(is_complete=False)
-    outcome, placer = Outcome(), Placer(tx)
+    outcome = Outcome()
+    placer = Placer(tx)
     stored: dict[SlotKey, list[Task]] = {}
     for number in {slot.key.number for slot in slots}:
         if tasks := tx.tasks.by_slot(service.id, number):
             stored |= group_by_slot(service, tasks)
-    homes, new_homes = homes_of(tx, service.spec), {}
+    homes = homes_of(tx, service.spec)
+    new_homes = {}
     for slot in slots:
         is_released = homes.get(slot.key.number) != slot.stored_home
         if is_released or (slot.key in stored and _is_stale(slot, stored[slot.key])):
@@ -101,7 +103,8 @@ def write_slots(
                 continue
             except PlacementError as error:
                 reason = f"{error.refusal.message}; {error.refusal.help}"
-                outcome.is_complete, outcome.refused[new.node_id] = False, reason
+                outcome.is_complete = False
+                outcome.refused[new.node_id] = reason
                 if new.task_id:
                     continue
                 new = replace(new, error=f"no suitable node ({reason})")

@@ -194,7 +194,8 @@ class NodeChooser:
         """
         nodes = self._view.nodes.all()
         self._count_groups(nodes)
-        sources, targets = [], []
+        sources = []
+        targets = []
         for node in nodes:
             obstacle = self._why_not(node)
             if not obstacle and node.id not in self._failures:

@@ -131,7 +131,8 @@ class _Planner:
 
     def plan_all(self) -> ServicePlan:
         """Plan every slot."""
-        service, plan = self._service, self._plan
+        service = self._service
+        plan = self._plan
         groups = group_by_slot(service, self._view.tasks.by_service(service.id))
         slots = {key: self._slot(key, groups[key]) for key in sorted(groups)}
         if self._runs.is_idle:
@@ -232,7 +233,8 @@ class _Planner:
 
     def _add_slots(self, slots: dict[SlotKey, Slot], used: list[Slot]) -> list[Slot]:
         """Add and return the missing slots of a service or job, using the lowest free numbers."""
-        spec, first = self._service.spec, 1
+        spec = self._service.spec
+        first = 1
         taken = {slot.key.number for slot in used}
         if spec.replicated_job is not None:
             job = job_size(spec)
@@ -271,7 +273,8 @@ class _Planner:
         runtime = runtime_of(self._service.spec.task)
         nodes = [node for node in self._view.nodes if not _is_gone(node) and self._allows(node)]
         able = {node.id for node in nodes if can_run(node.description, runtime)}
-        wanted, frozen = [], []
+        wanted = []
+        frozen = []
         for node in nodes:
             key = SlotKey(node_id=node.id)
             if (

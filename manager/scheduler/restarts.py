@@ -56,7 +56,8 @@ def after_restart(task: Task, state: SlotState, now: int) -> SlotState | None:
 
     The answer depends on when the task ended, not on ``now``, so a refusal is final.
     """
-    policy, ended_at = restart_policy_of(task.spec), status_time(task)
+    policy = restart_policy_of(task.spec)
+    ended_at = status_time(task)
     succeeded = task.status.state is TaskState.COMPLETE
     if succeeded and (task.job_iteration is not None or not policy.after_success):
         return None

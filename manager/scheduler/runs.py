@@ -68,7 +68,8 @@ class Runs:
         Pending tasks keep the run open until the next run is due and all nodes have reconnected to
         the leader.
         """
-        spec, status = self._service.spec, self._status
+        spec = self._service.spec
+        status = self._status
         drops_pending = self._is_next_due and not awaits_nodes
         is_busy = any(
             self._has_live_task(slot)

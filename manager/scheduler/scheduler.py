@@ -96,7 +96,8 @@ class Scheduler:
     # When to plan
 
     async def _follow_clock(self) -> None:
-        now, latest = self._now(), self._latest
+        now = self._now()
+        latest = self._latest
         if latest is not None and latest <= now + clock_steps.TOLERANCE:
             self._latest = max(latest, now)
             return
@@ -130,7 +131,8 @@ class Scheduler:
             self._plan_at(service.id)
 
     def _take_due(self, service_id: str) -> set[int | None]:
-        now, times = self._now(), self._due.pop(service_id)
+        now = self._now()
+        times = self._due.pop(service_id)
         later = {slot: time for slot, time in times.items() if time > now}
         if later:
             self._due[service_id] = later
@@ -169,7 +171,8 @@ class Scheduler:
 
     async def _schedule(self, service_id: str, slots: set[int | None]) -> None:
         """Plan a service, or only some slots if that is enough, and commit the plan."""
-        view, now = self._store.view, self._now()
+        view = self._store.view
+        now = self._now()
         service = view.services.get(service_id)
         try:
             if service is None or has_external_scheduler(view, service):
@@ -182,7 +185,8 @@ class Scheduler:
                     await transact_in_batches(self._store, unstarted, hand_over)
                 return
             cache = self._caches.setdefault(service_id, _Cache())
-            steady, cache.steady = cache.steady, frozenset()
+            steady = cache.steady
+            cache.steady = frozenset()
             only = steady.intersection(slots) if slots <= steady else None
             refused = {}
             for node_id, (expiry, reason) in list(cache.refused.items()):
@@ -225,7 +229,8 @@ class Scheduler:
             for node_id, reason in outcome.refused.items():
                 cache.refused[node_id] = self._now() + REFUSAL_PAUSE, reason
         name = service.spec.annotations.name
-        created, stopped = plan.created, len(plan.stopped)
+        created = plan.created
+        stopped = len(plan.stopped)
         if created or stopped:
             log.info("service.scheduled", service=name, created=created, stopped=stopped)
         if plan.job is not None and is_complete:
@@ -248,7 +253,8 @@ class Scheduler:
 
 def _frees_room(change: Change) -> bool:
     """Return whether a change to a task frees capacity on its node."""
-    old, new = change.old, change.new
+    old = change.old
+    new = change.new
     if not isinstance(old, Task) or not is_live(old):
         return False
     if not isinstance(new, Task) or not is_live(new):
@@ -257,7 +263,8 @@ def _frees_room(change: Change) -> bool:
 
 
 def _has_same_annotations(change: Change) -> bool:
-    old, new = change.old, change.new
+    old = change.old
+    new = change.new
     return (
         isinstance(old, Cluster)
         and isinstance(new, Cluster)

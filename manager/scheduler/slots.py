@@ -103,7 +103,9 @@ class Slot:
                 continue  # the task belongs to an earlier iteration of the job
             rank = _rank(task, matches=matches, is_moved=matches and task.id in moved)
             if rank > best:
-                best, self.head, self.is_outdated = rank, task, not matches
+                best = rank
+                self.head = task
+                self.is_outdated = not matches
         if self.head is not None:
             self.state = self.head.slot_state or _recovered_state(service, self.head, current)
             if (
@@ -111,7 +113,8 @@ class Slot:
                 and not self.is_outdated
                 and _is_to_move(service, self.head, self.state)
             ):
-                self.is_outdated, self.move_to = True, self.state.move_to
+                self.is_outdated = True
+                self.move_to = self.state.move_to
 
     def stick(self, stored: SlotHome | None) -> None:
         """Pin the slot to the node that has its data.
@@ -131,7 +134,8 @@ class Slot:
                 candidates.append(task)
         if candidates:
             best = max(candidates, key=_evidence_of_data)
-            self.home, self.has_new_home = best.node_id, has_run(best)
+            self.home = best.node_id
+            self.has_new_home = has_run(best)
 
     @property
     def has_changed(self) -> bool:
@@ -167,7 +171,9 @@ class Slot:
     def add_task(self, state: SlotState) -> None:
         """Plan a new task for the slot, which takes over the slot's state."""
         self.state = replace(state, move_to="") if state.move_to else state
-        self.new, self.is_outdated, self.is_backing_off = NewTask(), False, False
+        self.new = NewTask()
+        self.is_outdated = False
+        self.is_backing_off = False
 
     @property
     def is_running(self) -> bool:
@@ -225,7 +231,8 @@ def _is_to_move(service: Service, head: Task, state: SlotState) -> bool:
 
 def _rank(task: Task, *, matches: bool, is_moved: bool) -> tuple[object, ...]:
     """Return a sort key for the tasks of a slot. The highest is the slot's current task."""
-    active, has_state = is_active(task), task.slot_state is not None
+    active = is_active(task)
+    has_state = task.slot_state is not None
     return (
         matches and (active or has_state),
         active,

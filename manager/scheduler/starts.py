@@ -113,7 +113,8 @@ class Starter:
         return self.chooser().explain(self.view.nodes.get(slot.key.node_id))
 
     def _choose(self, slot: Slot) -> Choice | None:
-        chooser, nodes = self.chooser(), self.view.nodes
+        chooser = self.chooser()
+        nodes = self.view.nodes
         only = nodes.get(slot.home or slot.key.node_id)
         if slot.home and only is None:
             return None

@@ -62,7 +62,8 @@ class Update:
         ``is_last`` is true if no other slot is waiting to be updated.
         """
         monitor = self._last_monitor if is_last else self.config.monitor
-        head, state = slot.head, slot.state
+        head = slot.head
+        state = slot.state
         if head is None or state.update is None or slot.is_outdated:
             return
         failed = ended_by_itself(head)
@@ -91,7 +92,8 @@ class Update:
         message = f"{self._kind} paused {cause}"
         can_roll_back = self._kind is UpdateKind.UPDATE and self._service.previous_spec is not None
         if can_roll_back and self.config.failure_action == "rollback":
-            state, message = UpdateState.ROLLBACK_STARTED, f"update rolled back {cause}"
+            state = UpdateState.ROLLBACK_STARTED
+            message = f"update rolled back {cause}"
         return replace(self._status, state=state, message=message)
 
     def room(self, slots: Sequence[Slot], plan: ServicePlan) -> int:
