@@ -117,7 +117,7 @@ async def _join(
 async def _request(
     dialer: TlsDialer, target: str, token: JoinToken, availability: NodeAvailability
 ) -> tuple[str, bytes, bytes]:
-    """Request the certificate; while the cluster has no leader, try again."""
+    """Request a node certificate, retrying while the cluster has no leader."""
     for attempt in range(1, _ATTEMPTS + 1):
         try:
             async with dialer.channel(target, server_name=ROOT_NAME) as channel:

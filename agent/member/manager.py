@@ -290,7 +290,7 @@ class ManagerProcess:
             return None
 
     async def _watch(self, process: processes.Process) -> None:
-        """Wait for the process to end; stop it when cancelled."""
+        """Wait for the manager process to exit, and stop it if cancelled."""
         self.pid = process.pid
         self.removed.set(False)
         self._restart_if_outdated()

@@ -88,7 +88,7 @@ class ManagerClient:
         self._target = f"unix:{run_dir / MANAGER_SOCKET}"
 
     async def unlock_key(self) -> bytes:
-        """Return the key that unlocks this manager; empty if autolock is off."""
+        """Return the key that unlocks this manager, which is empty if autolock is off."""
         async with self._channel() as channel:
             answer = await ca_pb2_grpc.CAStub(channel).GetUnlockKey(
                 ca_pb2.GetUnlockKeyRequest(), timeout=UNLOCK_KEY_TIMEOUT

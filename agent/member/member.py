@@ -278,7 +278,7 @@ class Member:
         return self.running.networks if self.running else None
 
     def networks(self) -> Networks:
-        """Return the networks of this node; raise PreconditionError while there are none."""
+        """Return this node's networks, or raise PreconditionError if they are not running."""
         self._require_member()
         if self.current_networks is None:
             detail = self.error or "it is still starting"

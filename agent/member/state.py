@@ -236,7 +236,7 @@ class StateDirectory:
         replace_file(self.path / BACKUP, state, durable=True)
 
     def load_migration(self) -> str:
-        """Return the notice of an unfinished migration; empty if there is none."""
+        """Return the notice of an unfinished migration, or an empty string if there is none."""
         try:
             return (self.path / MIGRATION_FILE).read_text(errors="replace")
         except OSError:
@@ -392,7 +392,7 @@ class RunDirectory:
         write_json(self.path / "members.json", tuple(members))
 
     def wipe(self) -> None:
-        """Delete the files of the membership; sockets and containers stay."""
+        """Delete the membership's files, but keep sockets and containers."""
         NetworkFiles(self.path).wipe()
         for name in ("session.json", "former-nodes", "gossip", "members.json"):
             (self.path / name).unlink(missing_ok=True)

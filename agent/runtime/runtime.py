@@ -525,7 +525,7 @@ class Runtime:
         spec = container.current.spec
         if container.watcher is not None and container.watcher is not asyncio.current_task():
             container.watcher.cancel()
-        if container.current.state is State.CREATED:  # somebody may be waiting for its end
+        if container.current.state is State.CREATED:  # wake any caller that is waiting for its exit
             container.current = replace(container.current, state=State.DEAD, exit_code=KILLED)
             container.started.set()
         await self._delete(container)

@@ -28,7 +28,7 @@ _WORD: Final = re.compile(r"[^\s\0]{1,255}")
 
 
 class CommandError(InvalidArgumentError):
-    """The command cannot be started; ``exit_code`` is what the caller should exit with."""
+    """Raised when a command cannot be started. The caller should exit with ``exit_code``."""
 
     def __init__(self, text: str, exit_code: int) -> None:
         super().__init__(text)
@@ -65,7 +65,7 @@ class Mount:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """A container's resource limits; 0 for no limit."""
+    """A container's resource limits, where 0 means unlimited."""
 
     memory: int = 0
     """The memory limit, in bytes."""
@@ -124,7 +124,7 @@ class Container:
     message: str = ""
     """The reason why the command failed to start or was killed, if known."""
     netns_path: str = ""
-    """Path of the network namespace; empty once it was released."""
+    """The path of the container's network namespace, or empty once it has been released."""
     is_confined: bool = True
     """Whether the container is denied access to the host's devices.
 

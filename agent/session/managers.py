@@ -57,12 +57,12 @@ class ManagerList:
         return changed
 
     def observe(self, peer: Peer, observation: float) -> None:
-        """Record ``SUCCESS`` or ``FAILURE``; a manager that is no longer listed is ignored."""
+        """Adjust a manager's weight after a ``SUCCESS`` or ``FAILURE``, if it is still listed."""
         if peer in self._weights:
             self._weights[peer] = _mix(self._weights[peer], observation)
 
     def choose(self, rng: random.Random) -> Peer | None:
-        """Choose a manager at random by weight; None if none is known."""
+        """Choose a manager at random by weight, or return None if none is known."""
         if not self._weights:
             return None
         offset = _MIN_WEIGHT - min(*self._weights.values(), 0.0)

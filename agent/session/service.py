@@ -160,7 +160,7 @@ class Session:
 
     @property
     def node(self) -> Node | None:
-        """This node's object in the cluster; None before the first session."""
+        """This node's object in the cluster, or None before the first session."""
         return self._core.node
 
     @property
@@ -235,7 +235,7 @@ class Session:
     async def attach_network(
         self, target: str, container_id: str, addresses: tuple[str, ...] = ()
     ) -> str:
-        """Request the attachment of a container to a network; return the id of its task.
+        """Request the attachment of a container to a network, and return its task ID.
 
         Raises the manager's error, or UnavailableError if no manager can be reached.
         """
@@ -251,7 +251,10 @@ class Session:
         return attachment_id
 
     async def detach_network(self, attachment_id: str) -> None:
-        """Report the end of an attachment; see :meth:`attach_network` for errors."""
+        """Release a container's network attachment.
+
+        Raises the same errors as :meth:`attach_network`.
+        """
         request = resource_pb2.DetachNetworkRequest(attachment_id=attachment_id)
         with self.channel() as channel:
             stub = resource_pb2_grpc.ResourceAllocatorStub(channel)

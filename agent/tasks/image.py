@@ -166,7 +166,7 @@ class ImageContainer:
         except EngineError as error:
             if error.code != NOT_FOUND:
                 raise
-            self.observed = self._leftover  # somebody has removed it
+            self.observed = self._leftover  # the container was removed outside the agent
             return self.observed
         self._restarts.note(description["State"])
         health = Health(description)

@@ -76,7 +76,9 @@ class TaskTiming:
 
 
 class ServiceTask:
-    """Runs a task and reports its states; ``others`` returns the node's tasks.
+    """Runs one service task, and reports its state changes to the managers.
+
+    ``others`` is a function that returns all service tasks on this node.
 
     Attributes:
         task: the latest version of the task from the managers.
@@ -118,7 +120,7 @@ class ServiceTask:
 
     @property
     def _id(self) -> str:
-        """The container id of the task's endpoints; empty while it has none."""
+        """The ID of the container that has the task's endpoints, or empty if there are none."""
         return self._networks.task_container(self.task.id)
 
     @property
@@ -266,7 +268,7 @@ class ServiceTask:
                 await other.is_stray.changed()
 
     async def _prepare(self) -> bool:
-        """Fetch and create the container; reject the task and return False if that fails."""
+        """Pull the image and create the container, or reject the task and return False."""
         self._report(TaskState.ACCEPTED)
         try:
             self._report(TaskState.PREPARING)

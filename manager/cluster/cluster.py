@@ -151,7 +151,7 @@ def update_cluster(
 
 
 def unlock_key(cluster: Cluster) -> bytes | None:
-    """Return the key that unlocks managers; None while autolock is disabled."""
+    """Return the key that unlocks managers, or None if autolock is off."""
     for entry in cluster.unlock_keys:
         if entry.subsystem == UNLOCK_KEY:
             return entry.key

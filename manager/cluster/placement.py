@@ -82,7 +82,7 @@ class _Template:
 def place_tasks(
     tx: Transaction, placements: Sequence[TaskPlacement], task_ids: Sequence[str]
 ) -> tuple[PlacementResult, ...]:
-    """Create a task for each possible placement; return a refusal for each of the others."""
+    """Create a task for each placement, and return the result or refusal for each."""
     placer = Placer(tx)
 
     def place(placement: TaskPlacement, task_id: str) -> PlacementResult:

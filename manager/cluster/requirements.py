@@ -115,7 +115,7 @@ def require_features(nodes: Collection[Node], spec: ServiceSpec | NetworkSpec) -
 
 
 def unsupported(description: NodeDescription | None, spec: ServiceSpec | NetworkSpec) -> str:
-    """Return why a node cannot honour the settings of a service or network; empty if it can."""
+    """Return why a node cannot honour a service or network spec, or an empty string."""
     return next((reason for _, reason in _unmet(description, spec)), "")
 
 

@@ -110,7 +110,10 @@ def _is_readable(spec: ServiceSpec) -> bool:
 
 
 def end_run(status: JobStatus, *, completed: int, total: int, error: str, time: int) -> JobStatus:
-    """Return the status of a job whose run is over; ``error`` applies if tasks did not complete."""
+    """Return the status of a job after a run has ended.
+
+    ``error`` is recorded only if some tasks did not complete.
+    """
     status = replace(status, running=False, last_finished=time, last_error="")
     if completed < total:
         result = f"failed: {completed} of {total} tasks completed"

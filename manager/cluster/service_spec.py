@@ -157,7 +157,7 @@ def service_networks(spec: ServiceSpec) -> tuple[NetworkAttachmentConfig, ...]:
 
 
 def mode_of(spec: ServiceSpec) -> str:
-    """Return the name of a service's mode, such as ``replicated``; empty if it has none."""
+    """Return the name of a service's mode, such as ``replicated``, or an empty string."""
     for name in ("replicated", "global_", "replicated_job", "global_job"):
         if getattr(spec, name) is not None:
             return name.rstrip("_")

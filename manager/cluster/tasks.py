@@ -149,7 +149,7 @@ def runtime_of(spec: TaskSpec) -> str:
 
 
 def job_iteration(service: Service) -> Version | None:
-    """Return the current iteration of a job; None if the service is not a job."""
+    """Return the current iteration of a job, or None if the service is not a job."""
     return None if service.job_status is None else service.job_status.job_iteration
 
 

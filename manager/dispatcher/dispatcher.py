@@ -310,7 +310,7 @@ class Dispatcher:
         streams.close(StaleError("the session stream ended"))
 
     def heartbeat(self, node_id: str, session_id: str) -> int:
-        """Record a heartbeat; return the nanoseconds until the next one."""
+        """Record a heartbeat, and return the nanoseconds until the next one is due."""
         self._check_running()
         period = self._sessions.heartbeat(node_id, session_id, self._now())
         self._clones.heartbeat(node_id, self._overdue_at())

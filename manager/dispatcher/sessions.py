@@ -142,12 +142,12 @@ class Sessions:
         self._entries.pop(node_id, None)
 
     def phase(self, node_id: str) -> Phase | None:
-        """Return the state of a node; None if it is unknown."""
+        """Return the phase of a node's session, or None if the node is unknown."""
         entry = self._entries.get(node_id)
         return None if entry is None else entry.phase
 
     def open(self, node_id: str, session_id: str, now: int) -> str:
-        """Open a session, or continue the node's current one; return its id."""
+        """Open a session or resume the node's current one, and return its ID."""
         entry = self._entries.setdefault(node_id, _Entry(phase=Phase.JOINED))
         if entry.phase is not Phase.REGISTERED or session_id != entry.session_id:
             recent = entry.registrations
@@ -168,7 +168,7 @@ class Sessions:
         self._registered(node_id, session_id)
 
     def heartbeat(self, node_id: str, session_id: str, now: int) -> int:
-        """Record a heartbeat; return the time until the next one."""
+        """Record a heartbeat, and return the nanoseconds until the next one is due."""
         entry = self._registered(node_id, session_id)
         self._extend(entry, now)
         return entry.period

@@ -355,7 +355,7 @@ class _Planner:
             slot.change(head, desired_state=TaskState.SHUTDOWN, slot_state=slot.state)
 
     def _successor(self, slot: Slot, head: Task) -> SlotState | None:
-        """Return the slot's state for the next task; None if the restart policy allows none."""
+        """Return the slot's state for its next task, or None if no restart is allowed."""
         if ended_by_itself(head) and not slot.state.vacated:
             is_given_up = self._runs.gives_up(head, slot.state)
             return None if is_given_up else after_restart(head, slot.state, self._now)
