@@ -256,8 +256,8 @@ class Gossiping:
 
 def _others(gossip: Gossip) -> dict[str, tuple[str, int]]:
     """Return the addresses of the other live members by name."""
-    return {
-        member.name: (member.host, member.port)
-        for member in sorted(gossip.members(), key=lambda member: (member.host, member.port))
-        if member.state is MemberState.ALIVE and member.name != gossip.node_name
-    }
+    addresses = {}
+    for member in sorted(gossip.members(), key=lambda member: (member.host, member.port)):
+        if member.state is MemberState.ALIVE and member.name != gossip.node_name:
+            addresses[member.name] = (member.host, member.port)
+    return addresses

@@ -174,7 +174,9 @@ class StateDirectory:
         """
         try:
             content = read_json(self.path / ORIGIN_FILE)
-            return {} if content is None else {key: content[key] for key in _ORIGIN}
+            if content is None:
+                return {}
+            return {key: content[key] for key in _ORIGIN}
         except (HostError, KeyError, TypeError) as error:
             log.warning("state.origin.damaged", detail=str(error))
             return {"detected": False}
@@ -272,7 +274,9 @@ class StateDirectory:
         ``node.json`` goes first, so that a crash cannot leave an incomplete membership.
         """
         (self.path / NODE_FILE).unlink(missing_ok=True)
-        for entry in self.path.iterdir() if self.path.exists() else ():
+        if not self.path.exists():
+            return
+        for entry in self.path.iterdir():
             if entry.is_dir() and not entry.is_symlink():
                 shutil.rmtree(entry, ignore_errors=True)
             elif entry.name != MIGRATION_FILE:

@@ -43,7 +43,9 @@ async def read_lines(
 
 def _split_lines(data: bytes) -> tuple[list[tuple[str, bytes]], bytes]:
     *lines, rest = data.split(b"\n")
-    messages = [part for line in lines for part in _parts(line + b"\n")]
+    messages = []
+    for line in lines:
+        messages += _parts(line + b"\n")
     *complete, rest = _parts(rest)
     if len(rest) > MAX_LINE:
         complete = [*complete, rest]

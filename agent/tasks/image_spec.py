@@ -132,16 +132,18 @@ def volume_requests(spec: specs_pb2.ContainerSpec) -> list[dict[str, Any]]:
 
     Podman needs this, because it ignores the volume options of a mount.
     """
-    return [
-        {
-            "Name": mount.source,
-            "Driver": mount.volume_options.driver_config.name or "local",
-            "DriverOpts": dict(mount.volume_options.driver_config.options),
-            "Labels": dict(mount.volume_options.labels),
-        }
-        for mount in spec.mounts
-        if mount.source and mount.HasField("volume_options")
-    ]
+    requests = []
+    for mount in spec.mounts:
+        if mount.source and mount.HasField("volume_options"):
+            options = mount.volume_options
+            request = {
+                "Name": mount.source,
+                "Driver": options.driver_config.name or "local",
+                "DriverOpts": dict(options.driver_config.options),
+                "Labels": dict(options.labels),
+            }
+            requests.append(request)
+    return requests
 
 
 def container_request(
@@ -307,7 +309,9 @@ def _host_ports(task: Task) -> dict[str, list[dict[str, str]]]:
             "a host-mode port can be published on some addresses only by a task on overlay networks"
         )
     bindings: dict[str, list[dict[str, str]]] = {}
-    for port in () if task.endpoint is None else task.endpoint.ports:
+    if task.endpoint is None:
+        return bindings
+    for port in task.endpoint.ports:
         if port.publish_mode is PublishMode.HOST:
             target = f"{port.target_port}/{PortProtocol(port.protocol).name.lower()}"
             bindings.setdefault(target, []).append({"HostPort": str(port.published_port or "")})

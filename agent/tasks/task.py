@@ -405,11 +405,8 @@ class ServiceTask:
             return
         started = loop.time()
         await asyncio.wait((ended,), timeout=timing.propagation)
-        deadline = (
-            started
-            + timing.propagation
-            + (timing.drain if configured_grace is None else configured_grace)
-        )
+        drain_seconds = timing.drain if configured_grace is None else configured_grace
+        deadline = started + timing.propagation + drain_seconds
         while not ended.done() and loop.time() < deadline and worthwhile():
             if not await self._networks.count_connections(container_id):
                 break

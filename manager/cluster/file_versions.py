@@ -92,11 +92,12 @@ def unused_by_services(view: View, ids: Collection[str]) -> set[str]:
 
 def unused(view: View, ids: Collection[str]) -> set[str]:
     """Return the secret and config IDs that neither a service nor a live task needs."""
-    return {
-        file_id
-        for file_id in unused_by_services(view, ids)
-        if all(task.status.state > TaskState.RUNNING for task in view.tasks.using_file(file_id))
-    }
+    unused_ids = set()
+    for file_id in unused_by_services(view, ids):
+        tasks = view.tasks.using_file(file_id)
+        if all(task.status.state > TaskState.RUNNING for task in tasks):
+            unused_ids.add(file_id)
+    return unused_ids
 
 
 def delete_if_unused(tx: Transaction, file_id: str) -> None:

@@ -52,11 +52,11 @@ def _network_of(view: View, networks: Sequence[Network], address: Address) -> Ne
     for network in networks:
         if on_network(view, network, (address,)):
             return network
-    subnets = "; ".join(
-        f"{network.spec.annotations.name} has {pool.subnet}"
-        for network in networks
-        for pool in view.pools(network.id)
-    )
+    descriptions: list[str] = []
+    for network in networks:
+        name = network.spec.annotations.name
+        descriptions.extend(f"{name} has {pool.subnet}" for pool in view.pools(network.id))
+    subnets = "; ".join(descriptions)
     raise InvalidArgumentError(
         f"{address} is not in a network of the service ({subnets or 'it has no overlay network'})"
     )

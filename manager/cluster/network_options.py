@@ -36,7 +36,9 @@ _FEATURES: Final = {
 
 def network_requirements(spec: NetworkSpec) -> Iterator[tuple[Feature, str]]:
     """Yield the features that nodes need for a network, each with the setting that needs it."""
-    for key in spec.driver_config.options if spec.driver_config else ():
+    if spec.driver_config is None:
+        return
+    for key in spec.driver_config.options:
         if key in _FEATURES:
             yield _FEATURES[key], f"option {key}"
 
@@ -73,7 +75,8 @@ def _config_of(
     spec: NetworkSpec, configs: tuple[IPAMConfig, ...], address: IPAddress, option: str
 ) -> IPAMConfig:
     """Return the user-specified subnet in which ``address`` is a valid container address."""
-    chosen = {given.subnet for given in (spec.ipam.configs if spec.ipam else ())}
+    requested = spec.ipam.configs if spec.ipam else ()
+    chosen = {config.subnet for config in requested}
     for config in configs:
         subnet = parse_subnet(config.subnet)
         if address in subnet and config.subnet in chosen:

@@ -63,7 +63,9 @@ NO: Final = frozenset({"false", "0", "no", "off"})
 
 def driver_of(spec: NetworkSpec) -> str:
     """Return the driver's name; the default is ``overlay``."""
-    return (spec.driver_config.name if spec.driver_config else "") or OVERLAY
+    if spec.driver_config is None:
+        return OVERLAY
+    return spec.driver_config.name or OVERLAY
 
 
 def is_local(spec: NetworkSpec) -> bool:
@@ -152,7 +154,8 @@ def check_network_spec(spec: NetworkSpec) -> None:
     if spec.ingress and spec.attachable:
         raise InvalidArgumentError("ingress network cannot be attachable")
     _check_driver(spec.driver_config)
-    for key in spec.driver_config.options if spec.driver_config else ():
+    options = spec.driver_config.options if spec.driver_config else {}
+    for key in options:
         if key in OPTIONS and (spec.ingress or is_local(spec)):
             raise InvalidArgumentError(
                 f"option {key} is only for overlay networks other than the ingress network"

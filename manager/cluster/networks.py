@@ -142,7 +142,9 @@ def allocate_network(view: View, network: Network) -> Network:
         vnis = allocate_vnis(view, spec, ipv4_count)
         options = {**_driver_options(spec), VNI_OPTION: ",".join(map(str, vnis))}
         state = Driver(name=driver_of(spec), options=options)
-        driver = (spec.ipam.driver if spec.ipam else None) or Driver()
+        driver = Driver()
+        if spec.ipam and spec.ipam.driver:
+            driver = spec.ipam.driver
         ipam = IPAMOptions(driver=replace(driver, name=driver.name or "default"), configs=configs)
     allocated = replace(network, driver_state=state, ipam=ipam)
     check_released(view, allocated)

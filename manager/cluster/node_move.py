@@ -40,13 +40,11 @@ from swarm.specs import restart_policy_of, update_config_of
 
 def stranded_data(view: View, node_id: str) -> list[str]:
     """Return a warning for each service that draining a node could separate from its data."""
-    others = [
-        node
-        for node in view.nodes
-        if node.id != node_id
-        and node.spec.availability is NodeAvailability.ACTIVE
-        and node.status.state is not NodeState.DOWN
-    ]
+    others = []
+    for node in view.nodes:
+        is_active = node.spec.availability is NodeAvailability.ACTIVE
+        if node.id != node_id and is_active and node.status.state is not NodeState.DOWN:
+            others.append(node)
     warnings = []
     for service in _local_services(view, node_id):
         data = _local_data(service)
@@ -58,12 +56,13 @@ def stranded_data(view: View, node_id: str) -> list[str]:
 
 def never_replaced(view: View, node_id: str) -> list[str]:
     """Return a warning for each service whose tasks would not be restarted after a drain."""
-    return [
-        f"{service.spec.annotations.name} has the restart condition none, and will not come back"
-        for service in _local_services(view, node_id)
-        if service.spec.replicated is not None
-        and not restart_policy_of(service.spec.task).after_failure
-    ]
+    warnings = []
+    for service in _local_services(view, node_id):
+        spec = service.spec
+        if spec.replicated is not None and not restart_policy_of(spec.task).after_failure:
+            name = spec.annotations.name
+            warnings.append(f"{name} has the restart condition none, and will not come back")
+    return warnings
 
 
 def running_counts(view: View, node_id: str, service_ids: Iterable[str]) -> dict[str, int]:

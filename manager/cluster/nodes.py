@@ -250,7 +250,9 @@ def can_run(description: NodeDescription | None, runtime: str) -> bool:
 
 def engine_of(description: NodeDescription | None) -> EngineDescription:
     """Return a node's engine description, which is empty until the node has registered."""
-    return (description.engine if description else None) or EngineDescription()
+    if description is None or description.engine is None:
+        return EngineDescription()
+    return description.engine
 
 
 def has_overlay_driver(description: NodeDescription | None) -> bool:

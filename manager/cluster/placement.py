@@ -244,20 +244,20 @@ class Placer:
         if len({network.id for network, _ in attachments}) < len(attachments):
             raise InvalidArgumentError("a network is given twice, by id and by name")
         cluster = next(iter(self._tx.clusters.all()), None)
-        log_driver = spec.log_driver or (cluster.spec.task_defaults.log_driver if cluster else None)
+        log_driver = spec.log_driver
+        if log_driver is None and cluster is not None:
+            log_driver = cluster.spec.task_defaults.log_driver
         if needs_ingress(service.spec):
             attachments.insert(0, (self._ingress(service), NetworkAttachmentConfig()))
         endpoint = service.endpoint
+        ports = endpoint.ports if endpoint else ()
+        host_ports = [port for port in ports if port.publish_mode is PublishMode.HOST]
         return _Template(
             service=service,
             attachments=tuple(attachments),
             endpoint=endpoint,
             ipv4_endpoint=_without_ipv6(endpoint),
-            host_ports=tuple(
-                port
-                for port in (endpoint.ports if endpoint else ())
-                if port.publish_mode is PublishMode.HOST and port.published_port
-            ),
+            host_ports=tuple(port for port in host_ports if port.published_port),
             log_driver=log_driver,
         )
 
@@ -389,7 +389,9 @@ class Placer:
         for task in self._tx.tasks.by_node(node_id):
             if task.desired_state > TaskState.RUNNING or not holds_addresses(task):
                 continue
-            for other in task.endpoint.ports if task.endpoint else ():
+            if task.endpoint is None:
+                continue
+            for other in task.endpoint.ports:
                 if other.publish_mode is not PublishMode.HOST:
                     continue
                 if other.protocol == port.protocol and other.published_port == port.published_port:

@@ -120,13 +120,11 @@ def check_running_tasks(tx: Transaction, spec: ServiceSpec) -> None:
     service = tx.services.find(spec.annotations.name)
     if service is None or _names_hosts(service.spec.annotations.labels):
         return
-    used = {
-        task.node_id
-        for task in tx.tasks.by_service(service.id)
-        if task.desired_state <= TaskState.RUNNING
-        and holds_addresses(task)
-        and not escapes_limits(spec, task)
-    }
+    used = set()
+    for task in tx.tasks.by_service(service.id):
+        is_staying = task.desired_state <= TaskState.RUNNING and holds_addresses(task)
+        if is_staying and not escapes_limits(spec, task):
+            used.add(task.node_id)
     if nodes := _lacking(tx, used, Feature.OUTBOUND_NAMES):
         raise PreconditionError(
             f"service {spec.annotations.name} has tasks on nodes that cannot enforce outbound rules"

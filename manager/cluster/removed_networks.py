@@ -68,7 +68,8 @@ def explain_down_nodes(view: View, tasks: Iterable[Task]) -> str:
 
 def _holders(view: View, network: Network) -> Iterator[tuple[str, str]]:
     """Yield each subnet and VNI of a network that is already taken, with its owner's ID."""
-    for config in network.ipam.configs if network.ipam else ():
+    configs = network.ipam.configs if network.ipam else ()
+    for config in configs:
         if taken := view.subnets.overlap(parse_subnet(config.subnet), but=network.id):
             yield f"subnet {taken.subnet}", taken.owner
     for vni in vnis_of(network.driver_state):
@@ -86,4 +87,7 @@ def _node_name(view: View, node_id: str) -> str:
 def _list(names: Iterable[str]) -> str:
     ordered = sorted(set(names))
     more = len(ordered) - MAX_NAMED
-    return ", ".join(ordered[:MAX_NAMED]) + (f" and {more} more" if more > 0 else "")
+    text = ", ".join(ordered[:MAX_NAMED])
+    if more > 0:
+        text += f" and {more} more"
+    return text

@@ -76,7 +76,8 @@ def _check_restrictions(spec: ServiceSpec, settings: Addressing) -> None:
                 f"{key[:80]} is a label of the service, not of its containers: set it with --label,"
                 " or under deploy.labels in a stack file"
             )
-    ports = [addressing.port_key(port) for port in (spec.endpoint.ports if spec.endpoint else ())]
+    published = spec.endpoint.ports if spec.endpoint else ()
+    ports = [addressing.port_key(port) for port in published]
     known: set[tuple[int, str]] = set()
     for number, protocol in ports:
         # A label applies to a port with one protocol, to a port with any, or to all ports.
@@ -111,7 +112,9 @@ def restricted_host_ports(spec: ServiceSpec) -> list[tuple[PortConfig, tuple[IPN
 def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
     """Yield the features that a service needs, each with a label that needs it."""
     labels = addressing.own_labels(spec.annotations.labels)
-    for family, feature in _FEATURES.items() if labels else ():
+    if not labels:
+        return
+    for family, feature in _FEATURES.items():
         for key, value in labels:
             if key.startswith(family) and (key, value) != (DISCOVERY, "healthy"):
                 yield feature, f"label {key[:80]}"

@@ -245,7 +245,10 @@ def _has_outdated_task(view: View, service: Service) -> bool:
     history = view.tasks.by_service(service.id)
     tasks = [task for task in history if task.desired_state < TaskState.REMOVE]
     tasks.sort(key=recency)
-    latest = {(task.slot, "" if task.slot else task.node_id): task for task in tasks}
+    latest = {}
+    for task in tasks:
+        # The slots of a global service are identified by their node instead of a number.
+        latest[task.slot or task.node_id] = task
     return not all(
         is_current(service, task, view.nodes.get(task.node_id))
         for task in (*latest.values(), *filter(is_active, tasks))

@@ -125,16 +125,16 @@ def address_pools(view: View, family: IPAMFamily) -> tuple[tuple[Subnet, ...], i
     if family is IPAMFamily.IPV6:
         global_id = hashlib.sha256((cluster.id if cluster else "").encode()).digest()[:5]
         return pools or (IPv6Network((b"\xfd" + global_id + bytes(10), 48)),), IPV6_SUBNET_SIZE
-    size = (cluster.subnet_size if cluster else 0) or DEFAULT_SUBNET_SIZE
+    size = DEFAULT_SUBNET_SIZE
+    if cluster is not None and cluster.subnet_size:
+        size = cluster.subnet_size
     return pools or (parse_subnet(DEFAULT_POOL),), size
 
 
 def requested_subnets(spec: NetworkSpec) -> tuple[IPAMConfig, ...]:
     """Return the subnets that a spec requests, which always include one for IPv4."""
-    configs = tuple(
-        replace(config, family=_family(config))
-        for config in (spec.ipam.configs if spec.ipam else ())
-    )
+    given = spec.ipam.configs if spec.ipam else ()
+    configs = tuple(replace(config, family=_family(config)) for config in given)
     if not any(config.family is IPAMFamily.IPV4 for config in configs):
         # Engines do not create overlay networks without an IPv4 subnet.
         configs = (IPAMConfig(family=IPAMFamily.IPV4), *configs)

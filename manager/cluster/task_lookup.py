@@ -80,4 +80,7 @@ def _places(view: View, task: Task) -> set[str]:
 def _names(view: View, service: Service, tasks: Sequence[Task]) -> str:
     places = sorted({(task.slot, "" if task.slot else _hostname(view, task)) for task in tasks})
     names = [f"{service.spec.annotations.name}.{slot or host}" for slot, host in places]
-    return ", ".join(names[:MAX_NAMED]) + (", ..." if len(names) > MAX_NAMED else "")
+    text = ", ".join(names[:MAX_NAMED])
+    if len(names) > MAX_NAMED:
+        text += ", ..."
+    return text

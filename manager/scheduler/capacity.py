@@ -28,11 +28,10 @@ HostPorts: TypeAlias = frozenset[tuple[PortProtocol, int]]
 
 def host_ports(endpoint: Endpoint | None) -> HostPorts:
     """Return the fixed ports that a task publishes on its own node."""
-    return frozenset(
-        (port.protocol, port.published_port)
-        for port in (endpoint.ports if endpoint else ())
-        if port.publish_mode is PublishMode.HOST and port.published_port
-    )
+    if endpoint is None:
+        return frozenset()
+    ports = [port for port in endpoint.ports if port.publish_mode is PublishMode.HOST]
+    return frozenset((port.protocol, port.published_port) for port in ports if port.published_port)
 
 
 class Capacity:

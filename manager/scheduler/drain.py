@@ -60,18 +60,18 @@ def _drain(tx: Transaction, node_id: str, new_id: Callable[[], str]) -> list[Eff
 def _effect(view: View, service: Service, task: Task) -> Effect:
     spec = service.spec
     is_numbered = spec.replicated is not None or spec.replicated_job is not None
-    name = spec.annotations.name + (f".{task.slot}" if is_numbered else "")
+    name = spec.annotations.name
+    if is_numbered:
+        name += f".{task.slot}"
     if has_external_scheduler(view, service):
         return Effect(name, "stay", "its external scheduler decides")
     if not is_numbered:
         return Effect(name, "stop", "the service is global")
-    successors = [
-        other
-        for other in view.tasks.by_slot(service.id, task.slot)
-        if is_active(other)
-        and other.node_id != task.node_id
-        and other.job_iteration == task.job_iteration
-    ]
+    successors = []
+    for other in view.tasks.by_slot(service.id, task.slot):
+        is_elsewhere = other.node_id != task.node_id
+        if is_active(other) and is_elsewhere and other.job_iteration == task.job_iteration:
+            successors.append(other)
     if not successors:
         return Effect(name, "stop", "its restart policy allows no replacement")
     if node_id := successors[0].node_id:

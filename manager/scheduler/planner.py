@@ -189,8 +189,9 @@ class _Planner:
             may_prepare=not self._has_old_manager,
             fixed=addressing_of(self._service.spec).slots,
         ).run(slots)
-        for slot in slots if self._start_first else ():
-            self._finish_drain(slot)
+        if self._start_first:
+            for slot in slots:
+                self._finish_drain(slot)
 
     def _finish(self, slots: Collection[Slot]) -> ServicePlan:
         self._plan.slots = [slot for slot in slots if slot.has_changed]
@@ -246,7 +247,8 @@ class _Planner:
             if starts_at_zero:
                 first = 0
         else:
-            missing = (spec.replicated.replicas if spec.replicated else 0) - len(used)
+            replicas = spec.replicated.replicas if spec.replicated else 0
+            missing = replicas - len(used)
         if missing <= 0:
             return []
         pending = sum(slot.head is not None and not is_assigned(slot.head) for slot in used)
@@ -451,14 +453,16 @@ class _Planner:
             return
         outdated.sort(key=lambda slot: (slot.is_running, not self._is_reachable(slot)))
         # Count the slots that an earlier update took down and whose nodes have not reconnected.
-        stalled = sum(
-            slot.is_outdated
-            and slot.is_occupied
-            and slot.state.paced
-            and slot.state.settled_at is None
-            and not self._may_update(slot)
-            for slot in slots
-        )
+        stalled = 0
+        for slot in slots:
+            is_under_way = slot.state.paced and slot.state.settled_at is None
+            if (
+                is_under_way
+                and slot.is_outdated
+                and slot.is_occupied
+                and not self._may_update(slot)
+            ):
+                stalled += 1
         room = max(self._update.room(slots, self._plan) - stalled, 0)
         for slot in outdated[:room]:
             may_stay = self._start_first

@@ -163,9 +163,10 @@ class Scheduler:
                     concerns_all = True
         if concerns_all:
             self._plan_all()
-        for service_id in self._waiting if has_freed_room else ():
-            self._caches[service_id].refused.clear()
-            self._plan_at(service_id)
+        if has_freed_room:
+            for service_id in self._waiting:
+                self._caches[service_id].refused.clear()
+                self._plan_at(service_id)
 
     # Planning
 

@@ -53,7 +53,9 @@ class Starter:
         if not unassigned:
             return
         for slot in slots:
-            for task in slot.tasks if slot.changes or slot.new else ():
+            if not slot.changes and slot.new is None:
+                continue
+            for task in slot.tasks:
                 stops = not is_active(slot.planned(task))
                 if is_active(task) and is_live(task) and (stops or slot.new):
                     self.chooser().discount(task, stops=stops)
