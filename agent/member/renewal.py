@@ -94,11 +94,11 @@ class CertificateRenewer:
     """Keeps this node's certificate valid, and exposes the current one as ``credentials``.
 
     Args:
-        credentials: the current ones.
+        credentials: the node's current credentials.
         dialer: connects to managers with the current credentials.
         managers: returns the managers to ask, the preferred one first.
         load: reads the certificate files.
-        install: stores new credentials, and changes this node's role if theirs is another.
+        install: stores new credentials, and changes this node's role to match them.
         changed: called after each change of ``credentials``.
         rng: spreads the renewals of many nodes.
     """

@@ -302,7 +302,7 @@ class RunDirectory:
         self.path = path
 
     def prepare(self) -> None:
-        """Create the directory. Any user may reach the sockets, whose own modes decide on access.
+        """Create the run directory. Any user may traverse it, and each socket limits access.
 
         Raises HostError.
         """

@@ -120,7 +120,7 @@ class Bundle:
         """Write the container's root file system, name files and OCI configuration.
 
         Args:
-            spec: what the user asked for.
+            spec: the container's settings.
             netns: path of its network namespace.
             shared: further directories of the host that the container sees, read-only.
 

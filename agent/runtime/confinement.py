@@ -123,7 +123,7 @@ They select Linux, optionally posing as 32-bit or as version 2.6, or query the c
 
 
 def can_filter_devices() -> bool:
-    """Return whether the runtime can apply :data:`DEVICES`.
+    """Return whether the runtime can restrict device access with :data:`DEVICES`.
 
     With cgroup v2, crun 1.8 needs CAP_SYS_RESOURCE for that, which a nested host may lack. There,
     containers cannot create device nodes, and their bind mounts have no usable ones.

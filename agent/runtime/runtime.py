@@ -406,7 +406,7 @@ class Runtime:
         Args:
             reference: the container.
             follow: continue until the command ends.
-            tail: how many of the lines that it has written so far; None for all.
+            tail: the number of existing lines to include from the end, or None for all.
         """
         container = self._find(reference)
         reader = LogReader(container.path / "log")

@@ -183,7 +183,7 @@ def decode_spec(text: str) -> ContainerSpec:
     """Parse a container spec from JSON, ignoring keys that a later release has added.
 
     Raises:
-        InvalidArgumentError: it is not one of ours.
+        InvalidArgumentError: the text is not a valid spec.
     """
     try:
         spec = from_json(ContainerSpec, json.loads(text))

@@ -158,7 +158,7 @@ def container_request(
 
     Args:
         task: the task.
-        spec: from :func:`container_spec`.
+        spec: the container spec with its templates expanded.
         engine: the version of the engine that receives the request.
         network: how the container is connected.
         secrets: the files of secrets and configs, by their path in the container.

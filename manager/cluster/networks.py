@@ -156,7 +156,7 @@ def _driver_options(spec: NetworkSpec) -> dict[str, str]:
     """Return the driver options for the nodes.
 
     Engines only check whether ``encrypted`` is present, so for them ``encrypted=false`` would
-    encrypt. The option is therefore dropped when it says no.
+    encrypt. The option is therefore dropped when its value is false.
     """
     options = dict(spec.driver_config.options) if spec.driver_config else {}
     if options.get(ENCRYPTED_OPTION, "").lower() in NO:
