@@ -75,6 +75,7 @@ MOVED = {
     "agent.balancer.port_claims": "agent.ports.claims",
     "agent.balancer.port_directory": "agent.ports.directory",
     "agent.dataplane.plan.roll_call": "agent.dataplane.plan.liveness_probe",
+    "agent.runtime.shims": "agent.runtime.compat_shims",
     "swarm.addressing": "swarm.settings.addressing",
     "swarm.backoff": "swarm.util.backoff",
     "swarm.balancing": "swarm.settings.balancing",

@@ -17,9 +17,9 @@ import structlog
 from agent.linux.rtnetlink import loopback_up
 from agent.runtime import oci
 from agent.runtime.bundle import NOT_EXECUTABLE, Bundle, environment, process_config
+from agent.runtime.compat_shims import ShimContainers, refuse_if_adopted
 from agent.runtime.logs import LogLine, LogReader
 from agent.runtime.session import AttachSession, CommandSession, execute
-from agent.runtime.shims import ShimContainers, refuse_if_adopted
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State, validate
 from agent.runtime.user import find_user
 from swarm.errors import (
