@@ -1,4 +1,4 @@
-"""Recognises labels that were meant as settings of Overswarm, and guesses which."""
+"""Guesses which Overswarm setting a misspelt label was meant to be."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _SIMILARITY: Final = 0.8
 
 
 def meant_setting(key: str, value: str) -> Label | None:
-    """Return the setting that a label is, or resembles."""
+    """Return the setting that a label names or resembles, or None."""
     if "swa" not in key.lower() and "over" not in key.lower():  # spares most labels the search
         return None
     name, _, inline = key[:_MAX_KEY].partition(":")
@@ -51,7 +51,7 @@ def _named(words: list[str]) -> Label | None:
 
 
 def _similar(words: list[str]) -> Label | None:
-    """Compare with whole names first, then with their last parts and with families of keys."""
+    """Return the setting whose name is closest to the words of a misspelt key, or None."""
     names = {label.key.partition(".")[2]: label for label in reversed(SETTINGS)}
     endings = {name.rpartition(".")[2]: label for name, label in names.items()}
     for text, known in ((".".join(words), names), (words[-1], endings), (words[0], names)):

@@ -1,4 +1,4 @@
-"""Finds the labels that have no effect where they are, by the table in :mod:`swarm.settings.labels`."""
+"""Finds ``overswarm.*`` labels that have no effect, and explains why."""
 
 from __future__ import annotations
 
@@ -14,7 +14,11 @@ from swarmctl.label_spelling import meant_setting
 
 
 class IgnoredLabel(NamedTuple):
-    """``is_mistake``: a setting is misplaced or misspelt, rather than idle or the user's own."""
+    """A label that has no effect, and the warning about it.
+
+    ``is_mistake`` is true for a misplaced or misspelt setting. It is false for a setting that does
+    not currently apply, and for a label that the user invented.
+    """
 
     key: str
     warning: str
@@ -49,7 +53,10 @@ def ignored_network_labels(spec: specs_pb2.NetworkSpec) -> Iterator[IgnoredLabel
 def unknown_labels(
     labels: Mapping[str, str], place: Place | None, kind: str = "label"
 ) -> Iterator[IgnoredLabel]:
-    """Yield the keys that look like ours, but mean nothing in a place; in None, no key does."""
+    """Yield the labels that resemble Overswarm settings, but are not valid in ``place``.
+
+    If ``place`` is None, no setting is valid.
+    """
     for key, value in sorted(labels.items()):
         if place and find(key, place):
             continue

@@ -1,6 +1,7 @@
 """Warnings about the parts of a spec that managers accept, but that have no effect.
 
-Managers refuse only what cannot run, and restrictions that would protect nothing; see ``docs/reference/compatibility.md``.
+Managers refuse only what cannot run, and restrictions that would protect nothing; see
+``docs/reference/compatibility.md``.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from swarmctl.label_warnings import (
 log = structlog.get_logger(component="engineapi")
 
 MAX_WARNINGS: Final = 20
-"""For one spec."""
+"""Maximum number of warnings reported for one spec."""
 
 _IPV6_OPTION: Final = "com.docker.network.enable_ipv6"
 
@@ -43,7 +44,7 @@ def container_warnings(name: str, labels: Mapping[str, str]) -> list[str]:
 
 
 def _logged(name: str, found: Iterable[str]) -> list[str]:
-    """Also log the warnings, because the docker command does not print those of a create."""
+    """Log and return a spec's warnings, which the docker command does not always print."""
     warnings = list(islice(found, MAX_WARNINGS))
     if warnings:
         log.warning("spec.settings.ignored", name=name[:80], warnings=warnings)

@@ -1,4 +1,4 @@
-"""What the label of :mod:`swarm.settings.allowlists` demands of a service and of the nodes."""
+"""Validates a service's allowlists, and reports the node feature that they require."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from swarm.specs import container_of
 
 
 def check_allowlists(spec: ServiceSpec, networks: Iterable[Network]) -> None:
-    """Refuse a list that would not close its port, for a service on these networks."""
+    """Refuse an allowlist that is invalid, misplaced or unenforceable on the service's networks."""
     labels, ports = spec.annotations.labels, spec.endpoint.ports if spec.endpoint else ()
     drivers = (network.spec.driver_config for network in networks if is_local(network.spec))
     for error in allowlists.errors(labels, ports, {driver.name for driver in drivers if driver}):
@@ -29,7 +29,7 @@ def check_allowlists(spec: ServiceSpec, networks: Iterable[Network]) -> None:
 
 
 def check_replaced_list(current: ServiceSpec, spec: ServiceSpec) -> None:
-    """Refuse to replace a list by a value that would count as the user's own label, and so open the ports."""
+    """Refuse to replace an allowlist with a value that would be ignored, leaving the ports open."""
     key = allowlists.CLIENTS
     old, new = current.annotations.labels.get(key, ""), spec.annotations.labels.get(key)
     has_ports = spec.endpoint is not None and spec.endpoint.ports
@@ -38,6 +38,6 @@ def check_replaced_list(current: ServiceSpec, spec: ServiceSpec) -> None:
 
 
 def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
-    """Yield the feature if a port has a list, with the label that needs it."""
+    """Yield the node feature that a service's allowlists require, and the label that needs it."""
     if key := allowlists.effective_key(spec):
         yield Feature.CLIENT_LISTS, f"label {key}"

@@ -13,12 +13,12 @@ from swarm.settings.routes import decode_routes
 
 
 def create_first_ingress(tx: Transaction, network_id: str, *, routes: str, ipv6: bool) -> Network:
-    """Create the ingress network before any node has described itself.
+    """Create a new swarm's ingress network, avoiding the first node's own subnets.
 
     Args:
         tx: the first transaction.
-        network_id: for the network.
-        routes: of the first node, as :func:`swarm.settings.routes.encode_routes` returns them.
+        network_id: the new network's ID.
+        routes: the first node's subnets, from :func:`swarm.settings.routes.encode_routes`.
         ipv6: whether nodes reach each other over IPv6, so that clients probably do, too.
     """
     spec = NetworkSpec(annotations=Annotations(name="ingress"), ingress=True, ipv6_enabled=ipv6)

@@ -1,4 +1,4 @@
-"""Labels that an earlier release has stored, and that would be refused today.
+"""Tolerates labels that an earlier release stored, but that would be refused today.
 
 They never block an update that leaves them unchanged. ``swarm doctor`` reports them.
 """
@@ -24,7 +24,7 @@ class _Label(NamedTuple):
 def check_changes(
     check: Callable[[ServiceSpec], None], spec: ServiceSpec, stored: ServiceSpec | None
 ) -> None:
-    """Run a check on a spec, except for the labels that already fail it in the stored spec."""
+    """Validate an updated spec, ignoring unchanged labels that were already invalid."""
     try:
         check(spec)
     except InvalidArgumentError:

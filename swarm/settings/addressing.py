@@ -1,9 +1,10 @@
 """Labels that set the addresses and names of a service.
 
-Lists are separated by commas. No label names a network: subnets never overlap, so an address identifies its network.
+Lists are separated by commas. No label names a network: subnets never overlap, so an address
+identifies its network.
 
-Release 0.1.0 allowed any label. One whose key is unknown, or whose value is not even of the right kind, such as
-``overswarm.vip=gold``, is therefore no setting and is ignored.
+Compatibility with 0.1 and earlier: any label was allowed. A label with an unknown key or the wrong
+kind of value, such as ``overswarm.vip=gold``, is therefore ignored.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ SRV: Final = "overswarm.srv"
 FAMILIES: Final = (PUBLISH, VIP, ADDRESS, DISCOVERY, SRV)
 
 MAX_PREFIXES: Final = 16
-"""Prefixes of one published port."""
+"""Maximum number of host address ranges on which one port can be published."""
 MAX_NAMED_PORTS: Final = 64
 
 _PROTOCOL: Final = "(?:/(tcp|udp|sctp))?"
@@ -41,13 +42,13 @@ _EVERYWHERE: Final = frozenset({ip_network("0.0.0.0/0"), ip_network("::/0")})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Addressing:
-    """What the labels of a service say.
+    """The address and DNS settings parsed from a service's labels.
 
     Attributes:
         publish: prefixes by port number (0 for all ports) and protocol (empty for all protocols).
         virtual_ips: the chosen virtual addresses.
         slots: the chosen addresses of each slot.
-        early: tasks are in DNS before they are healthy.
+        early: whether tasks appear in DNS before they are healthy.
         named_ports: port numbers by name and protocol.
     """
 
@@ -58,18 +59,18 @@ class Addressing:
     named_ports: Mapping[tuple[str, str], int] = field(default_factory=dict)
 
     def prefixes(self, port: PortConfig) -> tuple[IPNetwork, ...]:
-        """Return where a port of the service's spec is published; empty if on all addresses."""
+        """Return the host address ranges on which a port is published. Empty means all."""
         return self.prefixes_of(*port_key(port))
 
     def prefixes_of(self, number: int, protocol: str) -> tuple[IPNetwork, ...]:
-        """Return the same for a result of :func:`port_key`."""
+        """Return a port's host address ranges, given its number and protocol. Empty means all."""
         for key in ((number, protocol), (number, ""), (0, "")):
             if key in self.publish:
                 return () if _EVERYWHERE.issubset(self.publish[key]) else self.publish[key]
         return ()
 
     def fixed(self) -> Iterator[tuple[IPAddress, int]]:
-        """Yield each chosen address with its slot; 0 for a virtual address."""
+        """Yield each user-assigned address with its replica slot, or 0 for a virtual address."""
         for slot, addresses in ((0, self.virtual_ips), *self.slots.items()):
             for address in addresses:
                 yield address, slot
@@ -79,7 +80,10 @@ NONE: Final = Addressing()
 
 
 def port_key(port: PortConfig) -> tuple[int, str]:
-    """Return what labels call a port of the spec: the published port, or the target if the managers choose that."""
+    """Return the number and protocol that identify a port in label keys.
+
+    The number is the published port, or the target port if the managers choose the published one.
+    """
     return port.published_port or port.target_port, port.protocol.name.lower()
 
 
@@ -93,7 +97,7 @@ def is_publish_key(key: str) -> bool:
 
 
 def own_labels(labels: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
-    """Return the labels that are settings of this module, in order. Their values may still be invalid."""
+    """Return a service's address and DNS labels, sorted and not yet validated."""
     candidates = (item for item in labels.items() if item[0].startswith(FAMILIES))
     return tuple(sorted(item for item in candidates if is_setting(*item)))
 
@@ -109,10 +113,10 @@ def is_setting(key: str, value: str) -> bool:
 
 
 def parse(labels: Mapping[str, str], *, has_ports: bool = True) -> Addressing:
-    """Parse the labels of a service.
+    """Parse a service's address and DNS labels.
 
     Raises:
-        InvalidArgumentError: a setting has an invalid value, or a restriction of published ports cannot be read.
+        InvalidArgumentError: a setting or a restriction of published ports is invalid.
     """
     own = own_labels(labels)
     for key, value in labels.items() if has_ports else ():
@@ -127,7 +131,10 @@ def check_setting(key: str, value: str) -> None:
 
 
 def parse_lenient(labels: Mapping[str, str]) -> Addressing:
-    """Parse labels that no manager may have checked; invalid settings are ignored, all together. Never publish by it."""
+    """Parse unvalidated address labels, returning the defaults if any of them is invalid.
+
+    Never use the result to open a port, because an invalid restriction would be lost.
+    """
     try:
         return parse(labels, has_ports=False)
     except InvalidArgumentError:
@@ -135,10 +142,12 @@ def parse_lenient(labels: Mapping[str, str]) -> Addressing:
 
 
 def parse_prefixes(text: str) -> tuple[IPNetwork, ...]:
-    """Parse a list of prefixes and addresses. ``0.0.0.0`` and ``::`` are all addresses of their IP version.
+    """Parse a comma-separated list of IP prefixes and addresses.
+
+    ``0.0.0.0`` and ``::`` mean all addresses of their IP version.
 
     Raises:
-        InvalidArgumentError: it is invalid or too long.
+        InvalidArgumentError: the list is invalid or too long.
     """
     parts = [part.strip() for part in text.split(",")]
     if len(parts) > MAX_PREFIXES:
@@ -147,7 +156,7 @@ def parse_prefixes(text: str) -> tuple[IPNetwork, ...]:
 
 
 def show_prefix(prefix: IPNetwork) -> str:
-    """Return a prefix as users write it: a single address has no length."""
+    """Format an IP prefix, omitting the length for a single address."""
     return str(prefix.network_address if prefix.num_addresses == 1 else prefix)
 
 

@@ -1,7 +1,8 @@
-"""The label ``overswarm.clients[.PORT[/PROTOCOL]]``: which clients may use a published port.
+"""Parses the allowlists of published ports: the labels ``overswarm.clients[.PORT[/PROTOCOL]]``.
 
-Earlier releases allowed any such label. One whose value does not even resemble a list, such as
-``overswarm.clients=acme``, is therefore no setting.
+Compatibility with 0.3 and earlier: users could give these labels any value. A value that does not
+resemble an allowlist, such as ``acme``, is therefore ignored. :func:`is_setting` selects the labels
+that nodes enforce, and the broader :func:`is_intended` selects those that managers validate.
 """
 
 from __future__ import annotations
@@ -23,16 +24,16 @@ ANY: Final = "any"
 NONE: Final = "none"
 
 MAX_CLIENTS: Final = 256
-"""Addresses and prefixes in the allowlist of a published port."""
+"""Maximum number of addresses and prefixes in one allowlist."""
 
 Allowlist: TypeAlias = tuple[IPNetwork, ...] | None
-"""None admits every client."""
+"""The client prefixes that may use a port, or None if every client may."""
 
 _KEY: Final = re.compile(rf"{re.escape(CLIENTS)}(?:\.[1-9][0-9]{{0,4}}(?:/(?:tcp|udp|sctp))?)?")
 
 
 def is_setting(key: str, value: str) -> bool:
-    """Return whether a label is meant as an allowlist. It may still be invalid."""
+    """Return whether nodes enforce a label as an allowlist. An invalid one admits nobody."""
     return (key == CLIENTS or key.startswith(f"{CLIENTS}.")) and any(
         entry.lower() in {ANY, NONE} or is_address_like(entry) for entry in _entries(value)
     )
@@ -54,7 +55,7 @@ def is_intended(key: str, value: str) -> bool:
 
 
 def parse_label(key: str, value: str) -> Allowlist:
-    """Return the list in a label, or raise InvalidArgumentError."""
+    """Parse an allowlist label, or raise InvalidArgumentError."""
     if not _KEY.fullmatch(key):
         raise InvalidArgumentError(
             f"label {key[:80]!r} is unknown: write {CLIENTS}[.PORT[/tcp|udp|sctp]]=PREFIX,..."
@@ -66,7 +67,7 @@ def parse_label(key: str, value: str) -> Allowlist:
 
 
 def parse_lenient(text: str) -> Allowlist:
-    """Parse a list that no manager may have checked; an invalid one admits nobody."""
+    """Parse an allowlist that may not have been validated. An invalid one admits nobody."""
     try:
         return _parse(text)
     except InvalidArgumentError:
@@ -74,6 +75,7 @@ def parse_lenient(text: str) -> Allowlist:
 
 
 def show(clients: Allowlist) -> str:
+    """Format an allowlist as a label value."""
     return ANY if clients is None else ", ".join(map(show_prefix, clients)) or NONE
 
 
@@ -82,12 +84,12 @@ def admits(clients: Allowlist, address: IPAddress) -> bool:
 
 
 def keys_for(number: int, protocol: str) -> tuple[str, ...]:
-    """Return the keys that can apply to a port, in order of precedence."""
+    """Return the allowlist label keys that can apply to a port, most specific first."""
     return f"{CLIENTS}.{number}/{protocol}", f"{CLIENTS}.{number}", CLIENTS
 
 
 def key_of(labels: Mapping[str, str], number: int, protocol: str) -> str:
-    """Return the key that applies to a result of :func:`port_key`; empty if none does."""
+    """Return the key of the allowlist label that applies to a port, or an empty string."""
     keys = keys_for(number, protocol)
     return next((key for key in keys if key in labels and is_setting(key, labels[key])), "")
 
@@ -98,14 +100,17 @@ def clients_of(labels: Mapping[str, str], number: int, protocol: str) -> Allowli
 
 
 def effective_key(spec: ServiceSpec) -> str:
-    """Return the key of a list that closes one of a service's ports; empty if there is none."""
+    """Return the key of an allowlist that restricts one of a service's ports, or an empty string."""
     labels, ports = spec.annotations.labels, spec.endpoint.ports if spec.endpoint else ()
     closed = (port for port in map(port_key, ports) if clients_of(labels, *port) is not None)
     return next((key_of(labels, *port) for port in closed), "")
 
 
 def named_ports(endpoint: Endpoint | None) -> Iterator[tuple[PortConfig, tuple[int, str]]]:
-    """Yield the ports of a service or task that have a number, with what labels call them."""
+    """Yield each allocated port with the number and protocol that identify it in labels.
+
+    A port whose published number was chosen by the managers is identified by its target port.
+    """
     if endpoint is None:
         return
     in_spec = {(port.protocol, port.published_port) for port in (endpoint.spec or endpoint).ports}
@@ -118,7 +123,7 @@ def named_ports(endpoint: Endpoint | None) -> Iterator[tuple[PortConfig, tuple[i
 def errors(
     labels: Mapping[str, str], ports: Sequence[PortConfig], local_networks: Collection[str] = ()
 ) -> Iterator[str]:
-    """Yield why labels would leave a port of a service's spec open, although they seem to close it.
+    """Yield an error for each allowlist label that is invalid or cannot be enforced.
 
     ``local_networks`` has the drivers of the service's networks other than overlay.
     """

@@ -21,7 +21,7 @@ MAX_GRACE: Final = 3600
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Balancing:
-    """How connections are distributed; ``grace`` is None if no label sets it."""
+    """A service's load-balancing settings. ``grace`` is in seconds, or None if it is not set."""
 
     sticky: bool = False
     prefer_local: bool = False
@@ -30,7 +30,7 @@ class Balancing:
 
 
 def parse(*labels: Mapping[str, str]) -> Balancing:
-    """Parse the labels of a service, then those of a task, which take precedence.
+    """Parse the load-balancing labels of a service and a task. Later mappings take precedence.
 
     Raises:
         InvalidArgumentError: a label has an invalid value.
@@ -45,7 +45,7 @@ def parse(*labels: Mapping[str, str]) -> Balancing:
 
 
 def parse_lenient(*labels: Mapping[str, str]) -> Balancing:
-    """Parse labels that no manager may have checked; invalid ones are ignored."""
+    """Parse load-balancing labels, ignoring those with invalid values."""
     return parse(
         *({key: value} for own in labels for key, value in own.items() if _is_valid(key, value))
     )

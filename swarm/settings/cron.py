@@ -1,4 +1,4 @@
-"""Cron expressions. Times are nanoseconds since the epoch."""
+"""Evaluates the cron expressions of scheduled jobs. Times are nanoseconds since the epoch."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ _NAMES: Final = {
 }
 
 _MAX_REPEATED: Final = 3 * 3600
-"""Matches, one per second, that can lie in the past after the clocks were set back."""
+"""Maximum number of past cron matches to skip when daylight saving time ends."""
 
 
 def next_time(expression: str, zone_name: str, after: int) -> int:
-    """Return the first match of an expression after a given time, or raise InvalidArgumentError."""
+    """Return the next time that a cron expression matches, or raise InvalidArgumentError."""
     # Most swarms have no schedules, and need not load these.
     from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -78,7 +78,7 @@ def _fields(expression: str) -> list[str]:
 
 
 def _first_reached(wall: datetime, zone: tzinfo) -> datetime:
-    """Return when a zone's clocks first show a time, or skip it."""
+    """Return the first moment at which a time zone's clocks reach or pass a wall-clock time."""
     moment = wall.replace(tzinfo=zone, fold=0)
     while moment.astimezone(UTC).astimezone(zone) != moment:
         moment = moment.replace(second=0) + timedelta(minutes=1)

@@ -1,4 +1,4 @@
-"""The labels that give a service's tasks devices or all privileges of their node. Pure.
+"""Parses the labels that give a service's tasks host devices or privileged mode.
 
 A node reports what it offers in engine labels with the same keys. See ``docs/services/devices.md``.
 """
@@ -17,7 +17,7 @@ DEVICES: Final = "overswarm.devices"
 PRIVILEGED: Final = "overswarm.privileged"
 
 MAX_DEVICES: Final = 64
-"""Of one service."""
+"""Maximum number of devices that one service can request."""
 
 MAX_PATH: Final = 255
 
@@ -39,13 +39,16 @@ class Device(NamedTuple):
 
 
 class Access(NamedTuple):
-    """What the tasks of a service need of their node."""
+    """The devices and privileges that a service's tasks require from their node."""
 
     devices: tuple[Device, ...] = ()
     privileged: bool = False
 
     def why_refused(self, devices: Collection[str], *, privileged: bool) -> str:
-        """Return what a node with this offer lacks, such as ``does not offer ...``, and what to do; else empty."""
+        """Explain why a node cannot grant this access, or return an empty string if it can.
+
+        The arguments describe the node. The result has no subject, as in ``does not offer ...``.
+        """
         if self.privileged and not privileged:
             return "does not allow privileged tasks: set allow-privileged in daemon.toml"
         for source, _, _ in self.devices:
@@ -58,12 +61,12 @@ NONE: Final = Access()
 
 
 def is_path(text: str) -> bool:
-    """Return whether a label can name this path."""
+    """Return whether a string is an absolute path that is valid in the devices label."""
     return len(text) <= MAX_PATH and _PATH.fullmatch(text) is not None
 
 
 def parse_devices(text: str) -> tuple[Device, ...]:
-    """Parse entries of the form ``SOURCE[:TARGET][:PERMISSIONS]``, separated by commas or white space."""
+    """Parse ``SOURCE[:TARGET][:PERMISSIONS]`` entries, separated by commas or white space."""
     entries = text.replace(",", " ").split()
     if len(entries) > MAX_DEVICES:
         raise InvalidArgumentError(
@@ -81,10 +84,10 @@ def format_devices(devices: Iterable[Device]) -> str:
 
 
 def parse(labels: Mapping[str, str]) -> Access:
-    """Return what the labels of a service ask for.
+    """Return the devices and privileges that a service's labels request.
 
     Raises:
-        InvalidArgumentError: one is invalid.
+        InvalidArgumentError: a label is invalid.
     """
     if DEVICES not in labels and PRIVILEGED not in labels:
         return NONE
@@ -92,7 +95,7 @@ def parse(labels: Mapping[str, str]) -> Access:
 
 
 def parse_lenient(labels: Mapping[str, str]) -> Access:
-    """Like :func:`parse`, but an invalid label, which other managers may store, grants nothing."""
+    """Parse a service's device labels, granting nothing if one of them is invalid."""
     try:
         return parse(labels)
     except InvalidArgumentError:

@@ -1,4 +1,4 @@
-"""Parsers for the kinds of value that several labels share."""
+"""Parsers for boolean and duration values in labels."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _BOOLEANS: Final = {
     **dict.fromkeys(("true", "t", "yes", "y", "on", "1"), True),
     **dict.fromkeys(("false", "f", "no", "n", "off", "0"), False),
 }
-"""The spellings of YAML 1.1 and of Go's ``strconv.ParseBool``."""
+"""Accepted spellings of booleans, from YAML 1.1 and Go's ``strconv.ParseBool``."""
 
 _SECONDS: Final = {"h": 3600, "m": 60, "s": 1, "ms": 0.001}
 _TERM: Final = r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(h|ms|m|s)"

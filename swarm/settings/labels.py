@@ -22,11 +22,11 @@ from swarm.settings.routes import ROUTES_LABEL
 PREFIX: Final = "overswarm."
 
 Parser: TypeAlias = Callable[[str, str], object]
-"""Takes a key and its value, and raises InvalidArgumentError if they are invalid."""
+"""A function that validates a label's key and value, or raises InvalidArgumentError."""
 
 
 class Place(Enum):
-    """Where a key belongs, and how to put it there."""
+    """Where a label or option can be set, with a description and instructions for messages."""
 
     SERVICE = "a label of a service", "--label, or under deploy.labels in a stack file"
     CONTAINER = "a label of a standalone container", "--label"
@@ -45,7 +45,7 @@ class Place(Enum):
 
 
 class Change(Enum):
-    """What happens when a value changes."""
+    """How a change to a label's value takes effect, worded for the manual."""
 
     AT_ONCE = "applies at once"
     REPLACES_TASKS = "replaces the tasks that it affects"
@@ -57,17 +57,17 @@ class Change(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Label:
-    """A key, or a family of keys.
+    """The definition of one ``overswarm.*`` setting, or of a family with a common key prefix.
 
     Attributes:
-        suffix: what follows the key in a family, such as ``.SLOT``; in brackets if optional.
+        suffix: the variable part of a family's keys, such as ``.SLOT``, in brackets if optional.
         values: the valid values, in Markdown.
-        meaning: what it does, in Markdown.
-        is_setting: whether a key and value are meant for us. Others are accepted with a warning,
+        meaning: the setting's effect, in Markdown.
+        is_setting: returns whether a key and value count as this setting. Others get a warning,
             because users could choose them freely before the key had a meaning.
-        modes: those that the service must have, unless the value is false; empty for any.
-        needs: the key without which it has no effect.
-        for_scheduler: it has no effect on a service with an external scheduler.
+        modes: the service modes in which the setting can be turned on, or empty for all modes.
+        needs: the key of another label that this one depends on.
+        for_scheduler: whether only the built-in scheduler honours the setting.
     """
 
     key: str
@@ -89,6 +89,7 @@ class Label:
 
 
 def _alone(parse: Callable[[Mapping[str, str]], object]) -> Parser:
+    """Adapt a parser of a whole label mapping so that it validates a single label."""
     return lambda key, value: parse({key: value})
 
 
@@ -312,18 +313,18 @@ LABELS: Final = (
 )
 
 SETTINGS: Final = tuple(label for label in LABELS if label.change is not Change.INTERNAL)
-"""The rows that users set."""
+"""Definitions of the labels and options that users may set."""
 
 
 def find(key: str, place: Place) -> Label | None:
-    """Return the row of a key, if the key belongs in this place."""
+    """Return the definition of a label key, or None if the key is not valid in ``place``."""
     if not key.startswith(PREFIX):
         return None
     return next((label for label in LABELS if place in label.places and label.matches(key)), None)
 
 
 def invalid_values(labels: Mapping[str, str], place: Place) -> Iterator[tuple[str, str]]:
-    """Yield the key and the error of each setting that its parser refuses."""
+    """Yield the key and the error message of each setting that has an invalid value."""
     for key, value in sorted(labels.items()):
         label = find(key, place)
         if label and label.is_setting(key, value) and (not label.needs or label.needs in labels):
@@ -334,7 +335,7 @@ def invalid_values(labels: Mapping[str, str], place: Place) -> Iterator[tuple[st
 
 
 def mode_errors(labels: Mapping[str, str], mode: str) -> Iterator[str]:
-    """Yield an error for each label that a service cannot have in a mode such as ``global_job``."""
+    """Yield an error for each label that the service's mode, such as ``global_job``, rules out."""
     for label in SETTINGS:
         is_set = label.key in labels and boolean_of(labels, label.key) is not False
         if is_set and label.modes and mode.replace("_", "-") not in label.modes:
@@ -344,7 +345,7 @@ def mode_errors(labels: Mapping[str, str], mode: str) -> Iterator[str]:
 def check_values(
     labels: Mapping[str, str], place: Place, stored: Mapping[str, str] | None = None
 ) -> None:
-    """Raise InvalidArgumentError for an invalid value, unless the ``stored`` labels have it too."""
+    """Raise InvalidArgumentError for an invalid label value that is not already in ``stored``."""
     for key, error in invalid_values(labels, place):
         if stored is None or stored.get(key) != labels[key]:
             raise InvalidArgumentError(error)

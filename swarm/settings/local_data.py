@@ -1,4 +1,4 @@
-"""The data that a service keeps on its nodes, and the label that keeps its replicas there. No I/O."""
+"""Finds the data that a service stores on its nodes, and would leave behind if a task moved."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from swarm.settings.label_values import boolean_of, is_on
 from swarm.specs import container_of
 
 _SYSTEM_PATHS: Final = ("/dev/", "/etc/", "/proc/", "/run/", "/sys/", "/var/run/")
-"""Every node has its own, and none of it is a service's data."""
+"""System directories whose bind mounts do not count as a service's data."""
 
 _NETWORK_FILESYSTEMS: Final = ("nfs", "cifs", "smb", "ceph", "glusterfs")
 
@@ -27,7 +27,7 @@ def is_sticky(spec: ServiceSpec) -> bool:
 def unprotected_data(spec: ServiceSpec) -> list[str]:
     """Return the volumes and host paths that a replica leaves behind when it moves.
 
-    There are none if the service says whether it is sticky.
+    The result is empty if ``overswarm.sticky`` is set, whether to true or to false.
     """
     if spec.replicated is None or boolean_of(spec.annotations.labels, STICKY_LABEL) is not None:
         return []
@@ -35,7 +35,7 @@ def unprotected_data(spec: ServiceSpec) -> list[str]:
 
 
 def risk_of(spec: ServiceSpec, nodes: Iterable[Node]) -> str:
-    """Return how a service could lose its data to the built-in scheduler; empty if it cannot."""
+    """Return a warning if rescheduling could separate a service from its data, or an empty string."""
     data = unprotected_data(spec)
     if not data or SCHEDULER_LABEL in spec.annotations.labels:
         return ""
@@ -48,7 +48,7 @@ def risk_of(spec: ServiceSpec, nodes: Iterable[Node]) -> str:
 
 
 def is_data(mount: specs_pb2.Mount) -> bool:
-    """Return whether a task can keep data in a mount beyond its own end."""
+    """Return whether a mount can hold data that outlives the task."""
     if mount.read_only or not mount.source:
         return False
     if mount.type == specs_pb2.MOUNT_TYPE_BIND:

@@ -1,11 +1,9 @@
 """Driver options for multicast, floating addresses and gateways.
 
-============================  ======================================================================
-``overswarm.multicast``       how far multicast and broadcast go: ``local``, ``swarm`` or ``off``
-``overswarm.multicast.rate``  such packets that one container may send per second
-``overswarm.floating``        addresses that containers move between them: ``ADDRESS [on NAME], ...``
-``overswarm.routes``          prefixes behind a container: ``PREFIX via NAME|ADDRESS, ...``
-============================  ======================================================================
+- ``overswarm.multicast``: the reach of multicast and broadcast: ``local``, ``swarm`` or ``off``.
+- ``overswarm.multicast.rate``: how many such packets one container may send per second.
+- ``overswarm.floating``: addresses that move between containers: ``ADDRESS [on NAME], ...``.
+- ``overswarm.routes``: prefixes behind a container: ``PREFIX via NAME`` or ``PREFIX via ADDRESS``.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ OPTIONS: Final = (MULTICAST_OPTION, RATE_OPTION, FLOATING_OPTION, ROUTES_OPTION)
 DEFAULT_RATE: Final = 10_000
 MAX_RATE: Final = 1_000_000
 MAX_ITEMS: Final = 256
-"""Floating addresses of a network, and routes."""
+"""Maximum number of floating addresses, and of routes, on one network."""
 
 _NAME = re.compile(r"(?![0-9.]+$)[a-z0-9][a-z0-9_.-]{0,252}")
 _UNROUTABLE: Final = tuple(
@@ -45,7 +43,7 @@ class Scope(StrEnum):
 
     OFF = "off"
     LOCAL = "local"
-    """Those on the sender's node."""
+    """Only containers on the sender's node receive the packet."""
     SWARM = "swarm"
 
 
@@ -61,13 +59,13 @@ class FloatingAddress:
     name: str = ""
 
     def admits(self, names: Collection[str]) -> bool:
-        """Tell whether a container with these lower-case names may take the address."""
+        """Return whether a container with these lower-case names may take the address."""
         return not self.name or self.name in names
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GatewayRoute:
-    """A prefix behind a container; ``via`` is its name, service name, alias or address."""
+    """A route through a container. ``via`` is its name, service name, alias or address."""
 
     prefix: IPNetwork
     via: str | IPAddress
@@ -78,7 +76,7 @@ class NetworkOptions:
     """The parsed options of a network.
 
     Attributes:
-        explicit: the user chose the scope, directly or through floating addresses.
+        explicit: whether the user chose the scope, directly or through floating addresses.
         rate: packets per second, for each container and IP version.
     """
 
@@ -93,7 +91,7 @@ class NetworkOptions:
 
 
 def parse_options(options: Mapping[str, str]) -> NetworkOptions:
-    """Parse a network's driver options; others than ours are ignored.
+    """Parse Overswarm's own driver options of a network, ignoring all others.
 
     Raises:
         InvalidArgumentError: a value is invalid.
@@ -102,7 +100,7 @@ def parse_options(options: Mapping[str, str]) -> NetworkOptions:
     routes = tuple(map(_route, _items(options, ROUTES_OPTION)))
     _check_unique(FLOATING_OPTION, [each.address for each in floating])
     _check_unique(ROUTES_OPTION, [each.prefix for each in routes])
-    # Programs that move an address elect its holder by multicast. Without it, each node would have one.
+    # Programs elect a floating address's holder by multicast, so it must reach all nodes.
     scope = options.get(MULTICAST_OPTION, Scope.SWARM if floating else Scope.LOCAL)
     if scope not in tuple(Scope):
         raise InvalidArgumentError(
@@ -169,7 +167,7 @@ def _prefix(text: str) -> IPNetwork:
 
 
 def contains(outer: IPNetwork, inner: IPNetwork) -> bool:
-    """Tell whether a prefix has all addresses of another, of any IP version."""
+    """Return whether ``inner`` is a subnet of ``outer``. Their IP versions may differ."""
     return inner.network_address in outer and inner.prefixlen >= outer.prefixlen
 
 

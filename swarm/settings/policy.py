@@ -1,13 +1,10 @@
 """The language of network policies: parse, format and match. See ``docs/networking/policy.md``.
 
-=============================  ===========================  =========================================
-label                          of                           value
-=============================  ===========================  =========================================
-``overswarm.policy``           a network                    ``open``, ``audit`` or ``enforce``
-``overswarm.allow``            a service or container       ``5432 from api, stack:tools; icmp from any``
-``overswarm.allow.TARGET``     a network                    the same, for a container name or a prefix
-``overswarm.outbound``         a service or container       ``443 to *.example.org; all to 10.1.0.0/16``, or ``none``
-=============================  ===========================  =========================================
+- ``overswarm.policy``, on a network: ``open``, ``audit`` or ``enforce``.
+- ``overswarm.allow``, on a service or container: ``5432 from api, stack:tools; icmp from any``.
+- ``overswarm.allow.TARGET``, on a network: the same rules, for a container name or a prefix.
+- ``overswarm.outbound``, on a service or container: ``443 to *.example.org; all to 10.1.0.0/16``,
+  or ``none``.
 
 ``str()`` of a rule, or of a part of one, gives text that parses to the same value.
 """
@@ -33,15 +30,15 @@ OUTBOUND: Final = "overswarm.outbound"
 STACK_LABEL: Final = "com.docker.stack.namespace"
 
 MAX_RULES: Final = 64
-"""Rules in one label."""
+"""Maximum number of policy rules in one label."""
 MAX_ITEMS: Final = 64
-"""Ports, clients or destinations in one rule."""
+"""Maximum number of ports, clients or destinations in one policy rule."""
 MAX_NAMES: Final = 64
-"""Different host names in one label; each needs sets of its own in the kernel."""
+"""Maximum number of distinct host names in one label. Each needs its own nftables sets."""
 MAX_TEXT: Final = 8192
-"""Characters of one label's value."""
+"""Maximum length of a policy label's value, in characters."""
 MAX_CONTAINER_TEXT: Final = 400
-"""Bytes of a standalone container's own rules, which have to fit into a gossip packet."""
+"""Maximum size in bytes of a standalone container's rules, which must fit into a gossip packet."""
 
 PORT_PROTOCOLS: Final = ("tcp", "udp", "sctp")
 ANY_ADDRESS: Final = (ipaddress.ip_network("0.0.0.0/0"), ipaddress.ip_network("::/0"))
@@ -58,7 +55,7 @@ _METADATA_SERVICES: Final = tuple(
         "fd20:ce::254",  # Google
     )
 )
-"""Those that are not link-local."""
+"""Addresses of cloud metadata services outside the link-local ranges."""
 _NAT64: Final = ipaddress.ip_network("64:ff9b::/96")
 
 _NAME: Final = re.compile(r"[a-zA-Z0-9][-_.a-zA-Z0-9]{0,252}", re.ASCII)
@@ -82,18 +79,20 @@ class Kind(StrEnum):
 
     ANY = "any"
     NAME = "name"
-    """A service, by its full name or by its short name in the server's stack."""
+    """Selects a service by its full name, or by its short name in the server's stack."""
     SERVICE = "service"
     CONTAINER = "container"
     STACK = "stack"
-    """Without a value: the server's own stack."""
+    """Selects all services of a stack, by default the server's own."""
     LABEL = "label"
     PREFIX = "prefix"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """What rules can know about a container. All fields are empty if its node does not tell.
+    """The names and labels by which policy rules can select a container.
+
+    All fields are empty if the container's node does not announce them.
 
     Attributes:
         service: the full name of its service.
@@ -109,7 +108,7 @@ class Identity:
 
     @property
     def tags(self) -> frozenset[str]:
-        """The keys under which rules find it; see :meth:`Client.tags`."""
+        """The strings, such as ``service:api``, by which rules match this container."""
         names = {"service": self.service, "stack": self.stack, "container": self.container}
         named = (f"{kind}:{name}" for kind, name in names.items() if name)
         return frozenset((*named, *(f"label:{digest.hex()}" for digest in self.labels)))
@@ -117,7 +116,7 @@ class Identity:
 
 @dataclass(frozen=True, slots=True, order=True)
 class Ports:
-    """A range of ports; the protocols ``icmp`` and ``all`` have none."""
+    """A protocol and port range in a policy rule. ``icmp`` and ``all`` have no port numbers."""
 
     protocol: str
     first: int = 0
@@ -137,20 +136,20 @@ class Ports:
 
 @dataclass(frozen=True, slots=True, order=True)
 class Client:
-    """A selector of clients."""
+    """One entry in a policy rule's ``from`` list, such as a service name or an IP prefix."""
 
     kind: Kind
     value: str = ""
 
     @property
     def prefixes(self) -> tuple[IPNetwork, ...]:
-        """The addresses that it selects, whoever has them."""
+        """The IP prefixes that this selector matches, or empty if it matches by identity."""
         if self.kind is Kind.PREFIX:
             return (ipaddress.ip_network(self.value),)
         return ANY_ADDRESS if self.kind is Kind.ANY else ()
 
     def tags(self, stack: str) -> frozenset[str]:
-        """Return the :attr:`Identity.tags` that it selects, in a rule of a server in ``stack``."""
+        """Return the :attr:`Identity.tags` that this selector matches for a server in ``stack``."""
         match self.kind:
             case Kind.NAME:
                 names = {self.value, f"{stack}_{self.value}"} if stack else {self.value}
@@ -172,7 +171,7 @@ class Client:
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """Allows some clients to connect to some ports of a server."""
+    """An inbound policy rule, which lets the listed clients connect to the listed ports."""
 
     ports: tuple[Ports, ...]
     clients: tuple[Client, ...]
@@ -180,7 +179,7 @@ class Rule:
     def allows(
         self, client: Identity, address: IPAddress, protocol: str, port: int, *, stack: str = ""
     ) -> bool:
-        """Return whether it allows a connection from ``address`` to a server in ``stack``."""
+        """Return whether this rule lets a client at ``address`` reach a server in ``stack``."""
         return any(ports.matches(protocol, port) for ports in self.ports) and any(
             not each.tags(stack).isdisjoint(client.tags)
             or any(address in prefix for prefix in each.prefixes)
@@ -193,7 +192,7 @@ class Rule:
 
 @dataclass(frozen=True, slots=True)
 class OutboundRule:
-    """Allows a container to connect to some ports outside its overlay networks.
+    """A policy rule that lets a container reach destinations outside its overlay networks.
 
     Attributes:
         names: host names in lower case; ``*.example.org`` stands for all names below that one.
@@ -206,7 +205,10 @@ class OutboundRule:
     def allows(
         self, address: IPAddress, protocol: str, port: int, names: Iterable[str] = ()
     ) -> bool:
-        """Return whether it allows a connection to an address, which the container has been given for ``names``."""
+        """Return whether this rule allows a connection to an address and port.
+
+        ``names`` are the host names that the container has resolved to this address.
+        """
         return any(ports.matches(protocol, port) for ports in self.ports) and (
             any(address in prefix for prefix in self.prefixes)
             or any(matches_name(pattern, name) for name in names for pattern in self.names)
@@ -218,17 +220,20 @@ class OutboundRule:
 
 
 def is_host_name(name: str) -> bool:
-    """Return whether a name in lower case is one that outbound rules can allow."""
+    """Return whether a lower-case string is a valid host name for an outbound rule."""
     return bool(_HOST_NAME.fullmatch(name))
 
 
 def matches_name(pattern: str, name: str) -> bool:
-    """Return whether one of the :attr:`OutboundRule.names` stands for a host name."""
+    """Return whether a host name matches a pattern such as ``*.example.org``."""
     return name.endswith(pattern[1:]) if pattern.startswith("*") else name == pattern
 
 
 def can_be_named(address: IPAddress) -> bool:
-    """Return whether a host name can allow an address. Its owner must not be able to choose a cloud's metadata service."""
+    """Return whether an address from a DNS answer may be allowed by a host name rule.
+
+    A domain's owner must not be able to grant access to local addresses or cloud metadata services.
+    """
     if address in _NAT64:
         address = ipaddress.IPv4Address(address.packed[-4:])
     if any(address in prefix for prefix in _METADATA_SERVICES):
@@ -242,18 +247,18 @@ def names_in(rules: Iterable[OutboundRule]) -> frozenset[str]:
 
 
 def label_digest(key: str, value: str) -> bytes:
-    """Return what stands for a label on other nodes, which need not learn its value."""
+    """Return a short hash of a label, so that other nodes can match it without seeing its value."""
     return hashlib.sha256(f"{key}={value}".encode(errors="replace")).digest()[:8]
 
 
 def service_identity(name: str, labels: Mapping[str, str], *more: Mapping[str, str]) -> Identity:
-    """Return the identity of a service's tasks; ``more`` are the labels that it gives its containers."""
+    """Return the policy identity of a service's tasks. ``more`` has the container labels."""
     digests = frozenset(label_digest(*label) for each in (labels, *more) for label in each.items())
     return Identity(service=name, stack=labels.get(STACK_LABEL, ""), labels=digests)
 
 
 def format_rules(rules: Iterable[Rule | OutboundRule]) -> str:
-    """Return the value of a label with these rules."""
+    """Format policy rules as a label value."""
     return "; ".join(map(str, rules)) or "none"
 
 
@@ -279,7 +284,7 @@ def parse_outbound(text: str) -> tuple[OutboundRule, ...]:
 
 
 def mode_of(labels: Mapping[str, str]) -> Mode:
-    """Return the mode of a network. A value that no manager would accept today counts as ``open``."""
+    """Return a network's policy mode. A missing or invalid value counts as ``open``."""
     value = labels.get(MODE, "")
     return Mode(value) if value in tuple(Mode) else Mode.OPEN
 
@@ -291,7 +296,7 @@ def targets_of(labels: Mapping[str, str]) -> dict[str, str]:
 
 
 def parse_target(target: str) -> str | IPNetwork:
-    """Return the container name or the prefix that a network's label has rules for."""
+    """Parse the TARGET of an ``overswarm.allow.TARGET`` key as a container name or IP prefix."""
     if _is_address(target):
         return _prefix(target)
     if not _NAME.fullmatch(target):
@@ -313,7 +318,7 @@ def check_network_labels(labels: Mapping[str, str]) -> None:
 
 
 def check_labels(labels: Mapping[str, str], *, standalone: bool = False) -> None:
-    """Check the policy labels of a service or standalone container; raise InvalidArgumentError."""
+    """Raise InvalidArgumentError if a service's or container's policy labels are invalid."""
     if standalone:
         # Containers are checked at every start, so a stricter check would stop existing ones.
         _check_keys(labels, {ALLOW, OUTBOUND}, "a container", _resembles_policy_label)
@@ -335,7 +340,7 @@ def check_labels(labels: Mapping[str, str], *, standalone: bool = False) -> None
 
 
 def is_policy_label(key: str, value: str) -> bool:
-    """Return whether a label is meant to set a mode or rules, even if its key is misspelt or misplaced."""
+    """Return whether a label is meant as a policy setting, even if it is mistyped or misplaced."""
     return _resembles_policy_label(key, value) or _resembles_policy_label(
         *intended_label(key, value)
     )

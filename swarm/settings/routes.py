@@ -1,7 +1,7 @@
-"""The subnets that a host reaches, which automatic subnets must avoid. Pure.
+"""Encodes a host's routes, so that managers can allocate subnets that do not overlap them.
 
-Nodes report them in an engine label, which managers of any release store: ``10.0.0.0/16,~10.8.0.0/14``. A tilde
-marks a subnet behind a gateway.
+Nodes report them in an engine label, which managers of any release store:
+``10.0.0.0/16,~10.8.0.0/14``. A tilde marks a subnet behind a gateway.
 """
 
 from __future__ import annotations
@@ -17,11 +17,14 @@ from swarm.util.ip import IPNetwork
 ROUTES_LABEL: Final = "overswarm.routes"
 
 MAX_ROUTES: Final = 32
-"""Subnets of each kind in a label. A host with more reports wider ones that contain them."""
+"""Maximum number of direct subnets, and of routed subnets, that a node reports.
+
+A host with more reports wider subnets that contain them.
+"""
 
 
 class HostRoute(NamedTuple):
-    """A subnet that a host reaches; ``direct`` if it is on the link."""
+    """A subnet in a host's routing table. ``direct`` means that it needs no gateway."""
 
     target: IPNetwork
     interface: str = ""
@@ -31,7 +34,7 @@ class HostRoute(NamedTuple):
         return subnet.version == self.target.version and subnet.overlaps(self.target)
 
     def rules_out(self, subnet: IPNetwork) -> bool:
-        """Tell whether the host must refuse a network with this subnet.
+        """Return whether this route prevents the host from joining a network with ``subnet``.
 
         A wider route through a gateway is tolerated, because the network only hides a part of it.
         """
@@ -39,7 +42,10 @@ class HostRoute(NamedTuple):
 
 
 def encode_routes(routes: Iterable[HostRoute]) -> str:
-    """Return the label for a host's IPv4 routes; automatic IPv6 subnets are unique anyway."""
+    """Encode a host's IPv4 routes as a label value.
+
+    IPv6 routes are omitted, because automatically allocated IPv6 subnets are unique anyway.
+    """
     kinds: dict[str, set[IPv4Network]] = {"": set(), "~": set()}
     for route in routes:
         if isinstance(route.target, IPv4Network):
@@ -48,6 +54,7 @@ def encode_routes(routes: Iterable[HostRoute]) -> str:
 
 
 def _summary(subnets: Iterable[IPv4Network]) -> list[IPv4Network]:
+    """Merge subnets into wider ones until at most ``MAX_ROUTES`` remain."""
     found = sorted(subnets)
     for length in range(32, -1, -1):
         if len(found) <= MAX_ROUTES:

@@ -1,4 +1,4 @@
-"""What the allowlists of published ports mean for a trace. Pure."""
+"""Checks the allowlists of published ports for ``swarm trace``. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ FAULT: Final = "unlisted-client"
 def from_outside(
     names: Names, port: int, services: Iterable[Service], nodes: Sequence[Node]
 ) -> list[Check]:
-    """Return the hops from an address that no container has to a port with an allowlist.
+    """Return the steps of a trace from an outside client to a port with an allowlist.
 
     The target is a service or a node. The result is empty if this is another kind of trace.
     """
@@ -42,7 +42,7 @@ def from_outside(
 
 
 def explain_unknown_source(check: Check, names: Names, port: int) -> Check:
-    """Add why an address that no container has was not traced as an outside client."""
+    """Extend a failed check to explain why its source was not traced as an outside client."""
     ports = f"port {port}" if port else "port"
     reason = f"{names.target} has no published {ports} with an allowlist"
     return replace(check, fix=f"{check.fix}. If it is an outside client: {reason}")
@@ -51,7 +51,7 @@ def explain_unknown_source(check: Check, names: Names, port: int) -> Check:
 def explain_refusal(
     check: Check, names: Names, port: int, services: Iterable[Service], nodes: Sequence[Node]
 ) -> Check:
-    """Return why a node's port does not answer a container, if its list is why; else ``check``."""
+    """Replace a failed check with a more specific one if an allowlist blocks the container."""
     node = _node_at(names, nodes)
     if check.fault != "outside" or not port or node is None:
         return check
@@ -62,7 +62,10 @@ def explain_refusal(
 
 
 def _judge(services: Iterable[Service], number: int, client: IPAddress | None) -> Iterator[Check]:
-    """Yield a check for each list of a port, or of all for 0. None is a container on that node."""
+    """Yield a check of whether each allowlist on a port admits a client.
+
+    A ``number`` of 0 selects all ports. A ``client`` of None is a container on the target node.
+    """
     for service in services:
         name, labels = _name(service), service.spec.annotations.labels
         for port, in_labels in allowlists.named_ports(service.endpoint):

@@ -1,7 +1,8 @@
-"""Brings the findings of :mod:`swarmctl.policy` to clients.
+"""Reports network policy problems to Engine API clients.
 
-The docker command prints the warnings of an update, but drops those of a create in ``stack deploy``. So the problems of a
-stack also appear in ``docker stack ps``, the only other command of a stack that prints text from the server.
+The docker command prints the warnings of an update, but drops those of a create in ``stack
+deploy``. So the problems of a stack also appear in ``docker stack ps``, the only other command of a
+stack that prints text from the server.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ PREFIX: Final = "policy warning: "
 
 
 async def rule_warnings(call: Call, spec: specs_pb2.ServiceSpec) -> list[str]:
-    """Return the warnings about the rules and published ports of a service that is created or updated."""
+    """Return warnings about the policy rules and ports of a new or updated service."""
     if ALLOW not in spec.annotations.labels and not spec.endpoint.ports:
         return []
     findings = (await _specs(call, [spec])).rules_of_service(spec.annotations.name)
@@ -31,7 +32,7 @@ async def rule_warnings(call: Call, spec: specs_pb2.ServiceSpec) -> list[str]:
 async def add_stack_problems(
     call: Call, labels: Collection[str], tasks: Sequence[objects_pb2.Task]
 ) -> None:
-    """If the request is that of ``docker stack ps``, show each service's problems as the error of its current tasks.
+    """For ``docker stack ps``, show each service's policy problems as its tasks' error text.
 
     Raises:
         RefusedError: there are problems, but no task. The command fails in that case anyway.
@@ -55,9 +56,9 @@ async def add_stack_problems(
 
 
 async def _specs(call: Call, checked: Sequence[specs_pb2.ServiceSpec]) -> Specs:
-    """Return as much of the cluster as the checks of these services need.
+    """Fetch the networks and services that are needed to check the given services' rules.
 
-    These are their networks, and the services that their rules name. Others matter only if a selector matches none of them.
+    Services that no rule names are fetched only if a selector is left without a match.
     """
     daemon = call.daemon
     targets = {

@@ -1,4 +1,4 @@
-"""``/services`` and ``/tasks``."""
+"""Handlers for the Engine API's ``/services`` and ``/tasks`` routes."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ async def update(call: Call) -> web.Response:
             _refuse_image(service.spec.task)
     drop_default_update(spec)
     if spec.HasField("replicated_job") and job_size(service.spec) == (0, 0):
-        # "service scale" sets only the completions, and no command of docker changes the other number.
+        # "service scale" sets only the completions, and no docker command changes the concurrency.
         job = spec.replicated_job
         job.max_concurrent = job.max_concurrent or job.total_completions
     warnings += _job_warnings(spec) + await rule_warnings(call, spec)
@@ -180,7 +180,7 @@ def _resume_warnings(old: specs_pb2.ServiceSpec, new: specs_pb2.ServiceSpec) -> 
 
 
 def _with_completion(task: objects_pb2.Task) -> objects_pb2.Task:
-    """Say that the task of a job shall complete, as Docker's managers do; ours only want it to run."""
+    """Report a job task's desired state as ``complete``, as Docker's managers do."""
     if task.HasField("job_iteration") and task.desired_state == _RUNNING:
         task.desired_state = _COMPLETE
     return task
@@ -202,7 +202,7 @@ def _states(texts: Sequence[str]) -> list[int]:
 
 
 def _set_registry_auth(call: Call, spec: specs_pb2.ServiceSpec) -> bool:
-    """Store the password that the client sends for the image's registry; return whether there is one."""
+    """Copy the request's registry credentials into a spec, and return whether there were any."""
     encoded = call.request.headers.get("X-Registry-Auth", "")
     if encoded and spec.task.HasField("container"):
         spec.task.container.pull_options.registry_auth = encoded
@@ -210,7 +210,10 @@ def _set_registry_auth(call: Call, spec: specs_pb2.ServiceSpec) -> bool:
 
 
 def _refuse_image(current: specs_pb2.TaskSpec) -> None:
-    """Refuse to change a service without an image, whose command looks like one to clients."""
+    """Refuse to give a container image to a service that runs a host command.
+
+    Docker clients see such a service's command in the image field.
+    """
     if current.generic.kind == PROCESS_KIND:
         raise RefusedError(
             501,

@@ -16,7 +16,7 @@ from swarmctl.engineapi.request import Call
 async def protect_data(
     call: Call, spec: specs_pb2.ServiceSpec, current: specs_pb2.ServiceSpec | None = None
 ) -> list[str]:
-    """Keep a service sticky whose stack file does not mention the label, and return warnings."""
+    """Keep a service sticky even if its stack file omits the label, and return any warnings."""
     name, labels = spec.annotations.name, spec.annotations.labels
     warnings = []
     loses_homes = STICKY_LABEL not in labels and await _has_data_at_home(call, spec, current)
@@ -37,10 +37,10 @@ async def protect_data(
 
 
 def is_deployment(call: Call, spec: specs_pb2.ServiceSpec) -> bool:
-    """Return whether a spec comes from a stack file, and is not an edit of the stored one.
+    """Return whether a request comes from ``stack deploy`` rather than ``service update``.
 
-    ``service update`` says which stored spec has the registry credentials; ``stack deploy`` does not.
-    Other programs mean exactly the spec that they send.
+    Only ``service update`` sends ``registryAuthFrom``. Requests from other programs never count as
+    deployments, because their specs must be stored exactly as sent.
     """
     is_edit = "registryAuthFrom" in call.query or call.query.get("rollback") == "previous"
     return call.from_docker_command and STACK_LABEL in spec.annotations.labels and not is_edit
@@ -67,7 +67,7 @@ async def _has_data_at_home(
 
 
 async def drain_warnings(call: Call, node_id: str) -> list[str]:
-    """Return what a drain means for the services that keep data on a node.
+    """Return warnings about the services that store data on a node that is being drained.
 
     The advice works before the drain and after it.
     """

@@ -16,7 +16,7 @@ _FORM: Final = "[PORT=]PREFIX,..."
 
 
 def client_options(*, for_update: bool) -> Iterator[Any]:
-    """Yield the options, for :func:`~swarmctl.cli.parsing.options.add_options`."""
+    """Yield the click options ``--clients``, ``--clients-add`` and ``--clients-rm``."""
     change = " (replaces the list)" if for_update else ""
     text = f"Admit only these clients to a published port, or 'none' or 'any'{change}"
     yield repeatable("--clients", text, _FORM)
@@ -26,7 +26,10 @@ def client_options(*, for_update: bool) -> Iterator[Any]:
 
 
 def edit_clients(spec: dict[str, Any], flags: Mapping[str, Any]) -> None:
-    """Apply the options to a spec. Removing the last client leaves ``none``, not an open port."""
+    """Apply the ``--clients`` options to a service spec.
+
+    Removing the last client leaves the allowlist ``none``, so the port does not open.
+    """
     labels, edited = dict(spec.get("Labels") or {}), set[str]()
     for name in ("--clients", "--clients-rm", "--clients-add"):
         for text in flags.get(name, ()):
@@ -59,7 +62,7 @@ def _warn_about_other_lists(labels: Mapping[str, str], edited: Collection[str]) 
 
 
 def _current(labels: Mapping[str, str], key: str) -> Allowlist:
-    """Return the list of a key, or else that of the more general one which it would override."""
+    """Return the allowlist under a label key, falling back to less specific keys."""
     for own in (key, key.partition("/")[0], CLIENTS):
         if allowlists.is_setting(own, labels.get(own, "")):
             return allowlists.parse_lenient(labels[own])
