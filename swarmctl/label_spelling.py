@@ -66,4 +66,8 @@ def _closest(text: str, known: Collection[str], cutoff: float = _SIMILARITY) -> 
 
 def _by_value(value: str) -> str:
     words = value.lower().split()
-    return ALLOW if "from" in words else OUTBOUND if {"to", "none"} & set(words) else MODE
+    if "from" in words:
+        return ALLOW
+    if "to" in words or "none" in words:
+        return OUTBOUND
+    return MODE

@@ -29,7 +29,10 @@ def ignored_service_labels(spec: specs_pb2.ServiceSpec) -> Iterator[IgnoredLabel
     labels = spec.annotations.labels
     yield from unknown_labels(labels, Place.SERVICE)
     for key in sorted(labels):
-        if (label := find(key, Place.SERVICE)) and (reason := _why_idle(label, key, spec)):
+        label = find(key, Place.SERVICE)
+        if label is None:
+            continue
+        if reason := _why_idle(label, key, spec):
             yield IgnoredLabel(key, f"label {key[:80]} has no effect: {reason}", is_mistake=False)
     of_containers = spec.task.container.labels
     for ignored in unknown_labels(of_containers, None, "the container label"):

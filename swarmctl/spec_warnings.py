@@ -31,8 +31,8 @@ _IPV6_OPTION: Final = "com.docker.network.enable_ipv6"
 
 def service_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
     labels = (label.warning for label in ignored_service_labels(spec))
-    found = chain(labels, _negative_values(spec.task), _hidden_files(spec.task))
-    return _logged(spec.annotations.name, found)
+    messages = chain(labels, _negative_values(spec.task), _hidden_files(spec.task))
+    return _logged(spec.annotations.name, messages)
 
 
 def network_warnings(spec: specs_pb2.NetworkSpec) -> list[str]:
@@ -43,9 +43,9 @@ def container_warnings(name: str, labels: Mapping[str, str]) -> list[str]:
     return _logged(name, (label.warning for label in ignored_container_labels(labels)))
 
 
-def _logged(name: str, found: Iterable[str]) -> list[str]:
+def _logged(name: str, messages: Iterable[str]) -> list[str]:
     """Log and return a spec's warnings, which the docker command does not always print."""
-    warnings = list(islice(found, MAX_WARNINGS))
+    warnings = list(islice(messages, MAX_WARNINGS))
     if warnings:
         log.warning("spec.settings.ignored", name=name[:80], warnings=warnings)
     return warnings
@@ -53,7 +53,7 @@ def _logged(name: str, found: Iterable[str]) -> list[str]:
 
 def _negative_values(task: specs_pb2.TaskSpec) -> Iterator[str]:
     reserved = task.resources.reservations
-    counts = (each.discrete_resource_spec.value for each in reserved.generic)
+    counts = (resource.discrete_resource_spec.value for resource in reserved.generic)
     for name, value in (
         ("restart delay", task.restart.delay.ToNanoseconds()),
         ("restart window", task.restart.window.ToNanoseconds()),
@@ -66,7 +66,7 @@ def _negative_values(task: specs_pb2.TaskSpec) -> Iterator[str]:
 def _hidden_files(task: specs_pb2.TaskSpec) -> Iterator[str]:
     container = task.container
     for kind, references in (("secret", container.secrets), ("config", container.configs)):
-        for target, count in Counter(each.file.name for each in references).items():
+        for target, count in Counter(reference.file.name for reference in references).items():
             if target and count > 1:
                 yield f"{count} {kind}s have the target {target[:80]!r}: only the last one is used"
 

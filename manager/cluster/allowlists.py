@@ -14,11 +14,14 @@ from swarm.specs import container_of
 
 def check_allowlists(spec: ServiceSpec, networks: Iterable[Network]) -> None:
     """Refuse an allowlist that is invalid, misplaced or unenforceable on the service's networks."""
-    labels, ports = spec.annotations.labels, spec.endpoint.ports if spec.endpoint else ()
+    labels = spec.annotations.labels
+    ports = spec.endpoint.ports if spec.endpoint else ()
     drivers = (network.spec.driver_config for network in networks if is_local(network.spec))
     for error in allowlists.errors(labels, ports, {driver.name for driver in drivers if driver}):
         raise InvalidArgumentError(error)
-    for key, value in container_of(spec.task).labels.items() if ports else ():
+    if not ports:
+        return
+    for key, value in container_of(spec.task).labels.items():
         if allowlists.is_intended(key, value) and not allowlists.is_setting(
             key, labels.get(key, "")
         ):
@@ -31,7 +34,8 @@ def check_allowlists(spec: ServiceSpec, networks: Iterable[Network]) -> None:
 def check_replaced_list(current: ServiceSpec, spec: ServiceSpec) -> None:
     """Refuse to replace an allowlist with a value that would be ignored, leaving the ports open."""
     key = allowlists.CLIENTS
-    old, new = current.annotations.labels.get(key, ""), spec.annotations.labels.get(key)
+    old = current.annotations.labels.get(key, "")
+    new = spec.annotations.labels.get(key)
     has_ports = spec.endpoint is not None and spec.endpoint.ports
     if has_ports and new not in {None, old} and allowlists.is_setting(key, old):
         allowlists.parse_label(key, spec.annotations.labels[key])

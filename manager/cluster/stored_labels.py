@@ -46,20 +46,24 @@ def _passes(check: Callable[[ServiceSpec], None], spec: ServiceSpec) -> bool:
 
 
 def _own_labels(spec: ServiceSpec) -> set[_Label]:
+    own = set()
     places = ((False, spec.annotations.labels), (True, container_of(spec.task).labels))
-    return {
-        _Label(on_container, key, value)
-        for on_container, labels in places
-        for key, value in labels.items()
-        if unwrap(key).lower().startswith("overswarm")
-    }
+    for on_container, labels in places:
+        for key, value in labels.items():
+            if unwrap(key).lower().startswith("overswarm"):
+                own.add(_Label(on_container, key, value))
+    return own
 
 
 def _without(spec: ServiceSpec, omitted: Collection[_Label]) -> ServiceSpec:
-    labels, task = dict(spec.annotations.labels), spec.task
+    labels = dict(spec.annotations.labels)
+    task = spec.task
     container = container_of(task)
     for label in _own_labels(spec).intersection(omitted):
-        del (container.labels if label.on_container else labels)[label.key]
+        if label.on_container:
+            del container.labels[label.key]
+        else:
+            del labels[label.key]
     if task.container is not None:
         task = replace(task, container=container.SerializeToString())
     return replace(spec, annotations=replace(spec.annotations, labels=labels), task=task)

@@ -98,8 +98,11 @@ def is_publish_key(key: str) -> bool:
 
 def own_labels(labels: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
     """Return a service's address and DNS labels, sorted and not yet validated."""
-    candidates = (item for item in labels.items() if item[0].startswith(FAMILIES))
-    return tuple(sorted(item for item in candidates if is_setting(*item)))
+    settings = []
+    for key, value in labels.items():
+        if key.startswith(FAMILIES) and is_setting(key, value):
+            settings.append((key, value))
+    return tuple(sorted(settings))
 
 
 def is_setting(key: str, value: str) -> bool:
@@ -119,9 +122,10 @@ def parse(labels: Mapping[str, str], *, has_ports: bool = True) -> Addressing:
         InvalidArgumentError: a setting or a restriction of published ports is invalid.
     """
     own = own_labels(labels)
-    for key, value in labels.items() if has_ports else ():
-        if key.startswith(PUBLISH) and (is_publish_key(key) or is_address_like(value)):
-            check_setting(key, value)
+    if has_ports:
+        for key, value in labels.items():
+            if key.startswith(PUBLISH) and (is_publish_key(key) or is_address_like(value)):
+                check_setting(key, value)
     return _parse(own) if own else NONE
 
 
@@ -168,12 +172,12 @@ def _parse(labels: tuple[tuple[str, str], ...]) -> Addressing:
     virtual_ips: tuple[IPAddress, ...] = ()
     for key, value in labels:
         try:
-            if found := _PUBLISH_KEY.fullmatch(key):
-                publish[int(found[1] or 0), found[2] or ""] = parse_prefixes(value)
-            elif found := _ADDRESS_KEY.fullmatch(key):
-                slots[int(found[1])] = _addresses(value)
-            elif found := _SRV_KEY.fullmatch(key):
-                named_ports[found[1], found[2] or "tcp"] = _port(value)
+            if match := _PUBLISH_KEY.fullmatch(key):
+                publish[int(match[1] or 0), match[2] or ""] = parse_prefixes(value)
+            elif match := _ADDRESS_KEY.fullmatch(key):
+                slots[int(match[1])] = _addresses(value)
+            elif match := _SRV_KEY.fullmatch(key):
+                named_ports[match[1], match[2] or "tcp"] = _port(value)
             elif key == VIP:
                 virtual_ips = _addresses(value)
             else:
@@ -191,8 +195,8 @@ def _parse(labels: tuple[tuple[str, str], ...]) -> Addressing:
 def _check_discovery(key: str, value: str) -> None:
     if key != DISCOVERY:
         raise InvalidArgumentError(
-            f"unknown label; use {PUBLISH}[.PORT[/PROTOCOL]], {VIP}, {ADDRESS}.SLOT (from 1), {DISCOVERY}"
-            f" or {SRV}.NAME[/PROTOCOL]"
+            f"unknown label; use {PUBLISH}[.PORT[/PROTOCOL]], {VIP}, {ADDRESS}.SLOT (from 1),"
+            f" {DISCOVERY} or {SRV}.NAME[/PROTOCOL]"
         )
     if value not in {"early", "healthy"}:
         raise InvalidArgumentError(f"the value must be 'early' or 'healthy', not {value[:60]!r}")

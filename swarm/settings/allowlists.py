@@ -34,9 +34,9 @@ _KEY: Final = re.compile(rf"{re.escape(CLIENTS)}(?:\.[1-9][0-9]{{0,4}}(?:/(?:tcp
 
 def is_setting(key: str, value: str) -> bool:
     """Return whether nodes enforce a label as an allowlist. An invalid one admits nobody."""
-    return (key == CLIENTS or key.startswith(f"{CLIENTS}.")) and any(
-        entry.lower() in {ANY, NONE} or is_address_like(entry) for entry in _entries(value)
-    )
+    if key != CLIENTS and not key.startswith(f"{CLIENTS}."):
+        return False
+    return any(entry.lower() in {ANY, NONE} or is_address_like(entry) for entry in _entries(value))
 
 
 def is_intended(key: str, value: str) -> bool:
@@ -76,7 +76,9 @@ def parse_lenient(text: str) -> Allowlist:
 
 def show(clients: Allowlist) -> str:
     """Format an allowlist as a label value."""
-    return ANY if clients is None else ", ".join(map(show_prefix, clients)) or NONE
+    if clients is None:
+        return ANY
+    return ", ".join(map(show_prefix, clients)) or NONE
 
 
 def admits(clients: Allowlist, address: IPAddress) -> bool:
@@ -90,8 +92,10 @@ def keys_for(number: int, protocol: str) -> tuple[str, ...]:
 
 def key_of(labels: Mapping[str, str], number: int, protocol: str) -> str:
     """Return the key of the allowlist label that applies to a port, or an empty string."""
-    keys = keys_for(number, protocol)
-    return next((key for key in keys if key in labels and is_setting(key, labels[key])), "")
+    for key in keys_for(number, protocol):
+        if key in labels and is_setting(key, labels[key]):
+            return key
+    return ""
 
 
 def clients_of(labels: Mapping[str, str], number: int, protocol: str) -> Allowlist:
@@ -100,10 +104,13 @@ def clients_of(labels: Mapping[str, str], number: int, protocol: str) -> Allowli
 
 
 def effective_key(spec: ServiceSpec) -> str:
-    """Return the key of an allowlist that restricts one of a service's ports, or an empty string."""
-    labels, ports = spec.annotations.labels, spec.endpoint.ports if spec.endpoint else ()
-    closed = (port for port in map(port_key, ports) if clients_of(labels, *port) is not None)
-    return next((key_of(labels, *port) for port in closed), "")
+    """Return the key of an allowlist that restricts any port of a service, or an empty string."""
+    labels = spec.annotations.labels
+    ports = spec.endpoint.ports if spec.endpoint else ()
+    for number, protocol in map(port_key, ports):
+        if clients_of(labels, number, protocol) is not None:
+            return key_of(labels, number, protocol)
+    return ""
 
 
 def named_ports(endpoint: Endpoint | None) -> Iterator[tuple[PortConfig, tuple[int, str]]]:
@@ -115,9 +122,12 @@ def named_ports(endpoint: Endpoint | None) -> Iterator[tuple[PortConfig, tuple[i
         return
     in_spec = {(port.protocol, port.published_port) for port in (endpoint.spec or endpoint).ports}
     for port in endpoint.ports:
-        is_chosen = (port.protocol, port.published_port) in in_spec
-        if port.published_port:
-            yield port, port_key(port) if is_chosen else (port.target_port, port_key(port)[1])
+        if not port.published_port:
+            continue
+        number, protocol = port_key(port)
+        if (port.protocol, port.published_port) not in in_spec:
+            number = port.target_port
+        yield port, (number, protocol)
 
 
 def errors(
@@ -146,14 +156,15 @@ def errors(
                 " or remove the label"
             )
     for port in ports:
-        if clients_of(labels, *port_key(port)) is not None and (
-            reason := _why_unenforceable(port, local_networks)
-        ):
+        if clients_of(labels, *port_key(port)) is None:
+            continue
+        if reason := _why_unenforceable(port, local_networks):
             yield f"label {key_of(labels, *port_key(port))}: {reason}"
 
 
 def _why_unenforceable(port: PortConfig, local_networks: Collection[str]) -> str:
-    is_host_mode, target = port.publish_mode is PublishMode.HOST, port.target_port
+    is_host_mode = port.publish_mode is PublishMode.HOST
+    target = port.target_port
     if is_host_mode and not port.published_port:
         return (
             f"host-mode port {target} would be open before its number is known; choose the"
@@ -190,7 +201,8 @@ def _parse(text: str) -> Allowlist:
 
 def _prefix(text: str) -> IPNetwork:
     try:
-        prefix, first = ip_network(text, strict=False), ip_address(text.partition("/")[0])
+        prefix = ip_network(text, strict=False)
+        first = ip_address(text.partition("/")[0])
     except ValueError:
         raise InvalidArgumentError(label_intent.explain_invalid_prefix(text)) from None
     if "%" in text:

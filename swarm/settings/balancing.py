@@ -35,7 +35,9 @@ def parse(*labels: Mapping[str, str]) -> Balancing:
     Raises:
         InvalidArgumentError: a label has an invalid value.
     """
-    merged = {key: value for each in labels for key, value in each.items()}
+    merged: dict[str, str] = {}
+    for mapping in labels:
+        merged.update(mapping)
     return Balancing(
         sticky=_choice(merged, AFFINITY, "client"),
         prefer_local=_choice(merged, PREFER, "local"),
@@ -46,9 +48,10 @@ def parse(*labels: Mapping[str, str]) -> Balancing:
 
 def parse_lenient(*labels: Mapping[str, str]) -> Balancing:
     """Parse load-balancing labels, ignoring those with invalid values."""
-    return parse(
-        *({key: value} for own in labels for key, value in own.items() if _is_valid(key, value))
-    )
+    valid: dict[str, str] = {}
+    for mapping in labels:
+        valid |= {key: value for key, value in mapping.items() if _is_valid(key, value)}
+    return parse(valid)
 
 
 def _is_valid(key: str, value: str) -> bool:

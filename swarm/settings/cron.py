@@ -51,18 +51,20 @@ def next_time(expression: str, zone_name: str, after: int) -> int:
         )
     fields = _fields(expression)
     # As in Debian's cron, a fixed time of day follows the wall clock and so comes once a day.
-    is_fixed = not any(field.startswith("*") for field in fields[-5:-3])
+    minute_and_hour = fields[-5:-3]  # An optional field for seconds comes first.
+    is_fixed = not any(field.startswith("*") for field in minute_and_hour)
     start = datetime.fromtimestamp(after // SECOND, zone)
     try:
         matches = CronSim(" ".join(fields), start.replace(tzinfo=None) if is_fixed else start)
     except (CronSimError, ValueError) as error:
         raise InvalidArgumentError(
-            f"label {SCHEDULE_LABEL}: {expression!r} is not a cron expression ({str(error).lower()});"
-            " for example, '30 2 * * *' is every day at 02:30"
+            f"label {SCHEDULE_LABEL}: {expression!r} is not a cron expression"
+            f" ({str(error).lower()}); for example, '30 2 * * *' is every day at 02:30"
         ) from error
     for match in islice(matches, _MAX_REPEATED):
         moment = _first_reached(match, zone) if is_fixed else match
-        if (time := int(moment.timestamp()) * SECOND) > after:
+        time = int(moment.timestamp()) * SECOND
+        if time > after:
             return time
     raise InvalidArgumentError(f"label {SCHEDULE_LABEL}: {expression!r} matches no date")
 

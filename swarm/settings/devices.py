@@ -34,8 +34,12 @@ class Device(NamedTuple):
     permissions: str = _ALL
 
     def __str__(self) -> str:
-        target = "" if self.target == self.source else f":{self.target}"
-        return self.source + target + ("" if self.permissions == _ALL else f":{self.permissions}")
+        parts = [self.source]
+        if self.target != self.source:
+            parts.append(self.target)
+        if self.permissions != _ALL:
+            parts.append(self.permissions)
+        return ":".join(parts)
 
 
 class Access(NamedTuple):
@@ -53,7 +57,10 @@ class Access(NamedTuple):
             return "does not allow privileged tasks: set allow-privileged in daemon.toml"
         for source, _, _ in self.devices:
             if source not in devices:
-                return f"does not offer device {source}: connect it, and list it under allow-devices in daemon.toml"
+                return (
+                    f"does not offer device {source}: connect it, and list it under allow-devices"
+                    " in daemon.toml"
+                )
         return ""
 
 
@@ -72,11 +79,11 @@ def parse_devices(text: str) -> tuple[Device, ...]:
         raise InvalidArgumentError(
             f"a service may have at most {MAX_DEVICES} devices: name their directory instead"
         )
-    found: dict[str, Device] = {}
+    by_target: dict[str, Device] = {}
     for device in map(_device, entries):
-        if found.setdefault(device.target, device) != device:
+        if by_target.setdefault(device.target, device) != device:
             raise InvalidArgumentError(f"two devices have the path {device.target} in the task")
-    return tuple(sorted(found.values()))
+    return tuple(sorted(by_target.values()))
 
 
 def format_devices(devices: Iterable[Device]) -> str:
@@ -123,4 +130,5 @@ def _device(text: str) -> Device:
         raise InvalidArgumentError(
             f"{text!r:.80} is not a device such as /dev/fuse or /dev/ttyUSB0:/dev/stick:rw"
         )
-    return Device(source, (targets or [source])[0], "".join(it for it in _ALL if it in permissions))
+    target = targets[0] if targets else source
+    return Device(source, target, "".join(letter for letter in _ALL if letter in permissions))

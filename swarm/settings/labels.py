@@ -320,7 +320,10 @@ def find(key: str, place: Place) -> Label | None:
     """Return the definition of a label key, or None if the key is not valid in ``place``."""
     if not key.startswith(PREFIX):
         return None
-    return next((label for label in LABELS if place in label.places and label.matches(key)), None)
+    for label in LABELS:
+        if place in label.places and label.matches(key):
+            return label
+    return None
 
 
 def invalid_values(labels: Mapping[str, str], place: Place) -> Iterator[tuple[str, str]]:

@@ -35,7 +35,7 @@ def unprotected_data(spec: ServiceSpec) -> list[str]:
 
 
 def risk_of(spec: ServiceSpec, nodes: Iterable[Node]) -> str:
-    """Return a warning if rescheduling could separate a service from its data, or an empty string."""
+    """Return a warning if rescheduling could leave a service's data behind, or an empty string."""
     data = unprotected_data(spec)
     if not data or SCHEDULER_LABEL in spec.annotations.labels:
         return ""

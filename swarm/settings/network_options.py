@@ -87,7 +87,7 @@ class NetworkOptions:
     routes: tuple[GatewayRoute, ...] = ()
 
     def floating_at(self, address: object) -> FloatingAddress | None:
-        return next((each for each in self.floating if each.address == address), None)
+        return next((entry for entry in self.floating if entry.address == address), None)
 
 
 def parse_options(options: Mapping[str, str]) -> NetworkOptions:
@@ -98,8 +98,8 @@ def parse_options(options: Mapping[str, str]) -> NetworkOptions:
     """
     floating = tuple(map(_floating, _items(options, FLOATING_OPTION)))
     routes = tuple(map(_route, _items(options, ROUTES_OPTION)))
-    _check_unique(FLOATING_OPTION, [each.address for each in floating])
-    _check_unique(ROUTES_OPTION, [each.prefix for each in routes])
+    _check_unique(FLOATING_OPTION, [entry.address for entry in floating])
+    _check_unique(ROUTES_OPTION, [route.prefix for route in routes])
     # Programs elect a floating address's holder by multicast, so it must reach all nodes.
     scope = options.get(MULTICAST_OPTION, Scope.SWARM if floating else Scope.LOCAL)
     if scope not in tuple(Scope):
@@ -109,7 +109,8 @@ def parse_options(options: Mapping[str, str]) -> NetworkOptions:
     rate = options.get(RATE_OPTION, str(DEFAULT_RATE))
     if not (rate.isascii() and rate.isdecimal() and len(rate) < 8 and 1 <= int(rate) <= MAX_RATE):
         raise InvalidArgumentError(
-            f"{RATE_OPTION} must be a number of packets per second from 1 to {MAX_RATE}, not {rate[:60]!r}"
+            f"{RATE_OPTION} must be a number of packets per second from 1 to {MAX_RATE},"
+            f" not {rate[:60]!r}"
         )
     if scope == Scope.OFF and RATE_OPTION in options:
         raise InvalidArgumentError(
@@ -139,8 +140,8 @@ def _floating(words: list[str]) -> FloatingAddress:
         case [text, "on", name] if (address := _address(text)) and _NAME.fullmatch(name):
             return FloatingAddress(address=address, name=name)
     raise InvalidArgumentError(
-        f"{FLOATING_OPTION}: expected 'ADDRESS' or 'ADDRESS on NAME', such as '10.5.0.100 on proxy',"
-        f" not {' '.join(words)[:100]!r}"
+        f"{FLOATING_OPTION}: expected 'ADDRESS' or 'ADDRESS on NAME', such as"
+        f" '10.5.0.100 on proxy', not {' '.join(words)[:100]!r}"
     )
 
 
@@ -159,9 +160,10 @@ def _prefix(text: str) -> IPNetwork:
         prefix = ipaddress.ip_network(text[:100])
     except ValueError as error:
         raise InvalidArgumentError(f"{ROUTES_OPTION}: {error}") from error
-    if "%" in text or any(contains(each, prefix) for each in _UNROUTABLE):
+    if "%" in text or any(contains(reserved, prefix) for reserved in _UNROUTABLE):
         raise InvalidArgumentError(
-            f"{ROUTES_OPTION}: {prefix} is a loopback, link-local or multicast range, which cannot be routed"
+            f"{ROUTES_OPTION}: {prefix} is a loopback, link-local or multicast range, which cannot"
+            " be routed"
         )
     return prefix
 

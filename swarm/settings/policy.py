@@ -180,11 +180,14 @@ class Rule:
         self, client: Identity, address: IPAddress, protocol: str, port: int, *, stack: str = ""
     ) -> bool:
         """Return whether this rule lets a client at ``address`` reach a server in ``stack``."""
-        return any(ports.matches(protocol, port) for ports in self.ports) and any(
-            not each.tags(stack).isdisjoint(client.tags)
-            or any(address in prefix for prefix in each.prefixes)
-            for each in self.clients
-        )
+        if not any(ports.matches(protocol, port) for ports in self.ports):
+            return False
+        for selector in self.clients:
+            if not selector.tags(stack).isdisjoint(client.tags):
+                return True
+            if any(address in prefix for prefix in selector.prefixes):
+                return True
+        return False
 
     def __str__(self) -> str:
         return f"{_joined(self.ports)} from {_joined(self.clients)}"
@@ -209,10 +212,11 @@ class OutboundRule:
 
         ``names`` are the host names that the container has resolved to this address.
         """
-        return any(ports.matches(protocol, port) for ports in self.ports) and (
-            any(address in prefix for prefix in self.prefixes)
-            or any(matches_name(pattern, name) for name in names for pattern in self.names)
-        )
+        if not any(ports.matches(protocol, port) for ports in self.ports):
+            return False
+        if any(address in prefix for prefix in self.prefixes):
+            return True
+        return any(matches_name(pattern, name) for name in names for pattern in self.names)
 
     def __str__(self) -> str:
         prefixes = ("any",) if self.prefixes == ANY_ADDRESS else self.prefixes
@@ -253,8 +257,10 @@ def label_digest(key: str, value: str) -> bytes:
 
 def service_identity(name: str, labels: Mapping[str, str], *more: Mapping[str, str]) -> Identity:
     """Return the policy identity of a service's tasks. ``more`` has the container labels."""
-    digests = frozenset(label_digest(*label) for each in (labels, *more) for label in each.items())
-    return Identity(service=name, stack=labels.get(STACK_LABEL, ""), labels=digests)
+    digests: set[bytes] = set()
+    for mapping in (labels, *more):
+        digests.update(label_digest(key, value) for key, value in mapping.items())
+    return Identity(service=name, stack=labels.get(STACK_LABEL, ""), labels=frozenset(digests))
 
 
 def format_rules(rules: Iterable[Rule | OutboundRule]) -> str:
@@ -272,8 +278,13 @@ def parse_outbound(text: str) -> tuple[OutboundRule, ...]:
     """Parse the value of the outbound label; raise InvalidArgumentError if it is invalid."""
     rules = []
     for ports, items in _parse(text, OUTBOUND, "to", "443 to 203.0.113.0/24", _destination):
-        prefixes = (prefix for item in items if not isinstance(item, str) for prefix in item)
-        names = (item for item in items if isinstance(item, str))
+        prefixes: list[IPNetwork] = []
+        names = []
+        for destination in items:
+            if isinstance(destination, str):
+                names.append(destination)
+            else:
+                prefixes.extend(destination)
         rules.append(OutboundRule(ports, tuple(dict.fromkeys(prefixes)), tuple(names)))
     if len(names_in(rules)) > MAX_NAMES:
         raise InvalidArgumentError(
@@ -335,7 +346,8 @@ def check_labels(labels: Mapping[str, str], *, standalone: bool = False) -> None
     own_stack = Client(Kind.STACK)
     if (standalone or STACK_LABEL not in labels) and any(own_stack in r.clients for r in rules):
         raise InvalidArgumentError(
-            f"label {ALLOW}: 'stack' means the server's own stack, but it is in none: use stack:NAME"
+            f"label {ALLOW}: 'stack' means the server's own stack, but it is in none:"
+            " use stack:NAME"
         )
 
 
@@ -382,11 +394,13 @@ def _parse(
         )
     if len(lines) > MAX_RULES:
         raise InvalidArgumentError(f"label {label} has more than {MAX_RULES} rules")
+    if lines == ["none"]:
+        return []
     rules = []
-    for line in [] if lines == ["none"] else lines:
-        ports, found, items = line.partition(f" {keyword} ")
+    for line in lines:
+        ports, separator, items = line.partition(f" {keyword} ")
         about = f"label {label}: invalid rule {line!r:.80}"
-        if not found:
+        if not separator:
             raise InvalidArgumentError(f"{about}: rules look like {example!r}")
         try:
             rules.append((_items(ports, _ports), _items(items, parse_item)))
@@ -433,8 +447,10 @@ def _client(text: str) -> Client:
 
 
 def _destination(text: str) -> tuple[IPNetwork, ...] | str:
-    if text == "any" or _is_address(text):
-        return ANY_ADDRESS if text == "any" else (_prefix(text),)
+    if text == "any":
+        return ANY_ADDRESS
+    if _is_address(text):
+        return (_prefix(text),)
     name = text.lower().removesuffix(".")
     if text.isascii() and is_host_name(f"x{name[1:]}" if name.startswith("*.") else name):
         return name

@@ -50,18 +50,21 @@ def encode_routes(routes: Iterable[HostRoute]) -> str:
     for route in routes:
         if isinstance(route.target, IPv4Network):
             kinds["" if route.direct else "~"].add(route.target)
-    return ",".join(f"{mark}{each}" for mark, found in kinds.items() for each in _summary(found))
+    entries: list[str] = []
+    for mark, subnets in kinds.items():
+        entries.extend(f"{mark}{subnet}" for subnet in _summary(subnets))
+    return ",".join(entries)
 
 
 def _summary(subnets: Iterable[IPv4Network]) -> list[IPv4Network]:
     """Merge subnets into wider ones until at most ``MAX_ROUTES`` remain."""
-    found = sorted(subnets)
+    merged = sorted(subnets)
     for length in range(32, -1, -1):
-        if len(found) <= MAX_ROUTES:
+        if len(merged) <= MAX_ROUTES:
             break
-        wider = (each.supernet(new_prefix=min(length, each.prefixlen)) for each in found)
-        found = list(collapse_addresses(wider))
-    return found
+        wider = (subnet.supernet(new_prefix=min(length, subnet.prefixlen)) for subnet in merged)
+        merged = list(collapse_addresses(wider))
+    return merged
 
 
 @functools.lru_cache(maxsize=1024)

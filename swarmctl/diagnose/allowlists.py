@@ -30,7 +30,8 @@ def from_outside(
         return []
     node = _node_at(names, nodes)
     meant = [service for service in services if node or _name(service) == names.target]
-    if not (verdicts := list(_judge(meant, port, client))):
+    verdicts = list(_judge(meant, port, client))
+    if not verdicts:
         return []
     if node is not None and node.status.addr == str(client):
         verdicts = [passed("clients", "a node's own processes may use all of its ports")]
@@ -67,13 +68,14 @@ def _judge(services: Iterable[Service], number: int, client: IPAddress | None) -
     A ``number`` of 0 selects all ports. A ``client`` of None is a container on the target node.
     """
     for service in services:
-        name, labels = _name(service), service.spec.annotations.labels
-        for port, in_labels in allowlists.named_ports(service.endpoint):
-            key = allowlists.key_of(labels, *in_labels)
+        name = _name(service)
+        labels = service.spec.annotations.labels
+        for port, (label_number, protocol) in allowlists.named_ports(service.endpoint):
+            key = allowlists.key_of(labels, label_number, protocol)
             if not key or number not in {0, port.published_port}:
                 continue
-            clients = allowlists.clients_of(labels, *in_labels)
-            subject = f"port {port.published_port}/{in_labels[1]} of service {name}"
+            clients = allowlists.clients_of(labels, label_number, protocol)
+            subject = f"port {port.published_port}/{protocol} of service {name}"
             listed = f"{key}: {allowlists.show(clients)}"
             if clients is None or (client and allowlists.admits(clients, client)):
                 yield passed("clients", f"{subject} admits {client} ({listed})")
@@ -81,7 +83,7 @@ def _judge(services: Iterable[Service], number: int, client: IPAddress | None) -
                 text = f"{subject} admits containers only if their bridge is listed ({listed})"
                 yield failed("clients", text, f"connect to {name} on one of its networks", FAULT)
             else:
-                selector = in_labels[0] if key == CLIENTS else key.removeprefix(f"{CLIENTS}.")
+                selector = label_number if key == CLIENTS else key.removeprefix(f"{CLIENTS}.")
                 yield failed(
                     "clients",
                     f"{subject} does not admit {client} ({listed})",

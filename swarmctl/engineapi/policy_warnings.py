@@ -26,7 +26,7 @@ async def rule_warnings(call: Call, spec: specs_pb2.ServiceSpec) -> list[str]:
     if ALLOW not in spec.annotations.labels and not spec.endpoint.ports:
         return []
     findings = (await _specs(call, [spec])).rules_of_service(spec.annotations.name)
-    return [str(each) for each in islice(findings, MAX_WARNINGS)]
+    return [str(finding) for finding in islice(findings, MAX_WARNINGS)]
 
 
 async def add_stack_problems(
@@ -37,15 +37,16 @@ async def add_stack_problems(
     Raises:
         RefusedError: there are problems, but no task. The command fails in that case anyway.
     """
-    pairs = (each.partition("=") for each in labels)
+    pairs = (label.partition("=") for label in labels)
     stack = next((value for key, _, value in pairs if key == STACK_LABEL), "")
     if not stack or not call.from_docker_command:
         return
     services = await call.daemon.list("service", labels={STACK_LABEL: stack})
-    specs, problems = await _specs(call, [each.spec for each in services]), {}
+    specs = await _specs(call, [service.spec for service in services])
+    problems = {}
     for service in services:
         findings = specs.of_service(service.spec.annotations.name)
-        if texts := [str(each) for each in findings if each.is_problem]:
+        if texts := [str(finding) for finding in findings if finding.is_problem]:
             problems[service.id] = PREFIX + "; ".join(texts[:MAX_WARNINGS])
     if problems and not tasks:
         lines = [f"nothing found in stack: {stack}", *sorted(problems.values())[:MAX_WARNINGS]]
@@ -61,22 +62,25 @@ async def _specs(call: Call, checked: Sequence[specs_pb2.ServiceSpec]) -> Specs:
     Services that no rule names are fetched only if a selector is left without a match.
     """
     daemon = call.daemon
-    targets = {
-        config.target for each in checked for config in (*each.task.networks, *each.networks)
-    }
-    networks = {each.id: each.spec for each in await daemon.networks(targets)}
+    targets: set[str] = set()
+    for spec in checked:
+        targets.update(config.target for config in (*spec.task.networks, *spec.networks))
+    networks = {network.id: network.spec for network in await daemon.networks(targets)}
     selected = selected_by(checked)
     services = list(await daemon.list_by("service", "names", selected.services))
     for stack in selected.stacks:
         services += await daemon.list("service", labels={STACK_LABEL: stack})
 
     def known() -> Specs:
-        return Specs((*(each.spec for each in services), *checked), networks)
+        return Specs((*(service.spec for service in services), *checked), networks)
 
     def has_unmatched() -> bool:
         specs = known()
-        findings = (it for each in checked for it in specs.rules_of_service(each.annotations.name))
-        return any(each.fault is Fault.CLIENT for each in findings)
+        for spec in checked:
+            findings = specs.rules_of_service(spec.annotations.name)
+            if any(finding.fault is Fault.CLIENT for finding in findings):
+                return True
+        return False
 
     if has_unmatched():  # a neighbour may have the label, or a similar name
         services += await daemon.list_by("service", "network_ids", networks.keys())

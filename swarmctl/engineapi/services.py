@@ -37,24 +37,24 @@ async def list_(call: Call) -> web.Response:
         runtimes=filters.get("runtime", _RUNTIMES),
     )
     if modes := filters.get("mode"):
-        services = [each for each in services if _mode(each) in modes]
-    found: Iterable[str] = map(to_text, services)
+        services = [service for service in services if _mode(service) in modes]
+    texts: Iterable[str] = map(to_text, services)
     if call.flag("status"):
-        statuses = await _statuses(call, [each.id for each in services])
-        found = (
-            f'{text[:-1]},"ServiceStatus":{json.dumps(_status(statuses[each.id]))}}}'
-            for text, each in zip(found, services, strict=True)
+        statuses = await _statuses(call, [service.id for service in services])
+        texts = (
+            f'{text[:-1]},"ServiceStatus":{json.dumps(_status(statuses[service.id]))}}}'
+            for text, service in zip(texts, services, strict=True)
         )
-    return answer_list(found)
+    return answer_list(texts)
 
 
 async def _statuses(call: Call, ids: Sequence[str]) -> dict[str, Any]:
-    found = {}
+    statuses = {}
     for start in range(0, len(ids), MAX_VALUES):
         request = control_pb2.ListServiceStatusesRequest(services=ids[start : start + MAX_VALUES])
         counted = await call.daemon.manager("ListServiceStatuses", request)
-        found.update({each.service_id: each for each in counted.statuses})
-    return found
+        statuses.update({status.service_id: status for status in counted.statuses})
+    return statuses
 
 
 async def inspect(call: Call) -> web.Response:
@@ -70,16 +70,19 @@ async def create(call: Call) -> web.Response:
     if not spec.annotations.name:
         stem = random_name()
         similar = await call.daemon.list("service", name_prefixes=[stem])
-        spec.annotations.name = unused_name(stem, {each.spec.annotations.name for each in similar})
+        spec.annotations.name = unused_name(
+            stem, {service.spec.annotations.name for service in similar}
+        )
     await resolve_targets(call, spec.task.networks)
     warnings += _job_warnings(spec) + await rule_warnings(call, spec)
     warnings += await protect_data(call, spec)
     _set_registry_auth(call, spec)
     request = control_pb2.CreateServiceRequest(spec=spec)
-    made = await call.daemon.manager("CreateService", request)
-    return answer(
-        {"ID": made.service.id, **({"Warnings": warnings} if warnings else {})}, status=201
-    )
+    created = await call.daemon.manager("CreateService", request)
+    response: Json = {"ID": created.service.id}
+    if warnings:
+        response["Warnings"] = warnings
+    return answer(response, status=201)
 
 
 async def update(call: Call) -> web.Response:
@@ -102,20 +105,14 @@ async def update(call: Call) -> web.Response:
     if is_deployment(call, spec):
         warnings += _resume_warnings(service.spec, spec)
     if not _set_registry_auth(call, spec):
-        source = service.spec
-        if call.query.get("registryAuthFrom") == "previous-spec":
-            if not service.HasField("previous_spec"):
-                raise RefusedError(400, "service does not have a previous spec")
-            source = service.previous_spec
-        if spec.task.HasField("container") and source.task.container.HasField("pull_options"):
-            spec.task.container.pull_options.CopyFrom(source.task.container.pull_options)
+        _copy_registry_auth(call, service, spec)
     rollback = call.query.get("rollback", "")
     if rollback not in {"", "none", "previous"}:
         raise RefusedError(400, f"unrecognized rollback option {rollback}")
-    coming = service.previous_spec if rollback == "previous" else spec
-    warnings += unstick_warnings(service.spec, coming)
+    next_spec = service.previous_spec if rollback == "previous" else spec
+    warnings += unstick_warnings(service.spec, next_spec)
     replaces_spec = rollback == "previous" or is_deployment(call, spec)
-    warnings += access_warnings(service.spec, coming, replaces_spec=replaces_spec)
+    warnings += access_warnings(service.spec, next_spec, replaces_spec=replaces_spec)
     request = control_pb2.UpdateServiceRequest(
         service_id=service.id,
         service_version=types_pb2.Version(index=call.object_version()),
@@ -152,14 +149,14 @@ async def list_tasks(call: Call) -> web.Response:
         labels=labels_of(filters.get("label", ())),
         service_ids=await _ids(call, "service", filters),
         node_ids=await _ids(call, "node", filters),
-        desired_states=[_RUNNING if each == _COMPLETE else each for each in states],
+        desired_states=[_RUNNING if state == _COMPLETE else state for state in states],
         up_to_date="_up-to-date" in filters,
         runtimes=filters.get("runtime", _RUNTIMES),
     )
     await add_stack_problems(call, filters.get("label", ()), tasks)
     shown = map(_with_completion, tasks)
     return answer_list(
-        to_text(each) for each in shown if not states or each.desired_state in states
+        to_text(task) for task in shown if not states or task.desired_state in states
     )
 
 
@@ -207,6 +204,19 @@ def _set_registry_auth(call: Call, spec: specs_pb2.ServiceSpec) -> bool:
     if encoded and spec.task.HasField("container"):
         spec.task.container.pull_options.registry_auth = encoded
     return bool(encoded)
+
+
+def _copy_registry_auth(
+    call: Call, service: objects_pb2.Service, spec: specs_pb2.ServiceSpec
+) -> None:
+    """Copy the registry credentials from a service's current or previous spec into ``spec``."""
+    source = service.spec
+    if call.query.get("registryAuthFrom") == "previous-spec":
+        if not service.HasField("previous_spec"):
+            raise RefusedError(400, "service does not have a previous spec")
+        source = service.previous_spec
+    if spec.task.HasField("container") and source.task.container.HasField("pull_options"):
+        spec.task.container.pull_options.CopyFrom(source.task.container.pull_options)
 
 
 def _refuse_image(current: specs_pb2.TaskSpec) -> None:

@@ -17,7 +17,8 @@ async def protect_data(
     call: Call, spec: specs_pb2.ServiceSpec, current: specs_pb2.ServiceSpec | None = None
 ) -> list[str]:
     """Keep a service sticky even if its stack file omits the label, and return any warnings."""
-    name, labels = spec.annotations.name, spec.annotations.labels
+    name = spec.annotations.name
+    labels = spec.annotations.labels
     warnings = []
     loses_homes = STICKY_LABEL not in labels and await _has_data_at_home(call, spec, current)
     if loses_homes and is_deployment(call, spec):

@@ -30,23 +30,27 @@ def edit_clients(spec: dict[str, Any], flags: Mapping[str, Any]) -> None:
 
     Removing the last client leaves the allowlist ``none``, so the port does not open.
     """
-    labels, edited = dict(spec.get("Labels") or {}), set[str]()
+    labels = dict(spec.get("Labels") or {})
+    edited: set[str] = set()
     for name in ("--clients", "--clients-rm", "--clients-add"):
         for text in flags.get(name, ()):
             port, _, value = text.rpartition("=")
             key = f"{CLIENTS}.{port}" if port else CLIENTS
             given = allowlists.parse_label(key, value)
-            if specific := next((own for own in labels if own.startswith(f"{key}/")), ""):
-                raise click.BadParameter(
-                    f"label {specific} takes precedence: name the protocol too", param_hint=name
-                )
+            for existing in labels:
+                if existing.startswith(f"{key}/"):
+                    raise click.BadParameter(
+                        f"label {existing} takes precedence: name the protocol too", param_hint=name
+                    )
             replaces = name == "--clients" and key not in edited
             edited.add(key)
             if name == "--clients-rm":
                 given = _without(_current(labels, key), given)
             elif given is not None and not replaces:
-                given = tuple(dict.fromkeys((*(_current(labels, key) or ()), *given)))
-            labels[key], spec["Labels"] = allowlists.show(given), labels
+                current = _current(labels, key) or ()
+                given = tuple(dict.fromkeys(current + given))
+            labels[key] = allowlists.show(given)
+            spec["Labels"] = labels
     if CLIENTS in edited:
         _warn_about_other_lists(labels, edited)
 
@@ -63,9 +67,9 @@ def _warn_about_other_lists(labels: Mapping[str, str], edited: Collection[str]) 
 
 def _current(labels: Mapping[str, str], key: str) -> Allowlist:
     """Return the allowlist under a label key, falling back to less specific keys."""
-    for own in (key, key.partition("/")[0], CLIENTS):
-        if allowlists.is_setting(own, labels.get(own, "")):
-            return allowlists.parse_lenient(labels[own])
+    for candidate in (key, key.partition("/")[0], CLIENTS):
+        if allowlists.is_setting(candidate, labels.get(candidate, "")):
+            return allowlists.parse_lenient(labels[candidate])
     return None
 
 
