@@ -1,4 +1,4 @@
-"""Gives the links of :mod:`agent.dataplane.plan.esp_link` a channel and a clock."""
+"""Async driver for the ESP handshakes of :mod:`agent.dataplane.plan.esp_link`."""
 
 from __future__ import annotations
 
@@ -12,39 +12,48 @@ from collections.abc import Callable
 from typing import Final
 
 from agent.dataplane.model import DataplaneSettings
-from agent.dataplane.plan.esp_link import Announcement
+from agent.dataplane.plan.esp_handshake import Announcement
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.worker import Worker
 from agent.keeper.kept_socket import KeptSocket
 from agent.supervision import RetryLoop
 
 RETRY: Final = 1.0
+"""Seconds before a failed round of the key exchange is retried."""
 MAX_WAITING: Final = 1 << 14
-"""Received announcements; beyond that the oldest are dropped, and their nodes repeat them."""
+"""Maximum number of queued announcements. The oldest are dropped, and their senders retry."""
 MAX_BATCH: Final = 64
-"""Announcements that are handled in one step of the worker."""
+"""Maximum number of announcements handled in one call to the worker thread."""
 
 
 class KeyExchange:
-    """Passes announcements to and from the worker, and has the keeper hold the worker's socket.
+    """Passes announcements to and from the worker thread, and the ESP socket to the keeper.
 
     Attributes:
-        send: delivers announcements through an authenticated channel, or loses them.
+        send: sends announcements through a channel that is authenticated but may lose them.
     """
 
     def __init__(
         self, settings: DataplaneSettings, worker: Worker, kept: KeptSocket | None
     ) -> None:
-        self._settings, self._worker, self._kept = settings, worker, kept
+        self._settings = settings
+        self._worker = worker
+        self._kept = kept
         self._socket: socket.socket | None = None
         self._waiting: deque[Announcement] = deque(maxlen=MAX_WAITING)
         self.send: Callable[[list[Announcement]], None] = lambda _: None
         self._rounds = RetryLoop("key exchange", "ipsec.exchange.failed", RETRY)
 
+    @property
+    def error(self) -> str:
+        """The reason why the latest round of the key exchange failed, or an empty string."""
+        return self._rounds.error
+
     async def start(self) -> None:
-        """Give the worker the previous daemon's socket, if the address is still the same."""
+        """Connect to the worker, reusing the previous daemon's ESP socket if its address fits."""
         loop = asyncio.get_running_loop()
-        if self._kept is not None and (inherited := self._kept.socket) is not None:
+        if self._kept is not None and self._kept.socket is not None:
+            inherited = self._kept.socket
             address = ipaddress.ip_address(inherited.getsockname()[0])
             if self._settings.esp_in_udp and address == self._settings.source:
                 self._socket = inherited.dup()
@@ -65,7 +74,7 @@ class KeyExchange:
         self._rounds.set()
 
     async def follow_socket(self) -> None:
-        """Hold the socket that the worker uses now."""
+        """Hand the worker's current ESP socket to the keeper, and close the previous one."""
         current = await self._worker.call(lambda node: node.encryption.socket)
         if current is not self._socket:
             self.close()
@@ -82,17 +91,17 @@ class KeyExchange:
     async def _round(self) -> float | None:
         await self.follow_socket()
         received = [self._waiting.popleft() for _ in range(min(len(self._waiting), MAX_BATCH))]
-        ours: list[Announcement] = []
+        outgoing: list[Announcement] = []
 
         def exchange(node: Reconciler) -> float:
-            ours.extend(node.encryption.exchange(received, time.monotonic()))
+            outgoing.extend(node.encryption.exchange(received, time.monotonic()))
             return node.encryption.due
 
         try:
             due = await self._worker.call(exchange)
         finally:
-            if ours:  # a failure with one peer must not hold up the others
-                self.send(ours)
+            if outgoing:  # a failure with one peer must not hold up the others
+                self.send(outgoing)
         if self._waiting:
             return 0.0
         return None if due == math.inf else max(0.0, due - time.monotonic())

@@ -280,7 +280,7 @@ class Repairs:
         """Check and repair all ``suspects``, and return whether every repair succeeded."""
         topics = suspects.topics
         steps = []
-        if Topic.ANYTHING in topics or Topic.ENCRYPTION in topics:
+        if topics & {Topic.ANYTHING, Topic.ENCRYPTION, Topic.TUNNELS}:
             steps.append(await self._check(lambda node: node.encryption.check(time.monotonic())))
         if Topic.ANYTHING in topics:
             steps.append(await self._check_place(HOST))

@@ -1,6 +1,6 @@
-"""Carries the announcements of encrypted links in gossip's direct messages.
+"""Carries the handshakes of encrypted links in gossip's direct messages.
 
-As table entries, those of every pair would reach every node.
+Gossip tables are unsuitable, because they would send every pair's messages to every node.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from collections.abc import Iterable, Mapping
 from ipaddress import ip_address
 
 from agent.dataplane import Dataplane
-from agent.dataplane.plan.esp_keys import VALUE_SIZE
-from agent.dataplane.plan.esp_link import Announcement
+from agent.dataplane.plan.esp_handshake import Announcement
+from agent.dataplane.plan.esp_keys import NONCE_SIZE, is_public_key
 from agent.gossip import Gossip
 from agent.gossip.records import parse_untrusted
 from agent.networks.network import LocalNetwork
@@ -32,7 +32,8 @@ async def carry(gossip: Gossip, networks: Mapping[str, LocalNetwork], dataplane:
 
     exchange = dataplane.key_exchange
     gossip.on_direct = lambda body: exchange.receive(decode_untrusted(body))
-    disconnected, exchange.send = exchange.send, send
+    disconnected = exchange.send
+    exchange.send = send
     try:
         await asyncio.Future[None]()
     finally:
@@ -40,7 +41,7 @@ async def carry(gossip: Gossip, networks: Mapping[str, LocalNetwork], dataplane:
 
 
 def _members(networks: Iterable[LocalNetwork]) -> defaultdict[IPAddress, set[str]]:
-    """Return the gossip names by tunnel address. After a reboot, a host has two for a while."""
+    """Return the peers' gossip names by tunnel address. A rebooted host briefly has two."""
     members = defaultdict[IPAddress, set[str]](set)
     for network in networks:
         if network.overlay.encrypted:
@@ -54,27 +55,33 @@ def encode(announcement: Announcement) -> bytes:
     return peer_pb2.EspAnnouncement(
         source=announcement.source.packed,
         destination=announcement.destination.packed,
-        outbound=announcement.outbound,
+        outbound=announcement.from_initiator,
         key_id=announcement.key_id,
-        value=announcement.value,
-        peer_value=announcement.peer_value,
+        value=announcement.nonce,
+        peer_value=announcement.peer_nonce,
         spi=announcement.spi,
+        public_key=announcement.public_key,
+        can_wait=announcement.can_wait,
     ).SerializeToString()
 
 
 def decode_untrusted(body: bytes) -> Announcement:
-    """Return an announcement; raise WireError if it is malformed."""
+    """Decode an announcement. Raise WireError if it is malformed."""
     message = parse_untrusted(peer_pb2.EspAnnouncement, body)
-    if len(message.value) != VALUE_SIZE or len(message.peer_value) not in {0, VALUE_SIZE}:
-        raise WireError(f"the values of an announcement must have {VALUE_SIZE} bytes")
+    if len(message.value) != NONCE_SIZE or len(message.peer_value) not in {0, NONCE_SIZE}:
+        raise WireError(f"the nonces of an announcement must have {NONCE_SIZE} bytes")
     if not {len(message.source), len(message.destination)} <= {4, 16}:
         raise WireError("an address of an announcement is malformed")
+    if message.public_key and not is_public_key(message.public_key):
+        raise WireError("the public key of an announcement is invalid")
     return Announcement(
         source=ip_address(message.source),
         destination=ip_address(message.destination),
-        outbound=message.outbound,
+        from_initiator=message.outbound,
         key_id=message.key_id,
-        value=message.value,
-        peer_value=message.peer_value,
+        nonce=message.value,
+        peer_nonce=message.peer_value,
         spi=message.spi,
+        public_key=message.public_key,
+        can_wait=message.can_wait,
     )

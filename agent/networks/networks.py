@@ -476,6 +476,7 @@ class Networks:
             self.clients.updates.error,
             *self.local.errors(),
             self._dataplane.unrepaired,
+            self._dataplane.key_exchange.error,
         ]
         return "; ".join(error for error in errors if error)
 

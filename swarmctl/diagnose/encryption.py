@@ -68,11 +68,14 @@ def judge_encrypted_path(node: str, peer: str, probe: ProbeFacts, back: ProbeFac
             "handshake",
         )
     if probe.encryption == "upgrading" and not probe.encrypted_loss:
+        fix = _OPEN_PORT.format(between)
+        if probe.answered:
+            fix = f"if this lasts, {fix}. If those packets already pass, {gossip}"
         return warning(
             NAME,
             f"{_PROTOCOL_50} is still in use {way}, and will stop at the next reboot unless "
             "ESP in UDP works by then",
-            f"if this lasts, {gossip}" if probe.answered else _OPEN_PORT.format(between),
+            fix,
             "handshake",
         )
     if not probe.answered:

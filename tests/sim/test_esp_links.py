@@ -199,7 +199,9 @@ def upgrade_without_loss(cluster):
         node.start(0, in_udp=False)
     for node in cluster.rng.sample(nodes * 2, 6):
         node.start(cluster.now)
-        node.encryption.path_answered(cluster.rng.choice(node.peers).vtep)
+        peer = cluster.nodes[cluster.rng.choice(node.peers).vtep]
+        node.encryption.path_answered(peer.vtep)
+        peer.encryption.path_answered(node.vtep)
         if node.generation == 1 and cluster.rng.random() < 0.5:
             node.set_keys(2, cluster.now)
         for _ in range(cluster.rng.randrange(40)):
@@ -247,7 +249,7 @@ def test_links_recover_and_use_each_key_once(block):
             raise
 
 
-def test_a_working_pair_switches_only_after_a_probe_has_passed():
+def test_a_working_pair_switches_only_after_probes_have_passed_both_ways():
     cluster = Cluster(random.Random(0))
     for node in cluster.nodes.values():
         node.kernel.may_use_docker = True
@@ -256,6 +258,8 @@ def test_a_working_pair_switches_only_after_a_probe_has_passed():
         node.set_keys(5, 0)
     one, two, three = cluster.nodes.values()
     two.encryption.path_answered(one.vtep)
+    one.encryption.path_answered(two.vtep)
+    three.encryption.path_answered(one.vtep)
     cluster.run_reliably(10)
     assert one.encryption.formats() == {two.vtep: "esp-in-udp", three.vtep: "upgrading"}
     assert cluster.is_connected()

@@ -1,6 +1,8 @@
-"""The UDP socket through which the kernel receives ESP, because VXLAN owns the data path's port.
+"""Creates the socket through which the kernel receives ESP in UDP.
 
-The kernel decrypts only while some process holds it open. Nothing is ever read from it.
+VXLAN owns the data path port, so nftables redirects ESP packets to this socket and drops those that
+are sent to it directly. The kernel decrypts only while a process holds the socket open. Nothing is
+ever read from it.
 
 Source: Linux ``include/uapi/linux/udp.h``; RFC 3948.
 """
@@ -16,14 +18,18 @@ from swarm.errors import HostError
 from swarm.util.ip import IPAddress
 
 PORTS: Final = range(61400, 61440)
-"""The socket takes the first free one. They are not ephemeral ports, and never on the wire."""
+"""Local ports that the ESP socket tries in order. They lie above the default ephemeral range."""
 
 ENCAP_ESPINUDP: Final = 2
-_UDP_ENCAP, _IP_FREEBIND = 100, 15
+_UDP_ENCAP: Final = 100
+_IP_FREEBIND: Final = 15
 
 
 def create(address: IPAddress) -> socket.socket:
-    """Return a socket on the tunnel address, which may be absent for now. Raises HostError."""
+    """Return an ESP socket bound to ``address``, even if no interface has that address yet.
+
+    Raise HostError if the kernel lacks support or all ports are taken.
+    """
     try:
         with socket.socket(FAMILY[address.version], socket.SOCK_DGRAM) as sock:
             sock.setblocking(False)

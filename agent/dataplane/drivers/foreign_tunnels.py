@@ -11,7 +11,10 @@ _DEFAULT_ENTRY: Final = "00:00:00:00:00:00"
 
 
 def find(port: int, version: int) -> frozenset[ForeignTunnel]:
-    """Return the tunnels on a UDP port and IP version; our own devices are in other namespaces."""
+    """Return the VXLAN tunnels that use this UDP port and IP version.
+
+    Overswarm's own devices are not included, because they are in other namespaces.
+    """
     tunnels = set()
     with RouteSocket() as netlink:
         for link in netlink.links():

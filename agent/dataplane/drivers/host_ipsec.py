@@ -1,4 +1,4 @@
-"""The host's own IPsec policies, such as those of strongSwan. Pure.
+"""Parses the host's own IPsec policies, such as those of strongSwan. This module does no I/O.
 
 The kernel applies only one policy to a packet. Ours wins, so our packets would bypass the host's
 tunnel, and the receiver would reject them for that. Therefore our policy continues with the
@@ -19,13 +19,16 @@ from agent.linux.rtnetlink import FAMILY
 from swarm.util.ip import IPAddress, IPNetwork
 
 _POLICY: Final = struct.Struct("=16s16s 2s2s 2xH HBBB 11x 96x I4xBB6x")  # xfrm_userpolicy_info
-_XFRMA_TMPL, _XFRMA_MARK, _XFRMA_IF_ID = 5, 21, 31
-_DIR_OUT, _ACTION_ALLOW = 1, 0
+_XFRMA_TMPL: Final = 5
+_XFRMA_MARK: Final = 21
+_XFRMA_IF_ID: Final = 31
+_DIR_OUT: Final = 1
+_ACTION_ALLOW: Final = 0
 _IPPROTO_UDP: Final = 17
 
 
 class HostPolicy(NamedTuple):
-    """An outbound policy of another program; the lowest ``priority`` wins, and ours is 0."""
+    """Another program's outbound IPsec policy. The lowest ``priority`` wins, and ours is 0."""
 
     source: IPNetwork
     destination: IPNetwork
@@ -39,7 +42,10 @@ class HostPolicy(NamedTuple):
 
 
 def parse(bodies: Iterable[bytes]) -> Iterator[HostPolicy]:
-    """Yield the policies of a dump that can match our packets. Only ours select source ports."""
+    """Yield the other programs' policies in a netlink dump that can match our packets.
+
+    Policies that select source ports are assumed to be ours.
+    """
     for body in bodies:
         fields = _POLICY.unpack_from(body)
         destination, source, port, port_mask, source_port_mask, family = fields[:6]
@@ -64,12 +70,10 @@ def parse(bodies: Iterable[bytes]) -> Iterator[HostPolicy]:
 def displaced(
     policies: Iterable[HostPolicy], local: IPAddress, remote: IPAddress, port: int
 ) -> HostPolicy | None:
-    """Return the policy that applies to unencrypted VXLAN packets to a node."""
-    matching = (
-        policy
-        for policy in policies
-        if local in policy.source
-        and remote in policy.destination
-        and not (port ^ policy.port) & policy.port_mask
-    )
+    """Return the host's policy that would apply to VXLAN packets to ``remote`` without ours."""
+    matching = []
+    for policy in policies:
+        port_matches = (port & policy.port_mask) == (policy.port & policy.port_mask)
+        if port_matches and local in policy.source and remote in policy.destination:
+            matching.append(policy)
     return min(matching, key=lambda policy: policy.priority, default=None)

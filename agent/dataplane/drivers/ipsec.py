@@ -1,4 +1,4 @@
-"""IPsec policies and associations of the host's network namespace: read, changed, and tested for support."""
+"""Reads and changes the host's IPsec policies and associations, and tests kernel support."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ _UNSUPPORTED: Final = frozenset(
         errno.EINVAL,
     }
 )
-"""How kernels without ESP, without the cipher or without IPsec answer."""
+"""Error numbers that mean that the kernel lacks IPsec, ESP or the cipher."""
 
 
 def observe(vtep: IPAddress) -> Iterator[IpsecPolicy | SecurityAssociation]:
-    """Yield our policies and associations; none if this kernel has no IPsec."""
+    """Yield our policies and associations, or nothing if the kernel has no IPsec."""
     try:
         netlink = NetlinkSocket(NETLINK_XFRM)
     except OSError as error:
@@ -44,10 +44,14 @@ def observe(vtep: IPAddress) -> Iterator[IpsecPolicy | SecurityAssociation]:
         bodies = netlink.dump(xfrm.ALL_POLICIES)
         others = list(host_ipsec.parse(bodies))
         for body in bodies:
-            if (policy := xfrm.parse_policy(body)) is not None:
-                yield replace(policy, outdated=xfrm.outer_templates(body) != _outer(policy, others))
+            policy = xfrm.parse_policy(body)
+            if policy is not None:
+                yield replace(
+                    policy, outdated=xfrm.outer_templates(body) != _host_templates(policy, others)
+                )
         for body in netlink.dump(xfrm.ALL_ASSOCIATIONS):
-            if (association := xfrm.parse_association(body, vtep)) is not None:
+            association = xfrm.parse_association(body, vtep)
+            if association is not None:
                 yield association
 
 
@@ -57,7 +61,7 @@ def host_policies() -> list[HostPolicy]:
         return list(host_ipsec.parse(netlink.dump(xfrm.ALL_POLICIES)))
 
 
-def _outer(policy: IpsecPolicy, others: Sequence[HostPolicy]) -> bytes:
+def _host_templates(policy: IpsecPolicy, others: Sequence[HostPolicy]) -> bytes:
     if policy.spi is None or policy.local is None or policy.remote is None:
         return b""
     displaced = host_ipsec.displaced(others, policy.local, policy.remote, policy.port)
@@ -65,7 +69,7 @@ def _outer(policy: IpsecPolicy, others: Sequence[HostPolicy]) -> bytes:
 
 
 def apply(settings: DataplaneSettings, operations: Sequence[Operation]) -> None:
-    """Create, replace or delete policies and associations, up to the first failure."""
+    """Create, replace or delete policies and associations, stopping at the first failure."""
     try:
         netlink = NetlinkSocket(NETLINK_XFRM)
     except OSError as error:
@@ -87,7 +91,7 @@ def _creates_association(operation: Operation) -> bool:
 def _message(operation: Operation, others: Sequence[HostPolicy]) -> Message:
     match operation:
         case Put(IpsecPolicy() as policy):
-            return xfrm.put_policy(policy, _outer(policy, others))
+            return xfrm.put_policy(policy, _host_templates(policy, others))
         case Delete(IpsecPolicy() as policy):
             return xfrm.delete_policy(policy)
         case Delete(SecurityAssociation() as association):
@@ -99,8 +103,8 @@ def _message(operation: Operation, others: Sequence[HostPolicy]) -> Message:
 def _create_associations(
     netlink: NetlinkSocket, vtep: IPAddress, operations: Sequence[Operation]
 ) -> None:
-    """Create associations. The kernel cannot replace one, so one with other keys is deleted first."""
-    items = [each.object for each in operations if isinstance(each.object, SecurityAssociation)]
+    """Create associations, first deleting any of ours that has the same SPI but another key."""
+    items = [step.object for step in operations if isinstance(step.object, SecurityAssociation)]
     if any(item.key_material is None for item in items):
         raise HostError("an IPsec association cannot be restored without its key")
     results = netlink.results([xfrm.create_association(item) for item in items])
@@ -132,7 +136,7 @@ def _request(
 
 
 def check_support(settings: DataplaneSettings) -> None:
-    """Create everything that an encrypted network needs in a temporary namespace.
+    """Test kernel support by creating an encrypted network's objects in a temporary namespace.
 
     Raises:
         HostError: this kernel cannot encrypt; the text says what is missing.
@@ -164,6 +168,7 @@ def _unsupported(settings: DataplaneSettings, reason: str) -> str:
     module, option = ("esp4", "INET_ESP") if settings.vtep.version == 4 else ("esp6", "INET6_ESP")
     return (
         f"this kernel has no ESP with AES-GCM, which encrypted networks need ({reason}): "
-        f"run 'modprobe -a xfrm_user {module} gcm', or use a kernel built with CONFIG_XFRM_USER, "
-        f"CONFIG_{option} and CONFIG_CRYPTO_GCM"
+        f"remove any line in /etc/modprobe.d that disables {module} (first update the kernel if "
+        f"it is a security workaround) and run 'modprobe -a xfrm_user {module} gcm', or use a "
+        f"kernel built with CONFIG_XFRM_USER, CONFIG_{option} and CONFIG_CRYPTO_GCM"
     )

@@ -1,10 +1,11 @@
-"""XFRM netlink messages for IPsec policies and associations. Pure.
+"""Encodes and decodes XFRM netlink messages for IPsec. This module does no I/O.
 
-Our policies are recognised by their selector, which no other program uses: UDP from the source ports of
-encrypted networks. It is not a mark that nftables sets, because flushing the ruleset would then end the
-encryption. Our associations are recognised by their ``reqid``.
+Our policies are recognised by their selector: UDP from the source ports of encrypted networks. They
+do not use an nftables mark, because flushing the ruleset would then turn encryption off. Our
+associations are recognised by their ``reqid``.
 
-Source: Linux ``include/uapi/linux/xfrm.h``. Integers are in host byte order, except for addresses, ports and SPIs.
+Source: Linux ``include/uapi/linux/xfrm.h``. Integers are in host byte order, except for
+addresses, ports and SPIs.
 """
 
 from __future__ import annotations
@@ -21,22 +22,42 @@ from agent.linux.rtnetlink import FAMILY
 from swarm.errors import WireError
 from swarm.util.ip import IPAddress
 
-NEWSA, DELSA, GETSA = 0x10, 0x11, 0x12
-DELPOLICY, GETPOLICY, UPDPOLICY = 0x14, 0x15, 0x19
-FLUSHSA, FLUSHPOLICY = 0x1C, 0x1D
-_XFRMA_TMPL, _XFRMA_REPLAY_VAL, _XFRMA_ALG_AEAD, _XFRMA_MARK, _XFRMA_IF_ID = 5, 10, 18, 21, 31
-_XFRMA_ENCAP, _XFRMA_REPLAY_ESN_VAL, _STATE_ESN = 4, 23, 128
-_DIR_OUT, _ACTION_ALLOW, _ACTION_BLOCK, _MODE_TRANSPORT = 1, 0, 1, 0
-_IPPROTO_UDP, _IPPROTO_ESP = 17, 50
-_PRIORITY_ALLOW, _PRIORITY_BLOCK = 0, 1000
-"""The lower number wins. With equal ones, the policies would block in either order of creation."""
+NEWSA: Final = 0x10
+DELSA: Final = 0x11
+GETSA: Final = 0x12
+DELPOLICY: Final = 0x14
+GETPOLICY: Final = 0x15
+UPDPOLICY: Final = 0x19
+FLUSHSA: Final = 0x1C
+FLUSHPOLICY: Final = 0x1D
+_XFRMA_TMPL: Final = 5
+_XFRMA_REPLAY_VAL: Final = 10
+_XFRMA_ALG_AEAD: Final = 18
+_XFRMA_MARK: Final = 21
+_XFRMA_IF_ID: Final = 31
+_XFRMA_ENCAP: Final = 4
+_XFRMA_REPLAY_ESN_VAL: Final = 23
+_STATE_ESN: Final = 128
+_DIR_OUT: Final = 1
+_ACTION_ALLOW: Final = 0
+_ACTION_BLOCK: Final = 1
+_MODE_TRANSPORT: Final = 0
+_IPPROTO_UDP: Final = 17
+_IPPROTO_ESP: Final = 50
+_PRIORITY_ALLOW: Final = 0
+_PRIORITY_BLOCK: Final = 1000
+"""Priority of blocking policies. The lowest number wins, so encrypting policies come first."""
 
 _CIPHER: Final = b"rfc4106(gcm(aes))"
 _KEY_BITS: Final = 160
-"""AES-128 and 4 bytes of salt."""
-_DOCKER_ICV_BITS, _ICV_BITS = 64, 128
+"""Size of the key material in bits: an AES-128 key and 4 bytes of salt."""
+_DOCKER_ICV_BITS: Final = 64
+_ICV_BITS: Final = 128
 REPLAY_WINDOW: Final = 4096
-"""Packets by which one may be overtaken; the kernel's maximum."""
+"""Size of the anti-replay window in packets, which is the kernel's maximum.
+
+A packet is dropped if one sent this many packets later has already arrived.
+"""
 
 _SOURCE_PORT: Final = ENCRYPTED_SOURCE_PORTS[0]
 _SOURCE_MASK: Final = ~(ENCRYPTED_SOURCE_PORTS[0] ^ ENCRYPTED_SOURCE_PORTS[1]) & 0xFFFF
@@ -55,7 +76,9 @@ _ALGORITHM = struct.Struct("=64sII")  # xfrm_algo_aead: name, key bits, ICV bits
 _ENCAP = struct.Struct("=H4s18x")  # xfrm_encap_tmpl: type, ports
 _REPLAY = struct.Struct("=I16xI")  # xfrm_replay_state_esn: words of the bitmap, window
 _PACKETS = struct.Struct("=168xQ")  # xfrm_usersa_info: curlft.packets
-_SELECTOR_SIZE, _SA_SIZE, _POLICY_SIZE = 56, 224, 168
+_SELECTOR_SIZE: Final = 56
+_SA_SIZE: Final = 224
+_POLICY_SIZE: Final = 168
 
 ALL_POLICIES: Final = Message(GETPOLICY, 0, bytes(_POLICY_ID.size))
 ALL_ASSOCIATIONS: Final = Message(GETSA, 0, b"")
@@ -70,15 +93,16 @@ def _spi(number: int) -> bytes:
 
 
 def _selector(policy: IpsecPolicy) -> bytes:
-    length = 0 if policy.remote is None else policy.remote.max_prefixlen
+    remote_bits = 0 if policy.remote is None else policy.remote.max_prefixlen
+    local_bits = 0 if policy.local is None else policy.local.max_prefixlen
     return _SELECTOR.pack(
         _packed(policy.remote),
         _packed(policy.local),
         _PORTS.pack(policy.port, 0xFFFF),
         _PORTS.pack(_SOURCE_PORT, _SOURCE_MASK),
         FAMILY[policy.version],
-        length,
-        length,
+        remote_bits,
+        local_bits,
         _IPPROTO_UDP,
         0,
         0,
@@ -86,14 +110,16 @@ def _selector(policy: IpsecPolicy) -> bytes:
 
 
 def put_policy(policy: IpsecPolicy, outer: bytes = b"") -> Message:
-    """Create a policy, or replace the one with the same selector in one step.
+    """Return the request that creates a policy, or atomically replaces one with its selector.
 
-    ``outer`` has further templates, which are applied after its own.
+    ``outer`` holds further templates, which are applied after the policy's own.
     """
-    priority, action = _PRIORITY_BLOCK, _ACTION_BLOCK
+    priority = _PRIORITY_BLOCK
+    action = _ACTION_BLOCK
     template = b""
     if policy.spi is not None:
-        priority, action = _PRIORITY_ALLOW, _ACTION_ALLOW
+        priority = _PRIORITY_ALLOW
+        action = _ACTION_ALLOW
         name = _ID.pack(_packed(policy.remote), _spi(policy.spi), _IPPROTO_ESP)
         algorithms = (0xFFFFFFFF,) * 3
         template = attribute(
@@ -121,15 +147,18 @@ def delete_policy(policy: IpsecPolicy) -> Message:
 
 
 def create_association(sa: SecurityAssociation) -> Message:
-    """Create an association; the kernel cannot replace one.
+    """Return the request that creates an association. The kernel cannot replace one.
 
-    Docker's format has no replay window: an engine that creates its association anew starts again
-    with sequence number 1, and a window would drop everything it sends. The key's id goes into the
+    Docker's format has no replay window: an engine that recreates its association restarts at
+    sequence number 1, and a window would drop all its packets. The cluster key's ID goes into the
     field ``seq``, which the kernel stores for key managers.
     """
-    flags, icv_bits, extensions = 0, _DOCKER_ICV_BITS, b""
+    flags = 0
+    icv_bits = _DOCKER_ICV_BITS
+    extensions = b""
     if sa.udp_port:
-        flags, icv_bits = _STATE_ESN, _ICV_BITS
+        flags = _STATE_ESN
+        icv_bits = _ICV_BITS
         window = _REPLAY.pack(REPLAY_WINDOW // 32, REPLAY_WINDOW) + bytes(REPLAY_WINDOW // 8)
         encapsulation = _ENCAP.pack(ENCAP_ESPINUDP, _PORTS.pack(sa.udp_port, sa.udp_port))
         extensions += attribute(_XFRMA_REPLAY_ESN_VAL, window)
@@ -157,7 +186,7 @@ def delete_association(sa: SecurityAssociation) -> Message:
 
 
 def get_association(sa: SecurityAssociation) -> Message:
-    """Ask for the association with this destination and SPI."""
+    """Return the request that reads the association with this destination and SPI."""
     return Message(GETSA, 0, _association_id(sa))
 
 
@@ -184,12 +213,12 @@ def parse_policy(body: bytes) -> IpsecPolicy | None:
         raise WireError("an IPsec policy is truncated")
     daddr, saddr, dports, sports, family, dlen, slen, proto, _, _ = _SELECTOR.unpack_from(body)
     priority, _, direction, action, _, _ = _POLICY_TAIL.unpack_from(body, _POLICY_SIZE - 16)
-    found = attributes(body, _POLICY_SIZE)
+    extras = attributes(body, _POLICY_SIZE)
     selector = (direction, proto, _PORTS.unpack(sports))
     if (
         selector != (_DIR_OUT, _IPPROTO_UDP, (_SOURCE_PORT, _SOURCE_MASK))
         or family not in _VERSION
-        or found.keys() & {_XFRMA_MARK, _XFRMA_IF_ID}
+        or extras.keys() & {_XFRMA_MARK, _XFRMA_IF_ID}
     ):
         return None
     version = _VERSION[family]
@@ -199,7 +228,7 @@ def parse_policy(body: bytes) -> IpsecPolicy | None:
     if (action, priority) == (_ACTION_BLOCK, _PRIORITY_BLOCK):
         spi = None
     elif (action, priority) == (_ACTION_ALLOW, _PRIORITY_ALLOW) and local and remote:
-        spi = _template_spi(found.get(_XFRMA_TMPL, b"")[: _TEMPLATE.size], local, remote)
+        spi = _template_spi(extras.get(_XFRMA_TMPL, b"")[: _TEMPLATE.size], local, remote)
     port: int = _PORTS.unpack(dports)[0]
     return IpsecPolicy(local=local, remote=remote, port=port, version=version, spi=spi)
 
@@ -224,7 +253,7 @@ def parse_association(body: bytes, local: IPAddress) -> SecurityAssociation | No
     """Decode an XFRM_MSG_NEWSA body; None if it is another program's.
 
     Args:
-        body: of the message.
+        body: the payload of the netlink message.
         local: this node's tunnel endpoint.
     """
     if len(body) < _SA_SIZE:
@@ -234,17 +263,17 @@ def parse_association(body: bytes, local: IPAddress) -> SecurityAssociation | No
     seq, reqid, family, mode, window, flags = _SA_TAIL.unpack_from(body, _SA_SIZE - _SA_TAIL.size)
     if reqid != IPSEC_REQID or proto != _IPPROTO_ESP or family not in _VERSION:
         return None
-    found = attributes(body, _SA_SIZE)
-    port = _udp_port(found.get(_XFRMA_ENCAP, b""))
+    extras = attributes(body, _SA_SIZE)
+    port = _udp_port(extras.get(_XFRMA_ENCAP, b""))
     icv_bits, wanted_flags = (_ICV_BITS, _STATE_ESN) if port else (_DOCKER_ICV_BITS, 0)
-    material = _key_material(found.get(_XFRMA_ALG_AEAD, b""), icv_bits)
+    material = _key_material(extras.get(_XFRMA_ALG_AEAD, b""), icv_bits)
     if (
         material == b""
         or (mode, window, flags) != (_MODE_TRANSPORT, 0, wanted_flags)
-        or found.keys() & {_XFRMA_MARK, _XFRMA_IF_ID}
+        or extras.keys() & {_XFRMA_MARK, _XFRMA_IF_ID}
     ):
         material, port = b"", 0  # differs from every wanted one
-    sent = to_int(found.get(_XFRMA_REPLAY_VAL))  # struct xfrm_replay_state: oseq comes first
+    sent = to_int(extras.get(_XFRMA_REPLAY_VAL))  # struct xfrm_replay_state: oseq comes first
     source = _address(saddr, _VERSION[family])
     return SecurityAssociation(
         source=source,
@@ -266,7 +295,7 @@ def _udp_port(raw: bytes) -> int:
 
 
 def _key_material(raw: bytes, wanted_icv_bits: int) -> bytes | None:
-    """Return the key and salt, None if the kernel hides them, nothing for another cipher."""
+    """Return the key and salt, None if the kernel hides them, or ``b""`` for another cipher."""
     if len(raw) != _ALGORITHM.size + _KEY_BITS // 8:
         return b""
     name, key_bits, icv_bits = _ALGORITHM.unpack_from(raw)

@@ -1,12 +1,12 @@
 """Keeps the VXLAN packets of encrypted networks inside IPsec.
 
-Two independent layers protect them, from before the first device of an encrypted network exists until after the
-last one is removed:
+Two independent layers are in place for as long as any encrypted network has a device:
 
-- An IPsec policy drops packets from the source ports of encrypted networks, unless another policy encrypts them.
-- nftables rules drop packets with the VNI of an encrypted network outside IPsec, in both directions.
+- IPsec policies block packets from the source ports of encrypted networks, unless a policy with
+  higher priority encrypts them.
+- nftables rules drop packets with an encrypted network's VNI outside IPsec, in both directions.
 
-So nothing passes in clear text without keys, without an association for the peer, or without this process.
+No plain text is sent even if keys or associations are missing, or the agent is down.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from dataclasses import replace
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.model import DataplaneSettings, IpsecKey, OverlayNetwork
 from agent.dataplane.plan import examination, ipsec_keys, ipsec_rules
-from agent.dataplane.plan.esp_link import Announcement, Format, Link
+from agent.dataplane.plan.esp_handshake import Announcement
+from agent.dataplane.plan.esp_link import Format, Link
 from agent.dataplane.plan.ipsec_keys import IpsecKeyring
 from agent.dataplane.plan.objects import (
     ENCRYPTION,
@@ -43,7 +44,7 @@ from swarm.util.ip import IPAddress
 
 
 def peer_formats(*networks: WantedNetwork) -> set[tuple[bool, bool, IPAddress]]:
-    """Return what endpoints say about their nodes: is it alive, does it use ESP in UDP, and where."""
+    """Return the distinct (is alive, supports ESP in UDP, tunnel address) of remote endpoints."""
     return {
         (not endpoint.stale, endpoint.esp_in_udp, endpoint.vtep)
         for network in networks
@@ -56,9 +57,9 @@ class Encryption:
 
     Attributes:
         unfinished: the VNIs of networks whose router may differ from ``networks``, by id.
-        socket: receives ESP inside UDP while there are encrypted networks. Others close it.
+        socket: receives ESP in UDP while there are encrypted networks. ``KeyExchange`` closes it.
         wake: called when ``socket`` or ``due`` may have changed.
-        worn_key: the lamport time of the key that encrypts, if a link needs the next one soon.
+        worn_key: the Lamport time of the current key, if a link has nearly exhausted it.
     """
 
     def __init__(
@@ -70,9 +71,10 @@ class Encryption:
         self._runner = runner
         self._keyring: IpsecKeyring | None = None
         self._supported = False
+        self._has_foreign_tunnels: bool | None = None  # read when needed
         self._underlay: tuple[int, str] | None = None
         self._state: dict[Key, KernelObject] = {}
-        # Objects of an earlier process. They stay until take_over, because its devices may be sending.
+        # The previous agent's objects stay until take_over, because its devices may be sending.
         self._inherited: frozenset[Key] | None = None
         self._peer_objects: dict[IPAddress, tuple[KernelObject, ...]] = {}
         self._collisions: tuple[str, ...] = ()
@@ -84,9 +86,10 @@ class Encryption:
     # --- wanted state ------------------------------------------------------------------------
 
     def _encrypted(self, *more: WantedNetwork) -> tuple[set[int], dict[IPAddress, bool]]:
-        """Return the VNIs of the encrypted networks, and for each peer whether it gets ESP in UDP.
+        """Return the encrypted networks' VNIs, and whether to use ESP in UDP with each peer.
 
-        A host's records disagree after its software has changed. Those of a live agent count most.
+        A host's records can disagree after an upgrade or downgrade. Records from a live agent win,
+        because they are sorted last.
         """
         networks = [net for net in (*self._networks.values(), *more) if net.requested.encrypted]
         vnis = {vni for network in networks for vni in network.requested.vnis}
@@ -97,22 +100,21 @@ class Encryption:
         return vnis.union(*self.unfinished.values()), peers
 
     def objects(self, vnis: set[int], peers: Mapping[IPAddress, bool]) -> dict[Key, KernelObject]:
-        """Return everything that these networks need; nothing without any."""
+        """Return the kernel objects that protect these VNIs and encrypt traffic to these peers."""
         self._set_links({peer for peer, in_udp in peers.items() if in_udp})
         if not vnis:
             return {}
         if self.socket is None and self._settings.esp_in_udp:
             self.socket = self._runner.kernel.open_esp_socket()
-        port, version = self._settings.port, self._settings.vtep.version
         objects = self._tables()
         for vni in vnis:
             objects |= keyed(ipsec_rules.encrypted_vni(vni))
-        objects |= keyed([ipsec_keys.block_policy(port, version)])
+        objects |= keyed(self._block_policies(peers))
         collisions: list[str] = []
         for peer in sorted(peers, key=lambda ip: ip.packed):
             for item in self._objects_for(peer):
-                # Two peers may get the same SPI (one node in a thousand with a thousand peers). With the same
-                # key, one association serves both; otherwise the first peer keeps it.
+                # Two peers may get the same SPI (on one node in 1,000, with 1,000 peers). If their
+                # keys match, one association serves both. Otherwise the first peer keeps it.
                 first = objects.setdefault(item.key, item)
                 if (
                     isinstance(first, SecurityAssociation)
@@ -124,6 +126,19 @@ class Encryption:
                     )
         self._collisions = tuple(collisions)
         return objects
+
+    def _block_policies(self, peers: Iterable[IPAddress]) -> list[IpsecPolicy]:
+        """Return the policies that block packets for which there is no association.
+
+        One policy normally covers all destinations. The host's own tunnels may use the same ports,
+        so if there are any, only the peers of encrypted networks are covered.
+        """
+        if self._has_foreign_tunnels is None:
+            self._has_foreign_tunnels = bool(self._runner.kernel.foreign_tunnels())
+        policy = ipsec_keys.block_policy(self._settings.port, self._settings.vtep.version)
+        if self._has_foreign_tunnels:
+            return [replace(policy, remote=peer) for peer in peers]
+        return [policy]
 
     def _tables(self) -> dict[Key, KernelObject]:
         settings = self._settings
@@ -138,7 +153,7 @@ class Encryption:
         )
 
     def _set_links(self, peers: set[IPAddress]) -> None:
-        """Have links to exactly these nodes. A new one continues with what the kernel has."""
+        """Keep links to exactly these peers. A new link adopts the kernel's associations."""
         self._links = {peer: link for peer, link in self._links.items() if peer in peers}
         if self._keyring is None or len(peers) == len(self._links):
             return
@@ -159,7 +174,9 @@ class Encryption:
         if peer in self._links:
             return tuple(self._links[peer].objects(self._keyring))
         if peer not in self._peer_objects:
-            local, public, port = self._settings.source, self._settings.vtep, self._settings.port
+            local = self._settings.source
+            public = self._settings.vtep
+            port = self._settings.port
             self._peer_objects[peer] = (
                 *ipsec_keys.associations(local, peer, self._keyring, public),
                 *ipsec_keys.encrypt_policy(local, peer, port, self._keyring, public),
@@ -167,17 +184,22 @@ class Encryption:
         return self._peer_objects[peer]
 
     def _objects_to_keep(self) -> dict[Key, KernelObject]:
-        """Return the wanted objects, and existing ones about which nothing is known yet.
+        """Return the desired objects, plus existing ones that cannot safely be removed yet.
 
-        Before :meth:`take_over` these are all inherited ones; without keys, all that depend on keys.
+        Inherited objects are kept until :meth:`take_over`. Associations and their policies are kept
+        until the keys are known. Blocking policies are kept while a router is unfinished, because
+        it may still send to former peers.
         """
         wanted = self.objects(*self._encrypted())
         without_keys = self._keyring is None and bool(wanted)
         for key, item in self._state.items():
-            depends_on_keys = isinstance(item, SecurityAssociation) or (
-                isinstance(item, IpsecPolicy) and item.spi
-            )
-            if key in (self._inherited or ()) or (without_keys and depends_on_keys):
+            if isinstance(item, IpsecPolicy) and item.spi is None:
+                is_needed = bool(self.unfinished)
+            elif isinstance(item, IpsecPolicy):
+                is_needed = without_keys and item.spi != 0
+            else:
+                is_needed = without_keys and isinstance(item, SecurityAssociation)
+            if is_needed or key in (self._inherited or ()):
                 wanted.setdefault(key, item)
         return wanted
 
@@ -193,7 +215,7 @@ class Encryption:
             self._supported = True
 
     def extend(self, *new: WantedNetwork) -> None:
-        """Add what is missing, before anything that depends on it is created. Nothing is removed."""
+        """Add missing IPsec objects and rules. Call before creating devices or routes to peers."""
         self._observe_once()
         underlay = self._underlay
         if underlay is None:
@@ -205,11 +227,11 @@ class Encryption:
         try:
             self._change(self._state | self.objects(protected | vnis, peers))
         except SwarmError:
-            self._underlay = underlay  # the tables are still those for it
+            self._underlay = underlay  # the tables still refer to the old device
             raise
 
     def reduce(self) -> None:
-        """Remove what is no longer needed, after everything that depended on it was removed."""
+        """Remove unused IPsec objects and rules. Call after removing the devices and routes."""
         if self._inherited is None and not any(self._encrypted()):
             return  # this process never had an encrypted network
         self._observe_once()
@@ -229,7 +251,11 @@ class Encryption:
 
     @contextlib.contextmanager
     def _observing_after_failure(self) -> Iterator[None]:
-        """A failed change cannot always be undone: negotiated keys are used only once."""
+        """Reread the kernel's state if the block fails.
+
+        A failed change cannot always be rolled back, because a negotiated key is installed only
+        once.
+        """
         try:
             yield
         except SwarmError:
@@ -239,7 +265,7 @@ class Encryption:
             raise
 
     def set_keys(self, keys: Collection[IpsecKey], now: float) -> None:
-        """Replace the keys: create new associations, then switch the policies, then delete old ones."""
+        """Replace the cluster keys. New associations are in use before old ones are deleted."""
         keyring = self._keyring or IpsecKeyring()
         self._set_keyring(keyring.rotated(keys, now))
 
@@ -258,11 +284,12 @@ class Encryption:
             raise
 
     def take_over(self) -> None:
-        """Manage everything that an earlier process left, because all wanted networks are known now."""
+        """Allow the previous agent's objects to be removed, now that all networks are known."""
         self._observe()
         self._inherited = frozenset()
 
     def _observe(self) -> None:
+        self._has_foreign_tunnels = None
         self._observe_underlay()
         self._state = self._runner.kernel.observe(ENCRYPTION, self._tables())
         if self._inherited is None:
@@ -287,20 +314,20 @@ class Encryption:
         return min((link.due for link in self._links.values()), default=math.inf)
 
     def path_answered(self, peer: IPAddress) -> None:
-        """Note that a node has answered a probe on the data path's port."""
+        """Record that a peer has answered a probe shaped like ESP in UDP."""
         if peer in self._links and self._links[peer].format is Format.UPGRADING:
             self._links[peer].path_answered()
             self.wake()
 
     def exchange(self, received: Iterable[Announcement], now: float) -> Iterator[Announcement]:
-        """Handle announcements and timers; yield our own, once the kernel has what they say."""
+        """Handle announcements and timers. Yield each outgoing one after updating the kernel."""
         ring = self._keyring or IpsecKeyring()
-        for theirs in received:
-            link = self._links.get(theirs.source)  # an unknown node repeats its announcement
-            if link is None or theirs.destination != self._settings.vtep:
+        for announcement in received:
+            link = self._links.get(announcement.source)  # an unknown node repeats its announcement
+            if link is None or announcement.destination != self._settings.vtep:
                 continue
-            with self._applying(theirs.source) as existing:
-                reply, association = link.receive(theirs, ring, now, self._state)
+            with self._applying(announcement.source) as existing:
+                reply, association = link.receive(announcement, ring, now, self._state)
                 if association is not None:
                     self._runner.execute(ENCRYPTION, [Put(association)])
                     existing[association.key] = replace(association, key_material=None)
@@ -309,12 +336,12 @@ class Encryption:
         for peer, link in self._links.items():
             if link.due <= now:
                 with self._applying(peer):
-                    ours = link.poll(ring, now)
-                yield from ours
+                    outgoing = link.poll(ring, now)
+                yield from outgoing
 
     @contextlib.contextmanager
     def _applying(self, peer: IPAddress) -> Iterator[dict[Key, KernelObject]]:
-        """Yield a link's existing objects, and apply its changes without a look at other peers."""
+        """Yield one link's kernel objects, and afterwards apply only that link's changes."""
         keys = keyed(self._objects_for(peer))
         before = {key: self._state[key] for key in keys if key in self._state}
         with self._observing_after_failure():
@@ -328,10 +355,11 @@ class Encryption:
     def formats(self) -> dict[IPAddress, Format]:
         """Return how packets are encrypted to each node that shares an encrypted network."""
         default = Format.DOCKER if self._keyring and self._keyring.live else Format.PENDING
-        return {
-            peer: self._links[peer].format if peer in self._links else default
-            for peer in self._encrypted()[1]
-        }
+        _, peers = self._encrypted()
+        formats = dict.fromkeys(peers, default)
+        for peer in formats.keys() & self._links.keys():
+            formats[peer] = self._links[peer].format
+        return formats
 
     # --- check and removal -------------------------------------------------------------------
 
@@ -344,32 +372,36 @@ class Encryption:
         result = self._runner.repair(ENCRYPTION, wanted, self._state, create_first=True)
         observed = self._state
         self._remember(wanted)
-        self._renew_worn(observed.values())
+        self._renew_exhausted(observed.values())
         return result + CheckResult(failures=self._collisions)
 
-    def _renew_worn(self, observed: Iterable[KernelObject]) -> None:
-        """Act before the 32-bit sequence numbers of Docker's format run out."""
-        key, worn_key = self._keyring.encrypting if self._keyring else None, None
+    def _renew_exhausted(self, observed: Iterable[KernelObject]) -> None:
+        """Request a new key before the 32-bit sequence numbers of Docker's format run out.
+
+        If no key arrives in time, recreate the outbound association to restart its counter.
+        """
+        key = self._keyring.encrypting if self._keyring else None
+        exhausted = None
         for item in observed:
             if not isinstance(item, SecurityAssociation) or item.packets < ipsec_keys.ROTATE_AFTER:
                 continue
             wanted = self._state.get(item.key)
             material = wanted.key_material if isinstance(wanted, SecurityAssociation) else None
             if wanted and key and material and material.startswith(key.key):
-                worn_key = key.lamport
+                exhausted = key.lamport
                 if item.outbound and item.packets >= ipsec_keys.RECREATE_AFTER:
                     self._runner.execute(ENCRYPTION, [Delete(item), Put(wanted)])
-        self.worn_key = worn_key
+        self.worn_key = exhausted
 
     def examine(self, peer: IPAddress) -> tuple[tuple[DifferenceFacts, ...], tuple[KeyFacts, ...]]:
-        """Return how the kernel differs from the wanted state, and the associations with a node."""
+        """Return the kernel's differences from the desired state, and the keys for ``peer``."""
         wanted = self._objects_to_keep()
         observed = self._runner.kernel.observe(ENCRYPTION, wanted)
         differences = examination.explain(plan(wanted, observed, create_first=True), observed)
         return tuple(differences), tuple(examination.key_facts(peer, wanted, observed))
 
     def destroy(self) -> None:
-        """Remove everything, whoever created it; the keys stay known."""
+        """Remove all our IPsec objects and rules, even inherited ones. The keyring is kept."""
         self.take_over()
         self._links.clear()
         self._change({})

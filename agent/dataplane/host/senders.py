@@ -1,10 +1,10 @@
-"""Accepts VXLAN packets from members of the cluster only.
+"""Accepts VXLAN packets only from members of the cluster.
 
-VXLAN has no authentication: anyone who can reach the port could send frames into every network that is not encrypted.
-So a set in the kernel has the addresses that packets are accepted from. It remains in effect without this process.
+VXLAN has no authentication, so anyone who reaches the port could inject frames into unencrypted
+networks. An nftables set lists the accepted senders, and stays in effect while the agent is down.
 
-The addresses are the tunnel addresses of all remote endpoints, and those at which gossip reaches the members: the
-first packet of a new member may arrive before the records of its endpoints.
+The set holds the tunnel addresses of all remote endpoints and the gossip addresses of all members.
+The latter are needed because a new member's first packet may arrive before its endpoint records.
 """
 
 from __future__ import annotations
@@ -47,19 +47,20 @@ class Senders:
         self._settings = settings
         self._runner = runner
         self._members: frozenset[IPAddress] = frozenset()
-        # What an earlier process accepted. It stays until gossip knows all members again.
+        # The previous agent's senders. They stay until gossip knows all members again.
         self._inherited: frozenset[IPAddress] | None = None
         self._state: dict[Key, KernelObject] = {}
         self._vnis: dict[str, frozenset[int]] = {}  # by router, as long as it may have devices
         self._foreign: frozenset[tunnel_rules.ForeignTunnel] = frozenset()
 
     def set_members(self, addresses: Iterable[IPAddress], *, complete: bool) -> None:
-        """Accept packets from these members of the cluster, and from the nodes of remote endpoints.
+        """Accept packets from these cluster members, and from the nodes of remote endpoints.
 
-        With ``complete``, no member is missing, so all other senders are rejected. Until then, a
-        restarted agent also accepts those that it accepted before.
+        ``complete`` means that no member is missing, so all other senders can be rejected. Until
+        then, a restarted agent also accepts the senders that its predecessor accepted.
         """
-        before, members = self._members, frozenset(addresses)
+        before = self._members
+        members = frozenset(addresses)
         was_complete = self._inherited == frozenset()
         if complete:
             self._inherited = frozenset()
@@ -91,13 +92,13 @@ class Senders:
             self._restore(_addresses(self._state | missing))
 
     def protect(self, network: OverlayNetwork) -> None:
-        """Filter a network's packets, before it has devices; raise HostError if that fails."""
+        """Start filtering a network's packets, before its devices exist, or raise HostError."""
         router = router_name(network.id)
         self._vnis[router] = network.vnis.union(self._vnis.get(router, ()))
         self._update_rules()
 
     def settle(self, network_id: str) -> None:
-        """Note that a router has no devices of former subnets any more."""
+        """Forget the VNIs of a network's former subnets, now that their devices are gone."""
         if network := self._networks.get(network_id):
             self._vnis[network.router] = network.requested.vnis
 
@@ -107,7 +108,7 @@ class Senders:
         self.repair(vteps)
 
     def reduce(self) -> None:
-        """Leave the VNIs of removed routers to other programs."""
+        """Stop filtering the VNIs of removed routers, so that other programs can use them."""
         if not self._networks:
             self.remove()
             return
@@ -122,7 +123,8 @@ class Senders:
 
     def _table(self) -> PlannedTable:
         probes = PROBE_VNIS - {tunnel.vni for tunnel in self._foreign}
-        port, version = self._settings.port, self._settings.vtep.version
+        port = self._settings.port
+        version = self._settings.vtep.version
         return tunnel_rules.table(port, version, probes.union(*self._vnis.values()), self._foreign)
 
     def _update_rules(self) -> None:
@@ -130,7 +132,7 @@ class Senders:
             self._restore(_addresses(self._state))
 
     def _change_rules(self) -> bool:
-        """Change the table in place, which keeps its counters; return whether that was possible."""
+        """Update the table in place to keep its counters, and return whether that succeeded."""
         table = self._table()
         old = self._state.get(table.key)
         if not isinstance(old, PlannedTable):
@@ -150,7 +152,7 @@ class Senders:
             )
 
     def repair(self, vteps: Iterable[IPAddress]) -> CheckResult:
-        """Bring the kernel into the wanted state."""
+        """Restore the tunnel table, accepting the cluster's members and ``vteps`` as senders."""
         self.follow_host()
         table = self._table()
         observed = self._runner.kernel.observe(TUNNEL, keyed([table]))
@@ -158,20 +160,21 @@ class Senders:
             self._inherited = frozenset(_addresses(observed))
         before = self._state
         self._state = keyed([table]) | self._elements(self._inherited.union(self._members, vteps))
-        outdated = before.keys() & observed.keys() - self._state.keys()  # nodes that have left
+        outdated = (before.keys() & observed.keys()) - self._state.keys()  # nodes that have left
         result = self._runner.repair(TUNNEL, self._state, observed)
         if result.failures:
             del self._state[table.key]  # no network may rely on it
         return result + CheckResult(drift=-len(outdated))
 
     def remove(self) -> CheckResult:
-        """Remove the rules: without networks, nothing receives VXLAN packets."""
-        self._state, self._vnis = {}, {}
+        """Remove the tunnel table, which a node without networks does not need."""
+        self._state = {}
+        self._vnis = {}
         self._inherited = frozenset()
         return self._runner.repair(TUNNEL, {}, self._runner.kernel.observe(TUNNEL, {}))
 
     def _elements(self, addresses: Iterable[IPAddress]) -> dict[Key, KernelObject]:
-        """Return the set elements for other nodes; no packet comes from this one."""
+        """Return the set elements for these senders, leaving out this node's own address."""
         own = self._settings.vtep
         return keyed(
             tunnel_rules.accepted_sender(ip)
@@ -181,4 +184,6 @@ class Senders:
 
 
 def _addresses(state: ScopeState) -> Iterable[IPAddress]:
-    return (ipaddress.ip_address(i.value) for i in state.values() if isinstance(i, SetElement))
+    return (
+        ipaddress.ip_address(item.value) for item in state.values() if isinstance(item, SetElement)
+    )

@@ -1,13 +1,14 @@
-"""Keys of encrypted networks, and the SPIs, associations and policies derived from them. Pure.
+"""The cluster's IPsec keyring, and the associations and policies of Docker's format.
 
-The managers distribute three keys. Ordered by lamport time, the second one encrypts and all three decrypt, so a
-new key is known everywhere before anybody encrypts with it. In Docker's format, which this module
-implements, all nodes derive the same associations and do not negotiate; ``esp_link`` has the other.
+The managers distribute three keys. In order of Lamport time, the second encrypts and all three
+decrypt, so every node has a new key before any node encrypts with it. In Docker's format, nodes
+derive their associations without a handshake. ``esp_link`` implements ESP in UDP.
 
-For each remote tunnel endpoint there is one outbound association and, for each key, one inbound association per
-form of the SPI: engines 29.0.0 to 29.2.0 derive it from 4-byte IPv4 addresses, all others from 16-byte ones.
+Each peer has one outbound association, and one inbound association per key and form of SPI. Docker
+29.0.0 to 29.2.0 derive the SPI from 4-byte IPv4 addresses, and all other versions from 16-byte
+ones. This module does no I/O.
 
-Source: behaviour of Docker's overlay driver; RFC 4106 (key and salt); FNV-1a (RFC 9923) for the SPI.
+Source: behaviour of Docker's overlay driver; RFC 4106 (key and salt); FNV-1a (RFC 9923).
 """
 
 from __future__ import annotations
@@ -27,21 +28,22 @@ GRACE: Final = 60.0
 """Seconds for which a withdrawn key still decrypts, because slow nodes still use it."""
 
 MAX_RETIRED: Final = 3
-"""Withdrawn keys that still decrypt; if more are withdrawn within GRACE, the oldest are dropped."""
+"""Maximum number of withdrawn keys that still decrypt. The oldest are dropped first."""
 
 ROTATE_AFTER: Final = 1 << 31
-"""Packets in one direction after which the node asks for the next key. At 2^32, senders stop."""
+"""Packet count of an association at which the node requests a new key. Senders stop at 2^32."""
 
 RECREATE_AFTER: Final = 3 << 30
-"""Packets after which the node restarts its own sequence numbers, because no key has come."""
+"""Packet count at which an outbound association is recreated if no new key has arrived."""
 
-_FNV_OFFSET, _FNV_PRIME = 0x811C9DC5, 0x01000193
+_FNV_OFFSET: Final = 0x811C9DC5
+_FNV_PRIME: Final = 0x01000193
 _MAPPED: Final = bytes(10) + b"\xff\xff"
 
 
 @functools.lru_cache(maxsize=1 << 16)
 def spi(source: IPAddress, destination: IPAddress, tag: int, *, short: bool = False) -> int:
-    """Return the SPI of packets between two tunnel endpoints: 32-bit FNV-1a over source, tag, destination.
+    """Return Docker's SPI for one direction: 32-bit FNV-1a of source, tag and destination.
 
     Args:
         source: address of the sender.
@@ -62,13 +64,13 @@ def _packed(ip: IPAddress, *, short: bool) -> bytes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IpsecKeyring:
-    """The keys of a node at one time.
+    """An immutable snapshot of the cluster keys that a node uses for IPsec.
 
     Attributes:
-        live: at most three, ascending by lamport time.
+        live: the current keys, at most three, in order of Lamport time.
         retired: withdrawn keys, each with the monotonic time until which it still decrypts.
-        former: keys that encrypted before, each with the time until which its outbound association stays:
-            a packet that has chosen it may still be on its way to the cipher.
+        former: keys that used to encrypt, each with the time until which its outbound association
+            is kept for packets that are still queued for encryption.
     """
 
     live: tuple[IpsecKey, ...] = ()
@@ -77,7 +79,7 @@ class IpsecKeyring:
 
     @property
     def encrypting(self) -> IpsecKey | None:
-        """The second oldest key; the only one if there is one; None without keys."""
+        """The key that encrypts: the second oldest, or the only one. None if there are no keys."""
         return self.live[min(1, len(self.live) - 1)] if self.live else None
 
     @property
@@ -109,7 +111,7 @@ class IpsecKeyring:
         return replace(ring, former=tuple(latest.values())[-MAX_RETIRED:])
 
     def expired(self, now: float) -> IpsecKeyring:
-        """Return the keyring without the keys whose time has passed."""
+        """Return the keyring without the keys whose grace period has ended."""
         return replace(
             self,
             retired=tuple((key, end) for key, end in self.retired if end > now),
@@ -120,9 +122,9 @@ class IpsecKeyring:
 def associations(
     local: IPAddress, remote: IPAddress, ring: IpsecKeyring, public: IPAddress | None = None
 ) -> Iterator[SecurityAssociation]:
-    """Yield the associations between this node and another one.
+    """Yield the associations between this node and ``remote``, in Docker's format.
 
-    Behind 1:1 NAT, packets have the ``local`` address, but both nodes derive SPIs from the ``public`` one.
+    Behind 1:1 NAT, packets have the ``local`` address, but SPIs derive from the ``public`` one.
     """
     public = public or local
     for key in ring.decrypting:
@@ -153,12 +155,12 @@ def encrypt_policy(
     ring: IpsecKeyring,
     public: IPAddress | None = None,
 ) -> Iterator[IpsecPolicy]:
-    """Yield the policy that encrypts packets to another node; none without a key."""
+    """Yield the policy that encrypts packets to ``remote`` in Docker's format, given a key."""
     if ring.encrypting is not None:
         number = spi(public or local, remote, ring.encrypting.tag)
         yield IpsecPolicy(local=local, remote=remote, port=port, version=local.version, spi=number)
 
 
 def block_policy(port: int, version: int) -> IpsecPolicy:
-    """Return the policy that drops packets of encrypted networks that no other policy encrypts."""
+    """Return the policy that blocks encrypted networks' packets unless another encrypts them."""
     return IpsecPolicy(local=None, remote=None, port=port, version=version, spi=None)

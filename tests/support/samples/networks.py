@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from agent.dataplane.key_exchange import KeyExchange
 from agent.dataplane.model import (
     LocalEndpoint,
     OverlayNetwork,
@@ -203,16 +204,17 @@ class FakeDataplane:
     kernel: set[str] = field(default_factory=set)
     wanted: WantedState | None = None
     unrepaired: str = ""
+    key_exchange: KeyExchange = field(default_factory=lambda: KeyExchange(None, None, None))
     failed: tuple[ReconcileFailure, ...] = ()
     intact_networks: set[str] = field(default_factory=set)
     alive: set[IPAddress] = field(default_factory=set)
     """The nodes whose kernels answer."""
-    roll_calls: int = 0
+    liveness_probes: int = 0
     esp_in_udp: bool = True
 
     async def answering(self, vteps: set[IPAddress]) -> set[IPAddress]:
         await asyncio.sleep(0.001)
-        self.roll_calls += 1
+        self.liveness_probes += 1
         return vteps & self.alive
 
     def _check(self, step: str) -> None:

@@ -2,11 +2,13 @@
 
 import asyncio
 import contextlib
+from types import SimpleNamespace
 
 import pytest
 from support.samples.networks import World, service_endpoint
 from support.waiting import until
 
+from agent.dataplane.key_exchange import KeyExchange
 from agent.supervision import RetryLoop, cancel
 from swarm.errors import HostError
 
@@ -68,3 +70,17 @@ async def test_the_node_reports_a_balancer_that_cannot_write(tmp_path, monkeypat
         await until(lambda: "load balancing: out of memory" in networks.error)
         del world.dataplane.tables
         await until(lambda: not networks.error)
+
+
+async def test_the_node_reports_a_failing_key_exchange(tmp_path):
+    async def refuse(*_):
+        raise HostError("out of memory")
+
+    world = World(tmp_path)
+    exchange = world.dataplane.key_exchange = KeyExchange(None, SimpleNamespace(call=refuse), None)
+    async with world.start() as networks:
+        task = asyncio.create_task(exchange.run())
+        try:
+            await until(lambda: "key exchange: out of memory" in networks.error)
+        finally:
+            await cancel(task)

@@ -32,6 +32,7 @@ def test_working_paths_are_counted_by_format():
         (replace(LOST, host_ipsec="src x"), "failed", "own IPsec policy 'src x'"),
         (replace(WORKS, host_ipsec="src x", ipsec_conflict=True), "failed", "priority above 0"),
         (replace(WORKS, encryption="upgrading"), "warning", "next reboot"),
+        (replace(WORKS, encryption="upgrading"), "warning", "not only VXLAN"),
         (replace(WORKS, encryption="upgrading", answered=False), "warning", "data path port"),
         (replace(WORKS, answered=False), "unknown", "not tested"),
     ],

@@ -213,7 +213,7 @@ async def test_names_of_an_absent_agent_stay_while_its_host_answers(
         world.gossip.states["other"] = MemberState.DEAD
         for change in changes:
             networks.local.exchange.entry_changed(replace(change, kind=ChangeKind.DELETE))
-        await until(lambda: world.dataplane.roll_calls > 15)
+        await until(lambda: world.dataplane.liveness_probes > 15)
         assert resolved() == ["10.0.1.9"]
         assert not remote_endpoints(networks.local.find("backend1"))
 
