@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kernel import machine
+from kernel import machine, wiretap
 from support.lab import releases
 from support.lab.labs import ForkingLab
 from support.namespaces import child
@@ -34,6 +34,8 @@ LAST = ("test_encryption_doctor", "test_esp_daemons", "test_underlays", "test_de
 """These start gRPC's threads in pytest, which the other tests fork."""
 REAL_TIME = ("half_migrated",)
 """These have their timeouts and heartbeat period for the real clock."""
+RELEASES = {"previous_release": releases.LAST, "release_without_esp_in_udp": releases.FOURTH}
+"""The commit that each fixture provides. Building a release in the guest would take minutes."""
 
 Results = dict[str, list[tuple[str, str]]]
 _RESULTS = pytest.StashKey[Results | BaseException]()
@@ -43,7 +45,7 @@ class GuestItem(pytest.Item):
     """A test function that runs in the guest, with all its parameters."""
 
     line = 0
-    needs_release = False
+    commits: tuple[str, ...] = ()
 
     def runtest(self) -> None:
         """Take the outcome from the guest's report, and boot the guest first if nobody has."""
@@ -77,7 +79,8 @@ def pytest_pycollect_makeitem(collector: Any, name: str, obj: Any) -> Any:
         return None
     item = GuestItem.from_parent(collector, name=name)
     item.line = obj.__code__.co_firstlineno
-    item.needs_release = "previous_release" in inspect.signature(obj).parameters
+    fixtures = inspect.signature(obj).parameters
+    item.commits = tuple(RELEASES[fixture] for fixture in fixtures if fixture in RELEASES)
     item.add_marker(pytest.mark.kernel)
     item.add_marker(pytest.mark.long)
     marks = (*getattr(obj, "pytestmark", ()), *collector.iter_markers())
@@ -103,8 +106,8 @@ def _boot(session: pytest.Session) -> Results:
     items.sort(key=lambda item: (item.path.stem in LAST, item.path, item.line))
     factory: Any = session.config._tmp_path_factory  # type: ignore[attr-defined]  # public as a fixture
     share = factory.mktemp("guest")
-    if any(item.needs_release for item in items):  # building it in the guest takes minutes
-        source = releases.Release.extract(releases.LAST, share / "release").source
+    for commit in set().union(*(item.commits for item in items)):
+        source = releases.Release.extract(commit, share / commit).source
         compileall.compile_dir(source, quiet=2)
         shutil.make_archive(str(source), "tar", source)
     result = machine.run(
@@ -213,6 +216,13 @@ class Forked:
         os.kill(self.pid, 9)
 
 
+@pytest.fixture(autouse=True)
+def no_plain_text() -> Iterator[None]:
+    """Fail a test if one of its wiretaps has recorded plain text."""
+    yield
+    wiretap.check_all()
+
+
 @pytest.fixture
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     """An empty world; everything made in it is gone afterwards."""
@@ -249,6 +259,15 @@ def network() -> Any:
 @pytest.fixture
 def previous_release(tmp_path_factory: pytest.TempPathFactory) -> releases.Release:
     """The latest release, which was prepared outside the guest."""
-    source = tmp_path_factory.mktemp("release")
-    subprocess.run(["tar", "-xf", "/run/out/release.tar", "-C", source], check=True)
-    return releases.Release(releases.LAST, source)
+    return _unpack(releases.LAST, tmp_path_factory.mktemp("release"))
+
+
+@pytest.fixture
+def release_without_esp_in_udp(tmp_path_factory: pytest.TempPathFactory) -> releases.Release:
+    """Release 0.3.0, the last one that has only Docker's format."""
+    return _unpack(releases.FOURTH, tmp_path_factory.mktemp("release"))
+
+
+def _unpack(commit: str, source: Path) -> releases.Release:
+    subprocess.run(["tar", "-xf", f"/run/out/{commit}.tar", "-C", source], check=True)
+    return releases.Release(commit, source)

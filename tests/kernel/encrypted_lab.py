@@ -10,6 +10,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from kernel.test_engine import CALL_SECONDS, Sides, network
+from kernel.wiretap import Wiretap
 from support.namespaces import packets, wire
 from support.waiting import eventually
 
@@ -46,6 +47,8 @@ class EncryptedLab:
 
     def __init__(self, lab, port=4789):
         self.lab, self.port = lab, port
+        self.wiretap = Wiretap(lab.state.underlay_netns)
+        self.wiretap.forbid(b"x" * 16)  # the payload of pings
         self.containers = {}  # the namespace and the address, by host
         address = lab.state.require("m1").address
         request = local_pb2.InitRequest(
@@ -78,6 +81,7 @@ class EncryptedLab:
     def add_container(self, host, netns):
         shown = self.sh(host, f"nsenter --net={netns} ip -4 -o addr show eth0")
         self.containers[host] = netns, shown.split()[3].partition("/")[0]
+        self.wiretap.forbid_subnet(self.address(host))
         self.inside(host, packets.serve, self.address(host))
 
     def address(self, host):
@@ -130,7 +134,7 @@ class EncryptedLab:
 
     @contextmanager
     def capture(self, host="w1"):
-        """Count the kinds of frames on a host's cable; none may show a ping or a container."""
+        """Count the kinds of frames on a host's cable."""
         kinds = Counter()
         with in_netns(self.lab.state.underlay_netns):
             packets.capture_start(port_name(host))
@@ -138,9 +142,6 @@ class EncryptedLab:
             yield kinds
         finally:
             frames = packets.finish("capture")
-        addresses = [ip_address(address).packed for _, address in self.containers.values()]
-        secrets = [b"x" * 16, *(a + b for a in addresses for b in addresses)]
-        assert not [frame for frame in frames if any(secret in frame for secret in secrets)]
         kinds += wire.kinds(frames, self.port)
 
     def on_the_wire(self, host, rule):

@@ -6,6 +6,7 @@ from itertools import pairwise
 
 import pytest
 from kernel.test_engine import CALL_SECONDS, PAGE, Sides, prepare_kernel, show
+from kernel.wiretap import Wiretap
 from support.docker.docker_swarm import docker_swarm
 
 from swarmctl.lab.engine import BUSYBOX
@@ -24,7 +25,17 @@ def test_addresses_the_mesh_and_encryption_work_across_both_kinds_of_nodes(monke
     with docker_swarm("half", managers=("m1",), workers=("w1",), init=init) as swarm:
         lab = swarm.mixed.cluster.lab
         sides = Sides(lab, swarm.mixed.engines)
-        swarm["m1"].docker("network", "create", "-d", "overlay", "--opt", "encrypted", "safe")
+        swarm["m1"].docker(
+            "network",
+            "create",
+            "-d",
+            "overlay",
+            "--opt",
+            "encrypted",
+            "--subnet=10.0.9.0/24",
+            "safe",
+        )
+        Wiretap(lab.state.underlay_netns).forbid_subnet("10.0.9.0")
         for host in HOSTS:
             swarm.service(
                 f"on-{host}", "--endpoint-mode", "vip", "--network", "safe", "--hostname", f"page-{host}",

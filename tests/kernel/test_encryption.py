@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+from kernel.wiretap import Wiretap
 from netns.dataplane.test_docker import Engine, introduce
 from support.namespaces import dataplanes, packets, wire
 from support.namespaces.nat import translate
@@ -46,6 +47,8 @@ class Site:
         self.switch, (self.one, self.two, *self.others) = world.switched(
             self.secret, self.plain, count=nodes, v6=v6, port=port
         )
+        self.wiretap = Wiretap(self.switch.netns, "p1", "p2")
+        self.wiretap.forbid_network(self.secret)
         for node in (self.one, self.two):
             if not in_udp:
                 node.settings = replace(node.settings, esp_in_udp=False)
@@ -382,6 +385,8 @@ def test_a_network_changes_between_plain_and_encrypted(world: World, network: An
         for node in nodes:
             node.plane.put_network(network(1, encrypted=encrypted))
         world.await_associations()
+        if encrypted:
+            assert site.wiretap.take_leaks(), "the wiretap notices the unencrypted phase"
         site.capture()
         assert site.a.ping("10.0.1.3", count=3, timeout=SLOW) == 3
         kinds = wire.kinds(site.frames())
@@ -403,6 +408,8 @@ def test_a_docker_engine_and_a_node_understand_each_other(
     """With both forms of its SPIs."""
     net = network(1, encrypted=True)
     ours, theirs = world.pair(net, planes=1)
+    for node in (ours, theirs):
+        Wiretap(node.netns, "eth0").forbid_network(net)
     ours.plane.set_keys(KEYS[:3])
     theirs.settings = replace(theirs.settings, esp_in_udp=False)  # as its records say
     engine = Engine(world, theirs, net)

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from kernel.wiretap import Wiretap
 from support.docker.mixed import engine_lab, engines_in
 from support.lab.cluster import Cluster
 from support.lab.services import Service, make, process, scheduler
@@ -214,11 +215,14 @@ def node_ids(lab: Lab) -> dict[str, str]:
 def both_ways(sides: Sides, us: str, them: str, name: str) -> None:
     """Pages and pings by name between a host of ours and an engine; nothing but ESP on the cable."""
     pairs = ((us, "we", "they"), (them, "they", "we"))
+    wiretap = Wiretap(sides.lab.state.underlay_netns)
+    wiretap.forbid(b"User-Agent: Wget")
     sides.run(us, "we", name, OUR_PAGE)
     sides.run(them, "they", name, PAGE)
     for host, own, other in pairs:
         sides.reach(host, own, other)
     address = sides.address(them, "they", name)
+    wiretap.forbid_subnet(address)
     with Capture(sides.lab.state, them) as capture:
         for host, own, other in pairs:
             fetched = sides.attempt(host, own, "wget", "-qO-", f"http://{other}:8080/")

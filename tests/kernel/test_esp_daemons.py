@@ -210,10 +210,10 @@ def reboot(lab, host):
 
 
 @pytest.mark.release
-def test_a_cluster_with_an_engine_upgrades_and_goes_back(lab, previous_release, tmp_path):
+def test_a_cluster_with_an_engine_upgrades_and_goes_back(lab, release_without_esp_in_udp, tmp_path):
     require_engine()
     prepare_kernel()
-    with previous_release.daemons():
+    with release_without_esp_in_udp.daemons():
         lab.build(PAIR)
     site = EncryptedLab(lab)
     with engines_in(lab, ("d1",), tmp_path) as engines, site.capture("m1"):
@@ -236,13 +236,31 @@ def test_a_cluster_with_an_engine_upgrades_and_goes_back(lab, previous_release, 
         site.transfer("d1", "w1")
         exhaust_dockers_format(site)
         show("going back")
-        releases.downgrade(lab, "w1", previous_release)
+        releases.downgrade(lab, "w1", release_without_esp_in_udp)
         site.await_format(*PAIR, in_udp=False)
         site.await_connection()
         site.transfer()
         eventually(
             lambda: any(sa.udp_port for sa in site.associations("w1")), False, seconds=SECONDS
         )
+
+
+@pytest.mark.release
+def test_a_mixed_cluster_keeps_its_traffic_through_the_upgrade(lab, previous_release):
+    """Each combination of releases negotiates new keys, also after a downgrade."""
+    with previous_release.daemons():
+        lab.build(PAIR)
+    site = connect(lab)
+    with site.without_loss(), site.connections(PAIR) as use_connection:
+        for host in PAIR:
+            releases.upgrade(lab, host)
+            lab.await_ready("m1", 2)
+            site.rotate_keys()
+            use_connection()
+        releases.downgrade(lab, "w1", previous_release)
+        lab.await_ready("m1", 2)
+        site.rotate_keys()
+        use_connection()
 
 
 def join_engine(site, engine):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kernel.test_encryption import KEYS, SECRET, SLOW
+from kernel.wiretap import Wiretap
 from support.namespaces import packets, wire
 from support.namespaces.groups import listeners, send
 
@@ -13,6 +14,9 @@ def test_copies_for_other_nodes_are_encrypted(world, network):
     options = parse_options({"overswarm.multicast": "swarm"})
     net = network(1, "10.0.1.0/24", "fd00:1::/64", encrypted=True, options=options)
     switch, nodes = world.switched(net, count=3, planes=3)
+    wiretap = Wiretap(switch.netns)
+    wiretap.forbid_network(net)
+    wiretap.forbid(b"secret")
     for node in nodes:
         node.plane.set_keys(KEYS[:3])
     sender, *others = (
@@ -36,5 +40,4 @@ def test_copies_for_other_nodes_are_encrypted(world, network):
     kinds = wire.kinds(frames)
     assert kinds["esp-in-udp"] >= 18, "three datagrams of three fragments to two nodes"
     assert kinds[f"vxlan {SECRET}"] == 0
-    assert not any(b"secret" in frame for frame in frames)
     assert [node.plane.check().drift for node in nodes] == [0, 0, 0]
