@@ -152,6 +152,7 @@ def test_no_label_is_left_out():
     keys = [(f"overswarm.{name}", Place.SERVICE) for name in (*SERVICES, *JOBS)]
     keys += [(contract.TIMEOUT_LABEL, Place.SERVICE), (contract.UPDATABLE_LABEL, Place.FILE)]
     keys += [("overswarm.policy", Place.NETWORK), ("overswarm.allow.db", Place.NETWORK)]
+    keys += [(contract.ENCRYPT_NETWORKS_LABEL, Place.CLUSTER)]
     changeable = {label for label in SETTINGS if label.change is not Change.FIXED}
     assert {find(*key) for key in keys} == changeable
 
@@ -198,6 +199,15 @@ def test_the_labels_of_a_network(world):
     deploy(world, web(world))
     world.write(lambda tx: set_policy(tx, "net", "enforce", {"db": "80 from web"}))
     assert (policy(world).mode, dict(policy(world).targets)) == ("enforce", {"db": "80 from web"})
+
+
+def test_the_cluster_starts_to_encrypt_new_networks(world):
+    cluster = world.store.view.clusters.only()
+    encrypting = labelled(cluster.spec, {contract.ENCRYPT_NETWORKS_LABEL: "true"})
+    world.write(lambda tx: tx.update(replace(cluster, spec=encrypting)))
+    spec = model.NetworkSpec(annotations=model.Annotations(name="later"))
+    world.write(lambda tx: create_network(tx, spec, network_id="later"))
+    assert "encrypted" in world.store.view.networks.require("later").driver_state.options
 
 
 def test_a_config_becomes_updatable(world):
