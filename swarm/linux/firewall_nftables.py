@@ -76,8 +76,20 @@ def parse_table(listing: Listing, text: str, version: int) -> dict[str, list[Rul
         for rule in _parse_statements(blank, item["rule"]["expr"], sets):
             if rule.may_match(family):
                 remaining = tuple(test for test in rule.conditions if test.field not in family)
+                names_version = remaining != rule.conditions
+                if not names_version and _may_hide_version(item["rule"]):
+                    remaining += (Condition("unlisted IP version"),)
                 chains.setdefault(chain, []).append(replace(rule, conditions=remaining))
     return chains
+
+
+def _may_hide_version(rule: dict[str, Any]) -> bool:
+    """Return whether the listing of a rule may lack its condition on the IP version.
+
+    nft 1.0.6 omits ``meta nfproto`` when it lists a rule that ends in ``reject with tcp reset``.
+    """
+    is_dual_stack = rule["family"] not in {"ip", "ip6"}
+    return is_dual_stack and {"reject": {"type": "tcp reset"}} in rule["expr"]
 
 
 def _with_conditions(rule: Rule, *conditions: Condition) -> Rule:

@@ -176,7 +176,7 @@ def _judge_closing_filter(host: _Host, table: Filter) -> Check:
     if (
         is_editable
         and table.hook == "forward"
-        and host.admits([_with_mesh_accepted(table)], connections) != DROP
+        and host.admits([_with_mesh_accepted(table)], connections) == ACCEPT
     ):
         return warning("firewall", text, f"to open them, {RUN_AND_SAVE}{_accept_command(table)}")
     # Prefer a rule that drops every client to one that drops only some.

@@ -192,12 +192,13 @@ def test_uplink_whose_name_resembles_a_container_interface(uplink):
     ("rules", "culprit"),
     [
         (nft("meta mark 1 accept"), "meta mark"),
+        (nft("meta nfproto ipv6 reject with tcp reset; accept"), "tcp reset"),
         (nft("limit rate 1/hour accept"), "limit rate"),
         (nft("ether saddr 02:00:00:00:00:01 accept", "input"), "ether saddr"),
         (iptables("DOCKER-USER -m mark ! --mark 1 -j DROP"), "--mark"),
         ("ip address flush dev eth0;" + nft("iifname eth1 accept"), "eth1"),
     ],
-    ids=["mark", "limit", "mac", "iptables", "no-uplink"],
+    ids=["mark", "reset", "limit", "mac", "iptables", "no-uplink"],
 )
 def test_rule_that_cannot_be_evaluated_is_reported_as_unknown(rules, culprit):
     sh(rules)
