@@ -79,7 +79,7 @@ class Containers:
         attached: list[Attachment] = []
         try:
             for request in requests:
-                attached.append(await self._attach(request, workload))  # noqa: PERF401  # undone on failure
+                attached.append(await self._attach(request, workload))  # undone on failure
             _check_published(requests, attached)
             await self._update_hosts_file(spec.id)
             await self._runtime.start(spec.id)

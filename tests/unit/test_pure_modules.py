@@ -6,7 +6,7 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-CLAIM = re.compile(r"\bPure\.|\b(No|without) I/O")
+CLAIM = re.compile(r"\bPure\.|\b([Nn]o|without)\s+I/O")
 
 
 def test_every_module_that_calls_itself_pure_is_in_the_import_contract():

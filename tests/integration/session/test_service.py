@@ -255,7 +255,7 @@ async def test_a_stream_is_followed_across_failures_and_sessions(
     async def read(channel: grpc.aio.Channel) -> None:
         stub = networks_pb2_grpc.AttachableNetworksStub(channel)
         async for _ in stub.WatchNetworks(networks_pb2.WatchNetworksRequest()):
-            seen.append(world.session.session_id)  # noqa: PERF401  # the test reads it meanwhile
+            seen.append(world.session.session_id)  # the test reads it meanwhile
 
     async with asyncio.TaskGroup() as group:
         following = group.create_task(world.session.follow(read, ends.append))
