@@ -75,12 +75,15 @@ def unseal(backup: bytes, passphrase: str) -> bytes:
 
 def inflate(compressed: bytes) -> bytes:
     """Decompress a cluster's state. Raise InvalidArgumentError if it is damaged or too large."""
+    decompressor = zlib.decompressobj()
     try:
-        state = zlib.decompressobj().decompress(compressed, MAX_STATE + 1)
+        state = decompressor.decompress(compressed, MAX_STATE + 1)
     except zlib.error as error:
         raise InvalidArgumentError(f"the state of the swarm is damaged: {error}") from error
     if len(state) > MAX_STATE:
         raise InvalidArgumentError(f"the state in the backup is larger than {MAX_STATE} bytes")
+    if not decompressor.eof:
+        raise InvalidArgumentError("the state of the swarm is damaged: it is truncated")
     return state
 
 

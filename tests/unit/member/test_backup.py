@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import zlib
+
 import pytest
 
 from agent.member import backup
@@ -33,6 +35,11 @@ def test_a_state_that_expands_too_much_is_rejected(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(backup, "MAX_STATE", 100)
     with pytest.raises(InvalidArgumentError, match="larger than 100 bytes"):
         backup.unseal(sealed, "correct horse")
+
+
+def test_a_truncated_state_is_rejected():
+    with pytest.raises(InvalidArgumentError, match="truncated"):
+        backup.inflate(zlib.compress(STATE)[:-10])
 
 
 def test_what_cannot_be_seen_is_not_part_of_the_passphrase() -> None:
