@@ -20,6 +20,7 @@ from swarm.reports.flows import (
     FlowKey,
 )
 from swarm.settings.policy import ALLOW, STACK_LABEL, parse_allow, service_identity
+from swarm.specs import container_of
 from swarmctl.flows.collect import Observed, port_text, server_text
 from swarmctl.ui.state import Json
 
@@ -147,7 +148,8 @@ def _is_allowed(key: FlowKey, client: Service | None, server: Service | None) ->
         rules = parse_allow(labels.get(ALLOW, "none"))
     except InvalidArgumentError:
         return False
-    identity = service_identity(key.client, client.spec.annotations.labels)
+    container_labels = container_of(client.spec.task).labels
+    identity = service_identity(key.client, client.spec.annotations.labels, container_labels)
     stack = labels.get(STACK_LABEL, "")
     return any(
         rule.allows(identity, _NO_ADDRESS, key.protocol, key.port, stack=stack) for rule in rules

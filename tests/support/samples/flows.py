@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from swarm.api.docker.swarmkit.specs_pb2 import ContainerSpec
 from swarm.model import (
     Annotations,
     IPAMConfig,
@@ -48,10 +49,17 @@ def network(name: str) -> Network:
 
 
 def service(
-    name: str, labels: dict[str, str] | None = None, networks: tuple[str, ...] = ("blue",)
+    name: str,
+    labels: dict[str, str] | None = None,
+    networks: tuple[str, ...] = ("blue",),
+    *,
+    container_labels: dict[str, str] | None = None,
 ) -> Service:
     """Return a service; a name such as ``shop_web`` puts it into a stack."""
     stack = {STACK_LABEL: name.partition("_")[0]} if "_" in name else {}
-    task = TaskSpec(networks=tuple(NetworkAttachmentConfig(target=each) for each in networks))
+    task = TaskSpec(
+        container=ContainerSpec(labels=container_labels).SerializeToString(),
+        networks=tuple(NetworkAttachmentConfig(target=each) for each in networks),
+    )
     annotations = Annotations(name=name, labels=stack | (labels or {}))
     return Service(id=name, spec=ServiceSpec(annotations=annotations, task=task))

@@ -65,8 +65,10 @@ def test_a_loss_concerns_only_its_network_and_the_time_before_it():
     assert observed.only(["red"]).gaps == observed.only(since=61 * 10**9).gaps == ()
 
 
-def on_the_page(*flows, now=100.0, labels=None):
-    services = {name: service(name, labels) for name in ("web", "api")}
+def on_the_page(*flows, now=100.0, labels=None, container_labels=None):
+    services = {
+        name: service(name, labels, container_labels=container_labels) for name in ("web", "api")
+    }
     state = {"services": {name: {"name": name, "wanted": 0, "running": 0} for name in services}}
     state |= {"containers": {}, "hosts": {}, "paths": {}}
     state |= describe_flows(Observed(flows=flows), state, services, now)
@@ -88,6 +90,15 @@ def test_the_page_no_longer_marks_what_a_new_rule_allows():
     assert verdicts(on_the_page(audited)) == [("api", "audited", 1)]
     state = on_the_page(audited, labels={"overswarm.allow": "80 from web"})
     assert verdicts(state) == [("api", "allowed", 1)]
+
+
+def test_a_new_rule_may_select_the_client_by_a_container_label():
+    state = on_the_page(
+        flow("web api 80/tcp refused"),
+        labels={"overswarm.allow": "80 from label:role=front"},
+        container_labels={"role": "front"},
+    )
+    assert verdicts(state) == [("api", "allowed", 0)]
 
 
 def test_removed_services_leave_the_page_at_once_and_containers_after_an_hour():
