@@ -16,3 +16,5 @@
 
 ``docs/internals/architecture.md`` follows a command through these packages.
 """
+
+import swarm  # noqa: F401  # makes the deprecated import paths of this package work

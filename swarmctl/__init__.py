@@ -15,3 +15,5 @@
 
 This package imports ``swarm``. It reaches the agent and the managers only through their sockets.
 """
+
+import swarm  # noqa: F401  # makes the deprecated import paths of this package work

@@ -53,3 +53,11 @@ def test_old_paths_run_as_programs():
 
 def test_a_module_that_never_existed_is_not_found():
     assert "No module named 'swarm.cli.nothing'" in _python("-c", "import swarm.cli.nothing").stderr
+
+
+@pytest.mark.parametrize(
+    "old", ["agent.runtime.shims", "manager.process.garbage", "swarmctl.cli.ports"]
+)
+def test_an_old_path_can_be_the_first_import(old):
+    result = _python("-c", f"import {old}")
+    assert result.returncode == 0, result.stderr
