@@ -117,6 +117,17 @@ ENGINE_PROBLEM_LABEL: Final = "overswarm.engine-problem"
 """Engine label that reports a container engine outage, with its start time and a remedy."""
 ENGINE_PROBLEM_PREFIX: Final = "the container engine at "
 """Prefix of the engine outage message, both in the node's label and in the daemon's error."""
+ENGINE_LOST_LABEL: Final = "overswarm.engine-lost"
+"""Engine label of a node whose engine has been down for so long that its tasks should move."""
+
+RESTART_NOTICE: Final = (
+    "its daemon is stopped, restarting or locked. "
+    "Run 'systemctl start swarm' or 'swarm unlock' there, or drain the node to move its tasks now"
+)
+"""The problem that a daemon reports before a planned stop.
+
+Managers recognize the text, so it must never change.
+"""
 
 REFUSED_PREFIX: Final = "refused: "
 """Prefix of a node's status message when it is refused for lacking a feature that is in use."""

@@ -44,6 +44,7 @@ from manager.dispatcher.assignments import (
 from manager.dispatcher.clones import Clones
 from manager.dispatcher.sessions import SECOND, Phase, Sessions, heartbeat_period
 from manager.store import Change, Store, Transaction
+from swarm.contract import RESTART_NOTICE
 from swarm.errors import (
     InvariantError,
     NotFoundError,
@@ -59,6 +60,7 @@ from swarm.model import (
     ManagerStatus,
     Meta,
     Node,
+    NodeAvailability,
     NodeDescription,
     NodeState,
     NodeStatus,
@@ -596,7 +598,7 @@ class Dispatcher:
             delay = max(loop.time() - due, self.pacer.delay)
             if self._admission.busy or delay > MAX_DELAY:
                 self.postpone()
-            for node_id, phase in self._sessions.expire(self._now()):
+            for node_id, phase in self._sessions.expire(self._now(), self._is_restarting):
                 self._expired[node_id] = phase
                 self._close(node_id, NotFoundError(f"node {node_id}: heartbeat failure"))
                 if phase is Phase.DOWN:
@@ -612,6 +614,13 @@ class Dispatcher:
                 await asyncio.sleep(RETRY_SECONDS)
             due = loop.time() + EXPIRY_SECONDS
             await asyncio.sleep(EXPIRY_SECONDS)
+
+    def _is_restarting(self, node_id: str) -> bool:
+        """Return whether a node has announced a restart. Draining it ends its grace period."""
+        node = self._store.view.nodes.get(node_id)
+        if node is None or node.spec.availability is NodeAvailability.DRAIN:
+            return False
+        return node.status.message == RESTART_NOTICE
 
     async def _store_clones(self) -> None:
         """Store the clone reports that have changed."""

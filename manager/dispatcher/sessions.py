@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final
@@ -52,7 +53,7 @@ Without this limit, a connection flood could hide a node's failure indefinitely.
 """
 
 MAX_HOLD: Final = 300 * SECOND
-"""How long a node may be silent while it migrates from Docker to Overswarm, in nanoseconds."""
+"""How long a node may be silent during a migration or a planned restart, in nanoseconds."""
 
 ORPHAN_AFTER: Final = 24 * 3600 * SECOND
 """How long a node must be down before its tasks are orphaned, in nanoseconds."""
@@ -173,8 +174,13 @@ class Sessions:
         self._extend(entry, now)
         return entry.period
 
-    def expire(self, now: int) -> list[tuple[str, Phase]]:
-        """Advance the nodes whose deadline has passed, and return them with their new phase."""
+    def expire(
+        self, now: int, is_restarting: Callable[[str], bool] = lambda _: False
+    ) -> list[tuple[str, Phase]]:
+        """Advance the nodes whose deadline has passed, and return them with their new phase.
+
+        A node for which ``is_restarting`` returns true gets :data:`MAX_HOLD` longer.
+        """
         expired = []
         shortest = self.period - self.period // JITTER
         for node_id, entry in self._entries.items():
@@ -184,6 +190,8 @@ class Sessions:
                 entry.deadline += MISSED_HEARTBEATS * (shortest - entry.period)
                 entry.period = shortest
             if entry.deadline is None or now < max(entry.deadline, entry.held_until):
+                continue
+            if now < entry.deadline + MAX_HOLD and is_restarting(node_id):
                 continue
             if entry.phase is Phase.DOWN:
                 entry.phase = Phase.ORPHANED

@@ -287,6 +287,7 @@ LABELS: Final = (
     ),
     _internal(contract.AGENT_VERSION_LABEL, "the node's release", Place.ENGINE),
     _internal(FEATURES_LABEL, "the features that the node supports", Place.ENGINE),
+    _internal(contract.ENGINE_LOST_LABEL, "the engine's outage is a long one", Place.ENGINE),
     _internal(contract.ENGINE_PROBLEM_LABEL, "why the container engine is down", Place.ENGINE),
     _internal(contract.WORN_KEY_LABEL, "the IPsec key that should rotate early", Place.ENGINE),
     _internal(ROUTES_LABEL, "the subnets that the host uses", Place.ENGINE),

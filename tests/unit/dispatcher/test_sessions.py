@@ -273,3 +273,23 @@ def test_a_held_node_may_be_silent_until_its_next_session_or_the_limit() -> None
     beat(sessions, "a", 100)
     assert sessions.expire(MAX_HOLD - 1) == [("a", Phase.DOWN)]
     assert sessions.expire(MAX_HOLD) == [("b", Phase.DOWN)]
+
+
+def test_a_restarting_node_gets_a_bounded_grace_period() -> None:
+    sessions = table()
+    for node in ("crashed", "drained", "stopped"):
+        beat(sessions, node, 0)
+    restarting = {"drained", "stopped"}
+    is_restarting = restarting.__contains__
+    assert sessions.expire(20 * SECOND, is_restarting) == [("crashed", Phase.DOWN)]
+    restarting.remove("drained")
+    assert sessions.expire(21 * SECOND, is_restarting) == [("drained", Phase.DOWN)]
+    assert sessions.expire(MAX_HOLD, is_restarting) == []
+    assert sessions.expire(MAX_HOLD + 20 * SECOND, is_restarting) == [("stopped", Phase.DOWN)]
+
+
+def test_a_new_leader_honors_the_grace_period() -> None:
+    sessions = table()
+    sessions.expect("a", 0)
+    assert sessions.expire(MAX_HOLD, lambda _: True) == []
+    assert sessions.expire(MAX_HOLD + 5 * SECOND, lambda _: True) == [("a", Phase.ABSENT)]
