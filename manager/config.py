@@ -47,7 +47,7 @@ class Availability(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ManagerConfig:
-    """One manager's configuration; only the addresses matter after the first start.
+    """A manager's configuration. The cluster settings in it apply only on the first start.
 
     Raises:
         InvalidArgumentError: a value is invalid.
@@ -76,7 +76,7 @@ class ManagerConfig:
     default_address_pools: tuple[str, ...] = ()
     """The CIDR ranges from which subnets are allocated. The default is 10.0.0.0/8."""
     host_routes: str = ""
-    """The subnets to which this host has routes, which the first ingress network avoids.
+    """This host's encoded routes. The initial ingress subnet is chosen to avoid them.
 
     See :mod:`swarm.settings.routes`.
     """

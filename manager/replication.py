@@ -54,7 +54,7 @@ class LogStatus:
     members: Mapping[int, LogMember]
     """All managers, by Raft ID."""
     active: frozenset[int]
-    """Raft IDs of the managers known to be reachable. Only the leader is sure to have them all."""
+    """Raft IDs of the reachable managers. On a follower, the set may be incomplete."""
     outage: str
     """The error message that users get while there is no leader."""
 
@@ -116,7 +116,10 @@ class Log(ReplicatedLog, Protocol):
         """
 
     async def ready(self) -> None:
-        """Wait until previously committed entries are applied and a sole manager is the leader."""
+        """Wait until all previously committed entries are applied.
+
+        If this is the only manager, also wait until it has become the leader.
+        """
 
     async def stop_gracefully(self) -> None:
         """Transfer leadership if this manager has it. After that, ``run`` may be cancelled."""

@@ -28,7 +28,7 @@ def issue_node_certificate(
     availability: NodeAvailability,
     new_id: str,
 ) -> str:
-    """Issue a certificate to a member or to a node that joins; return the node's ID.
+    """Issue a certificate to an existing or joining node, and return the node's ID.
 
     A member is recognised by its current certificate and gets its stored role, which is how a
     promotion takes effect. Everyone else, including removed nodes, needs a join token and gets

@@ -34,7 +34,10 @@ BATCH_INTERVAL: Final = 3_000_000_000
 """Interval between batches of certificate renewals, in nanoseconds."""
 
 RENEWAL_TIMEOUT: Final = 10_000_000_000
-"""Nanoseconds that a node has to report its new certificate before it must renew again."""
+"""Timeout for a node to report its renewed certificate, in nanoseconds.
+
+After that, the renewal is requested again.
+"""
 
 _RENEWING: Final = frozenset({IssuanceState.RENEW, IssuanceState.PENDING, IssuanceState.ROTATE})
 

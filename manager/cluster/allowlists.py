@@ -32,7 +32,10 @@ def check_allowlists(spec: ServiceSpec, networks: Iterable[Network]) -> None:
 
 
 def check_replaced_list(current: ServiceSpec, spec: ServiceSpec) -> None:
-    """Refuse to replace an allowlist with a value that would be ignored, leaving the ports open."""
+    """Reject an update that replaces an allowlist with an invalid value.
+
+    The new value could otherwise be ignored, which would open the ports to all clients.
+    """
     key = allowlists.CLIENTS
     old = current.annotations.labels.get(key, "")
     new = spec.annotations.labels.get(key)

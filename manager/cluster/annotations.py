@@ -17,7 +17,7 @@ DNS_LABEL: Final = re.compile(r"[a-zA-Z0-9](?:[-_a-zA-Z0-9]*[a-zA-Z0-9])?", re.A
 
 
 def check_name(name: str) -> None:
-    """Check a name that also becomes a DNS name."""
+    """Raise InvalidArgumentError unless an object's name is a valid DNS label."""
     if not name:
         raise InvalidArgumentError("meta: name must be provided")
     if len(name) > MAX_NAME:

@@ -50,7 +50,7 @@ REFUSE_AFTER_EXPIRY: Final = 7 * 86400 * 1_000_000_000
 """How long a removed node's certificate stays refused after it expires, in nanoseconds."""
 
 TELL_REMOVED: Final = 3600 * 1_000_000_000
-"""How long a removed node's address is sent to the other nodes, in nanoseconds.
+"""How long managers keep announcing a removed node's address, in nanoseconds.
 
 Gossip forgets a dead member after half of this time anyway.
 """
@@ -93,7 +93,7 @@ def new_cluster(
 
 
 def new_root_ca(root: SigningCA, entropy: Entropy, *, fips: bool = False) -> RootCA:
-    """Return a root CA as the cluster object stores it, with new join tokens for it."""
+    """Build the stored record of a root CA, including newly generated join tokens."""
     worker = str(new_token(root.cert_pem, entropy, fips=fips))
     manager = str(new_token(root.cert_pem, entropy, fips=fips))
     return RootCA(
@@ -127,7 +127,7 @@ def update_cluster(
     new_manager_token: bool = False,
     rotate_unlock_key: bool = False,
 ) -> None:
-    """Replace the settings of the cluster, and its join tokens and unlock key if requested.
+    """Update the cluster's spec, and optionally rotate its join tokens and unlock key.
 
     The unlock key exists only while autolock is enabled. New join tokens do not affect members.
     """
@@ -174,7 +174,10 @@ def certificate_validity(cluster: Cluster) -> timedelta:
 
 
 def refuse_certificate(cluster: Cluster, node: Node, now: int) -> Cluster:
-    """Refuse a removed node's certificate until a week after it expires."""
+    """Return a copy of the cluster with a removed node's certificate blacklisted.
+
+    The entry is kept until a week after the certificate expires.
+    """
     expiry = now + (cluster.spec.ca_config.node_cert_expiry or 0)
     if node.certificate.certificate:
         expiry = expiry_of(node.certificate.certificate)

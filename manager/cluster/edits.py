@@ -28,11 +28,11 @@ def edited(tx: Transaction, service: Service, *, stack: str = "") -> Service:
 
 
 def check_no_conflict(service: Service, seen: int) -> None:
-    """Check that no user has changed a service since a caller saw the version ``seen``."""
+    """Raise SequenceError if a user has edited the service since version ``seen``."""
     oldest = current = service.meta.version.index
     if service.last_edit is not None:
         oldest = service.last_edit.version.index
-    elif service.spec_version is not None:  # Docker or an earlier release has written the service
+    elif service.spec_version is not None:  # last written by Docker or an earlier release
         oldest = service.spec_version.index + 1
     if not min(oldest, current) <= seen <= current:
         raise SequenceError

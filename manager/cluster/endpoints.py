@@ -92,7 +92,7 @@ def _allocate_virtual_ips(
     if not kept:
         kept += allocate_addresses(tx, network, [str(address) for address in fixed], own=fixed)
     by_version = {parse_address(text).version: text for text in kept}
-    for address in fixed:  # it is free or the service's own; the store checks that again
+    for address in fixed:  # the store checks again that no other object owns the address
         pool = next(pool for pool in tx.pools(network.id) if address in pool)
         by_version[address.version] = pool.text(int(address))
     return tuple(
@@ -103,7 +103,7 @@ def _allocate_virtual_ips(
 def _check_restricted_host_ports(
     tx: Transaction, spec: ServiceSpec, networks: Sequence[Network]
 ) -> None:
-    """Check that a service's networks allow host-mode ports on selected host addresses.
+    """Check that a service's networks support binding host-mode ports to specific addresses.
 
     The agent must publish such ports, because an engine would not track its host's addresses.
     """
@@ -128,7 +128,7 @@ def _check_restricted_host_ports(
 def _allocate_ports(
     tx: Transaction, service: Service, spec: EndpointSpec
 ) -> tuple[PortConfig, ...]:
-    """Return the ports with every published port filled in."""
+    """Return a service's ports, assigning a number to each ingress port that lacks one."""
     taken: set[_Port] = set()
     for port in spec.ports:
         if port.published_port:
@@ -157,7 +157,7 @@ def _allocate_ports(
 
 
 def _assigned_ports(service: Service) -> dict[PortConfig, list[int]]:
-    """Return a service's automatically assigned port numbers, by the spec entry they serve."""
+    """Map each port in a service's spec to the numbers that were automatically assigned to it."""
     endpoint = service.endpoint
     if endpoint is None or endpoint.spec is None:
         return {}

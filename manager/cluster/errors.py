@@ -1,4 +1,4 @@
-"""Errors that engines expect with the gRPC status ``UNKNOWN``."""
+"""Errors that use the gRPC status ``UNKNOWN``, for compatibility with Docker engines."""
 
 from __future__ import annotations
 

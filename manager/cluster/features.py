@@ -33,10 +33,9 @@ def lacks(description: NodeDescription | None, feature: Feature) -> str | None:
 
 
 def require_feature(nodes: Iterable[Node], feature: Feature, setting: str) -> None:
-    """Check that all ``nodes``, even those that are down, have the feature ``setting`` needs.
+    """Raise PreconditionError unless all ``nodes`` support a feature, even if they are down.
 
-    Raises:
-        PreconditionError: some lack it. The error names them.
+    The error names the nodes that lack the feature, and the ``setting`` that requires it.
     """
     reasons = []
     for node in nodes:

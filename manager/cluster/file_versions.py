@@ -86,7 +86,7 @@ def retired_files(view: View) -> set[str]:
 
 
 def unused_by_services(view: View, ids: Collection[str]) -> set[str]:
-    """Return the secret and config IDs that no service uses, or would use after a rollback."""
+    """Return the secret and config IDs that are in no service's current or previous spec."""
     return {file_id for file_id in ids if not view.services.needs_file(file_id)}
 
 

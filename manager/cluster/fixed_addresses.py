@@ -21,7 +21,7 @@ from swarm.settings.addressing import ADDRESS, VIP
 
 
 def check_fixed_addresses(view: View, service: Service, networks: Sequence[Network]) -> None:
-    """Check that a service can have the addresses in its labels.
+    """Check that the fixed addresses in a service's labels are valid and available.
 
     Raises:
         InvalidArgumentError: one is not in its networks, or two are for the same interface.
@@ -85,7 +85,7 @@ def _check_holder(
 def _check_former_virtual_ip(
     view: View, service: Service, network: Network, address: Address
 ) -> None:
-    """Raise ConflictError if another service's tasks still use ``address`` as virtual address.
+    """Raise ConflictError if another service's tasks still use ``address`` as a virtual IP.
 
     After a change, the old virtual address stays in use until all tasks have been replaced.
     """

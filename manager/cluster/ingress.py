@@ -1,4 +1,4 @@
-"""The ingress network of a new swarm."""
+"""Creates the ingress network of a new swarm."""
 
 from __future__ import annotations
 

@@ -30,7 +30,10 @@ GENERATION_PAUSE: Final = timedelta(seconds=10)
 
 
 def with_first_keys(cluster: Cluster, entropy: Callable[[int], bytes]) -> Cluster:
-    """Give a new cluster its keys; their Lamport clock starts at a random number below 65536."""
+    """Return a copy of a new cluster with its initial gossip and IPsec keys.
+
+    The keys' Lamport clock starts at a random number below 65536.
+    """
     cluster = replace(cluster, encryption_key_lamport_clock=int.from_bytes(entropy(2), "big"))
     for subsystem in KEY_SUBSYSTEMS:
         for _ in range(KEYS_PER_SUBSYSTEM):
@@ -77,7 +80,7 @@ def has_worn_key(cluster: Cluster, nodes: Iterable[Node]) -> bool:
 def next_keys(
     known: Sequence[EncryptionKey], wanted: Sequence[EncryptionKey]
 ) -> tuple[EncryptionKey, ...]:
-    """Return the keys that take a Docker engine one step from ``known`` towards ``wanted``.
+    """Return the next key set for a Docker engine that has ``known`` and needs ``wanted``.
 
     An engine replaces one key of each subsystem at a time. If it gets two new ones, it cannot send
     gossip.
@@ -104,7 +107,10 @@ def _oldest_first(keys: Iterable[EncryptionKey], subsystem: str) -> list[Encrypt
 
 
 def rotate_network_keys(tx: Transaction, clock: int) -> None:
-    """Rotate the network keys, unless their Lamport clock has changed; retries are harmless."""
+    """Rotate the network keys if their Lamport clock still equals ``clock``.
+
+    This condition makes the call safe to retry.
+    """
     cluster = tx.clusters.only()
     if cluster.encryption_key_lamport_clock == clock:
         tx.update(with_rotated_keys(cluster, secrets.token_bytes))

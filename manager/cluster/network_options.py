@@ -48,7 +48,10 @@ def options_of(spec: NetworkSpec) -> NetworkOptions:
 
 
 def routed_prefixes(spec: NetworkSpec) -> list[HostRoute]:
-    """Return the prefixes behind a network's gateways, which its automatic subnets avoid."""
+    """Return the prefixes routed through a network's gateways, except for default routes.
+
+    Automatically allocated subnets avoid these prefixes.
+    """
     return [HostRoute(route.prefix) for route in options_of(spec).routes if route.prefix.prefixlen]
 
 

@@ -41,7 +41,7 @@ Managers allocate nothing for them.
 """
 
 RESERVED_NAMES: Final = frozenset({"bridge", "host", "none", "default"})
-"""Networks that exist on every engine."""
+"""Network names that are reserved for Docker's predefined networks."""
 
 MAX_RESERVED: Final = 1024
 """Maximum number of reserved addresses per subnet."""
@@ -69,7 +69,7 @@ def driver_of(spec: NetworkSpec) -> str:
 
 
 def is_local(spec: NetworkSpec) -> bool:
-    """Return whether each node creates this network itself."""
+    """Return whether a network uses a node-local driver, such as ``bridge``."""
     return driver_of(spec) in LOCAL_DRIVERS
 
 
@@ -126,7 +126,7 @@ def canonical_subnet(config: IPAMConfig) -> IPAMConfig:
         try:
             return str(ip_network(text, strict=False)) if "/" in text else text
         except ValueError:
-            return text  # check_subnets reports it
+            return text  # check_subnets reports the error
 
     return replace(config, subnet=masked(config.subnet), range=masked(config.range))
 
@@ -178,7 +178,7 @@ def check_network_spec(spec: NetworkSpec) -> None:
 
 
 def _check_config_from(spec: NetworkSpec) -> None:
-    """Check a network whose settings each node takes from a config-only network of its own."""
+    """Reject settings that cannot be combined with ``--config-from``."""
     if spec.ipv6_enabled or spec.annotations.labels or (spec.ipam and spec.ipam.configs):
         raise PermissionDeniedError(
             "user specified configurations are not supported if the network depends on a"
@@ -210,11 +210,11 @@ def _check_driver(driver: Driver | None) -> None:
 
 
 def _check_overlay_options(spec: NetworkSpec) -> None:
-    """Reject option values here, because nodes would only fail on them later."""
+    """Validate an overlay network's driver options, so that nodes do not fail on them later."""
     options = spec.driver_config.options if spec.driver_config else {}
     _check_unknown_options(options)
     check_values(options, Place.NETWORK_OPTION)
-    parse_options(options)  # checks them against each other
+    parse_options(options)  # rejects conflicting options
     if text := options.get(MTU_OPTION, ""):
         minimum = MIN_MTU[6 if spec.ipv6_enabled else 4]
         mtu = int(text) if text.isascii() and text.isdigit() and len(text) < 6 else -1

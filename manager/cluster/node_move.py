@@ -124,7 +124,9 @@ def resume(tx: Transaction, node_id: str) -> None:
 
 
 def overrule(old: NodeSpec, new: NodeSpec) -> NodeSpec:
-    """Adjust an administrator's node update so that a migration cannot undo its availability.
+    """Drop the availability that a migration has saved, if an administrator's update sets one.
+
+    The migration would otherwise restore the old availability when it finishes.
 
     An update that changes nothing confirms the current availability, as when a moving node is
     drained again.
@@ -138,7 +140,7 @@ def overrule(old: NodeSpec, new: NodeSpec) -> NodeSpec:
 
 
 def rewind_keys(tx: Transaction, earlier: Sequence[EncryptionKey]) -> bool:
-    """Move the network keys one rotation back towards ``earlier``, and return whether they changed.
+    """Roll the network keys back one rotation towards ``earlier``. Return whether they changed.
 
     Nothing changes once they are at most one rotation apart.
 

@@ -111,7 +111,7 @@ def why_unfit(
 
 
 def check_running_tasks(tx: Transaction, spec: ServiceSpec) -> None:
-    """Check that a service's current nodes can enforce its first outbound rule with a host name.
+    """Check that a service's nodes support host names in outbound rules before they are used.
 
     Tasks that the update replaces anyway are ignored.
     """

@@ -102,7 +102,7 @@ def needs_nothing_new(view: View, spec: ServiceSpec | NetworkSpec) -> bool:
 
 
 def require_features(nodes: Collection[Node], spec: ServiceSpec | NetworkSpec) -> None:
-    """Check that these nodes can honour the settings of a service or network.
+    """Check that ``nodes`` support all features that a service or network spec requires.
 
     Raises:
         PreconditionError: some cannot. The error names them.
@@ -173,7 +173,7 @@ def _requirements(spec: ServiceSpec | NetworkSpec) -> list[Requirement]:
 def _is_exempt(
     description: NodeDescription | None, feature: Feature, spec: ServiceSpec | NetworkSpec
 ) -> bool:
-    """Return whether a node can honour a setting although it does not report the feature.
+    """Return whether a spec works on a node even if the node does not report ``feature``.
 
     This holds for fixed IPv4 addresses on Docker engines. They use whichever address the managers
     allocate, and never become managers themselves.

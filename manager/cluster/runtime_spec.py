@@ -1,4 +1,4 @@
-"""The secrets and configs that a task needs, and validation of runtimes other than containers."""
+"""Lists a task's secrets and configs, and validates the specs of non-container runtimes."""
 
 from __future__ import annotations
 

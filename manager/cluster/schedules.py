@@ -1,4 +1,4 @@
-"""Jobs that run on a schedule.
+"""Computes the status and run times of scheduled jobs.
 
 The time of the next run is stored in the job, and the transaction that starts a run replaces it. So
 every run happens once, whichever manager leads.
@@ -52,7 +52,7 @@ def next_run(spec: ServiceSpec, after: int) -> int:
 
 
 def first_status(spec: ServiceSpec, now: int) -> JobStatus:
-    """Return the status of a new job: it runs at once, unless it has a schedule."""
+    """Return the initial status of a job. A job without a schedule starts immediately."""
     if SCHEDULE_LABEL in spec.annotations.labels:
         return _rescheduled(JobStatus(), spec, now)
     return JobStatus(last_execution=now)
@@ -130,7 +130,7 @@ def _rescheduled(status: JobStatus, spec: ServiceSpec, now: int) -> JobStatus:
 
 def _started(status: JobStatus, now: int) -> JobStatus:
     if status.last_result == "completed" and not (status.last_success or status.running):
-        # Compatibility with 0.3 and earlier: they did not record the last success.
+        # Compatibility with 0.3 and earlier: those releases did not record the last success.
         status = replace(status, last_success=status.last_execution)
     # The first run keeps the iteration for which ``docker service create`` waits.
     iteration = status.job_iteration if status.last_execution is None else _following(status)

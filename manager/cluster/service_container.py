@@ -34,7 +34,7 @@ _IMAGE_ID: Final = re.compile(r"[a-f0-9]{64}")
 
 
 def check_container(spec: TaskSpec, service: Annotations) -> None:
-    """Check the container of a service's tasks, with its templates expanded for a sample task."""
+    """Validate a service's container spec, expanding its templates with sample values."""
     container = container_of(spec)
     _check_files("secret", container.secrets)
     _check_files("config", container.configs)

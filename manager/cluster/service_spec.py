@@ -128,7 +128,7 @@ def _check_duration(name: str, nanoseconds: int) -> None:
 
 
 def check_networks(configs: Sequence[NetworkAttachmentConfig]) -> None:
-    """Check the networks of a service or task."""
+    """Validate the network attachments in a service or task spec."""
     if len(configs) > MAX_NETWORKS:
         raise InvalidArgumentError(f"a task may have at most {MAX_NETWORKS} networks")
     seen = set()
@@ -152,7 +152,7 @@ def check_networks(configs: Sequence[NetworkAttachmentConfig]) -> None:
 
 
 def service_networks(spec: ServiceSpec) -> tuple[NetworkAttachmentConfig, ...]:
-    """Return the networks of a service's tasks; old clients give them in the service spec."""
+    """Return the networks of a service's tasks, falling back to the deprecated top-level field."""
     return spec.task.networks or spec.networks
 
 

@@ -98,7 +98,7 @@ def _update(tx: Transaction, service: Service, spec: ServiceSpec, *, continues: 
         # Clients expect a new version.
         updated = replace(service, spec_version=_next_spec_version(service))
     else:
-        # If an unfinished update fails, the service must go back to what worked.
+        # If an unfinished update fails, the service must roll back to the last working spec.
         joins_update = (
             (same_tasks or _has_only_new_files(service))
             and state in {UpdateState.UPDATING, UpdateState.PAUSED}
@@ -119,7 +119,7 @@ def _update(tx: Transaction, service: Service, spec: ServiceSpec, *, continues: 
 
 
 def switch_files(tx: Transaction, service: Service, ids: Mapping[str, str], stack: str) -> None:
-    """Update a service to other versions of its secrets and configs.
+    """Switch a service to other versions of its secrets and configs, as mapped by ``ids``.
 
     A job uses them from its next run on. ``stack`` names the stack that is being deployed, if any.
     """
@@ -159,7 +159,7 @@ class UpdateKind(StrEnum):
 
     @classmethod
     def of(cls, service: Service) -> UpdateKind:
-        """Decode the kind of a service's unfinished update."""
+        """Determine whether a service is undergoing an update, a rollback or a rebalance."""
         status = service.update_status or UpdateStatus()
         if status.state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED}:
             return cls.ROLLBACK
@@ -168,7 +168,7 @@ class UpdateKind(StrEnum):
 
 
 def has_external_scheduler(view: View, service: Service) -> bool:
-    """Return whether the built-in scheduler must leave a service alone."""
+    """Return whether a service or cluster label assigns a service to an external scheduler."""
     return SCHEDULER_LABEL in service.spec.annotations.labels or any(
         SCHEDULER_LABEL in cluster.spec.annotations.labels for cluster in view.clusters
     )
@@ -225,7 +225,7 @@ def _with_spec(service: Service, spec: ServiceSpec, *, keeps_previous: bool = Fa
 
 
 def _next_spec_version(service: Service) -> Version:
-    """Return a spec version that the service has never had.
+    """Return a new, unique version number for a service's spec.
 
     It must be unique, because tasks with the service's spec version count as up to date. Docker
     uses the version of the service before the change. Here, that alone could repeat, because all

@@ -38,7 +38,7 @@ IPV6_SUBNET_SIZE: Final = 64
 
 
 def grow_network(tx: Transaction, network: Network) -> Network:
-    """Add an IPv4 subnet that doubles the addresses of a full network.
+    """Add an IPv4 subnet to a network that has run out of addresses, up to doubling its size.
 
     Raises:
         ExhaustedError: the user chose the network's subnets, or no address range is free.
@@ -255,7 +255,7 @@ def allocate_vnis(view: View, spec: NetworkSpec, count: int) -> tuple[int, ...]:
 
 
 def next_vnis(view: View, count: int) -> tuple[int, ...]:
-    """Return free VNIs, after the last one that was allocated."""
+    """Return the next ``count`` free VNIs, starting after the most recently allocated one."""
     vnis: list[int] = []
     vni = view.last_vni
     for _ in range(MAX_VNI - MIN_VNI + 1):

@@ -42,7 +42,7 @@ _METADATA: Final = (("hasleader", "true"),)
 _OPTIONS: Final = (
     # A few large entries exceed the default limit.
     *grpc_options.message_limits(grpc_options.UNLIMITED, grpc_options.UNLIMITED),
-    # etcd hangs up if pings come more often than every 5 s.
+    # Etcd closes the connection if it is pinged more often than every 5 s.
     *grpc_options.keepalive(interval=6, timeout=4),
     *grpc_options.reconnect(connect_timeout=1),
     *grpc_options.OWN_CONNECTIONS,
@@ -125,8 +125,8 @@ class EtcdClient:
             try:
                 return str((await stub.Status(pb.StatusRequest(), timeout=seconds)).version)
             except grpc.aio.AioRpcError as error:
-                # Some releases answer only the root role. All of them are newer than the unsafe
-                # ones.
+                # Some etcd releases require the root role for this call. All of them are newer than
+                # the unsafe versions.
                 if _DENIED in (error.details() or ""):
                     return None
                 raise

@@ -86,7 +86,7 @@ class Group:
         """The event loop time at which the last successful call to etcd was sent."""
         self._wanted = asyncio.Event()
         self._gone: int | None = None
-        """Term of a leader whose process has ended."""
+        """The term of a leader whose process is known to have exited, or None."""
         self._guard: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
@@ -113,7 +113,7 @@ class Group:
 
     @property
     def leader_id(self) -> int | None:
-        """Raft ID of the leader, unless this manager has lost contact with etcd."""
+        """The leader's Raft ID, or None if there is no leader or etcd is unreachable."""
         leader = self.control.leader
         if leader is None or self._is_silent:
             return None

@@ -93,7 +93,7 @@ class Layout:
             raise WireError(f"{key!r:.100} is not an entry of the log") from error
 
     def part(self, index: int, number: int) -> bytes:
-        """Return the key of a part of the snapshot at an index."""
+        """Return the etcd key for part ``number`` of the snapshot taken at log index ``index``."""
         return self.root + b"snapshot/%016x/%08x" % (index, number)
 
     def member(self, raft_id: int) -> bytes:

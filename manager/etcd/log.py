@@ -115,7 +115,7 @@ class EtcdLog:
             await self._client.close()
 
     async def ready(self) -> None:
-        """Wait until this manager has caught up and, if it is the only one, is the leader."""
+        """Wait until this manager has caught up with the log. A sole manager also waits to lead."""
         await self._ready.wait()
         if self._stopped is not None:
             raise UnavailableError("The log is no longer open.") from self._stopped
@@ -274,7 +274,7 @@ class EtcdLog:
         return await self._group.transfer()
 
     def quorum(self, managers: int) -> int:  # noqa: ARG002
-        """Return 1, because only etcd needs a majority. One manager is enough for writes."""
+        """Return the number of managers needed for writes, which is always 1 with etcd."""
         return 1
 
     # This manager

@@ -109,7 +109,7 @@ class _Conversion:
         self._refused: set[str] = set()
 
     def run(self) -> Converted:
-        # Objects come after those that they refer to.
+        # Convert each kind of object after the kinds that it refers to.
         for message in self._messages(TableId.CLUSTER):
             self._add(TableId.CLUSTER, message, self._check_cluster)
         for message in self._messages(TableId.NETWORK):
@@ -353,7 +353,7 @@ class _Conversion:
             is_missing = state < TaskState.ASSIGNED or _slot(task) in emptied
             if is_missing or task.service_id in self._refused:
                 continue  # No container is running, and the scheduler creates any missing task.
-            if task.desired_state == TaskState.COMPLETE:  # how Docker marks the tasks of jobs
+            if task.desired_state == TaskState.COMPLETE:  # Docker uses this state for job tasks
                 task.desired_state = types_pb2.TASK_STATE_RUNNING
             is_local = task.node_id == self._docker.node_id and state <= TaskState.RUNNING
             if is_local and task.service_id and not _is_stopping(task):

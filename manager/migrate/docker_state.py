@@ -51,7 +51,7 @@ _NEWER: Final = "this version of Overswarm cannot read it"
 
 @dataclass(slots=True, kw_only=True)
 class DockerState:
-    """A swarm as one of its Docker managers has stored it.
+    """The state of a swarm, as read from a Docker manager's files.
 
     Attributes:
         node_id: that manager's node ID.

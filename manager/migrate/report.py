@@ -21,7 +21,7 @@ class Code(StrEnum):
     UNSETTLED = "unsettled"
     """Docker is still changing the object."""
     LOCAL_TASKS = "local-tasks"
-    """This host runs tasks. This is only a warning, unless Overswarm cannot adopt them."""
+    """Tasks are running on this host. This is an error only if Overswarm cannot adopt them."""
     DIFFERENT = "different"
     """The migration changes or omits the object. This is only a warning."""
 

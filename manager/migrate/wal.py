@@ -89,7 +89,7 @@ class Wal:
         if position > len(self.entries):
             missing = self._first + len(self.entries)
             raise WireError(f"entries {missing} to {entry.index - 1} are missing")
-        # A new leader has overwritten what the old one did not commit.
+        # A new leader has overwritten the previous leader's uncommitted entries.
         del self.entries[max(position, 0) :]
         if position >= 0:
             self.entries.append(entry)

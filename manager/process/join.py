@@ -169,7 +169,7 @@ async def serve_health(
 
 
 async def check_health(dialer: TlsDialer, addr: str, service: str) -> None:
-    """Raise unless a service of another manager is ready.
+    """Run a gRPC health check against another manager, and raise an error if it fails.
 
     An empty service name means the process as a whole.
     """

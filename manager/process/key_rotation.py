@@ -1,4 +1,6 @@
-"""Rotates the network keys every twelve hours, and after a node that has them is removed.
+"""Rotates the network keys periodically, and early if they are exposed or exhausted.
+
+The default period is twelve hours. Keys are exposed when a node that has them is removed.
 
 The cluster object does not store the time of the last rotation. Every manager therefore records it
 in a file, so that neither a restart nor a leader change postpones the next rotation.

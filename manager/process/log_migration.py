@@ -50,7 +50,7 @@ LINGER_SECONDS: Final = 0.5
 
 RETRY_SECONDS: Final = 0.2
 LOST_SECONDS: Final = 5.0
-"""Seconds between a leaderless manager's checks of whether the others have moved to etcd."""
+"""Seconds between checks for a missed migration to etcd while Raft has no leader."""
 
 log = structlog.get_logger(__name__)
 

@@ -1,8 +1,8 @@
-"""The manager process.
+"""Assembles a manager's components and controls their startup and shutdown.
 
-:meth:`Manager.run` starts it from the bottom up: log, store, certificate, gRPC servers,
-duties of the leader. It stops in reverse order, so that no call is accepted that would not be
-carried out.
+:meth:`Manager.run` starts the log, the store, the certificate renewal, the gRPC servers and the
+leader's background tasks, in that order. It stops them in reverse order, so that every accepted
+call can still be carried out.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ log = structlog.get_logger(__name__)
 
 
 class Manager:
-    """One manager process; ``state_dir`` contains ``manager.json``."""
+    """Runs all components of a manager, configured by ``manager.json`` in ``state_dir``."""
 
     def __init__(
         self,
@@ -159,7 +159,7 @@ class Manager:
             raise
 
     def _check_versions(self, replication: Log) -> None:
-        """Check that this release is compatible with the one that each manager last ran.
+        """Check that this release is compatible with the last reported version of every manager.
 
         This includes the previous release of this manager.
         """

@@ -1,4 +1,4 @@
-"""The first transaction of a new swarm (``swarm init``)."""
+"""Creates the initial objects of a new swarm, for ``swarm init``."""
 
 from __future__ import annotations
 

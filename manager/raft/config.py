@@ -70,7 +70,7 @@ class RaftNodeConfig:
     node_id: str
     """The node's ID in the cluster, which is also in its certificate."""
     addr: str
-    """host:port where the other managers reach this one."""
+    """The ``host:port`` address that this member advertises to the other managers."""
     bootstrap: bool = False
     """Whether to create a single-member group if there is no state on disk.
 
@@ -81,8 +81,11 @@ class RaftNodeConfig:
     tick_seconds: float = 0.1
     """Duration of one tick of Raft's logical clock, in seconds."""
     heartbeat_ticks: int = 1
-    """Ticks between heartbeats. Frequent heartbeats repair lost messages sooner. They do not make
-    elections faster; ``election_ticks`` does."""
+    """The interval between the leader's heartbeats, in ticks.
+
+    A shorter interval recovers from lost messages sooner. To speed up elections, lower
+    ``election_ticks`` instead.
+    """
     election_ticks: int = 10
     """The election timeout, in ticks.
 

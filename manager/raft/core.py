@@ -72,7 +72,7 @@ A single entry may be larger. The store needs up to a millisecond per KiB.
 """
 
 STAGGER_TICKS = 2
-"""Ticks between the campaigns of followers that lost the same leader.
+"""Ticks by which followers stagger their campaigns after losing the leader.
 
 This is long enough for one election.
 """
@@ -115,7 +115,7 @@ class RaftCore:
         # Elections.
         self.ticks = 0
         self.elapsed = 0
-        """Ticks since the leader was heard from, a vote was given or a campaign began."""
+        """The election timer: ticks since the last leader message, granted vote or campaign."""
         self.timeout = 0
         """The randomized election timeout, in ticks."""
         self.leader_suspected = False
@@ -320,7 +320,7 @@ class RaftCore:
 
     @property
     def electable(self) -> bool:
-        """Whether this member may campaign.
+        """Whether this member may stand for election.
 
         A voter may do so until its removal is committed. The others may not have that entry yet,
         and then they cannot elect a leader without this member (dissertation 4.2.2).
@@ -334,7 +334,7 @@ class RaftCore:
         return self.log.membership.voters == {self.id}
 
     def not_leader_error(self) -> NotLeaderError:
-        """Return an error that refers to the leader, if it is known."""
+        """Build a NotLeaderError with the current leader's ID and address, if they are known."""
         member = self.log.membership.members.get(self.leader_id or 0)
         return NotLeaderError(self.leader_id, member.addr if member else None)
 
@@ -384,7 +384,7 @@ class RaftCore:
         entries = self.log.unsaved()
         held, self._held = self._held, []
         if (self.term, self.vote) == self._durable and not entries and not self._snapshot_unsaved:
-            # The previous batch already contained what these messages claim.
+            # The state that these messages depend on was saved in the previous batch.
             self._release(held)
             return None
         self._writing = WriteBatch(
@@ -403,7 +403,7 @@ class RaftCore:
     # Roles and terms ------------------------------------------------------------------------------
 
     def _become(self, role: RaftRole, term: int, leader_id: int | None = None) -> None:
-        """Change the role, the term or both."""
+        """Switch this member to the given Raft role and term."""
         if self.role not in PREVIOUS_ROLES[role] or term < self.term:
             raise InvariantError(f"{self.role} in {self.term} cannot become {role} in {term}.")
         if role is not RaftRole.FOLLOWER or (role, term) != (self.role, self.term):
@@ -415,7 +415,7 @@ class RaftCore:
         if term != self.term:
             self.term = term
             self.vote = None
-            # The next write batch may not contain what these messages claim: the new leader can
+            # The state that these messages depend on may never be saved, because the new leader can
             # replace entries before they are written.
             self._held.clear()
         self.role = role
@@ -526,7 +526,7 @@ class RaftCore:
             transfer = isinstance(body, Vote) and body.transfer
             if isinstance(body, PreVote | Vote) and self._has_leader_lease and not transfer:
                 return RaftRejectReason.LEASE
-            # Nobody has entered the term of a pre-vote yet.
+            # A pre-vote carries a proposed term, which no member has entered yet.
             if not isinstance(body, PreVote | PreVoteReply) or body == PreVoteReply(granted=False):
                 from_leader = isinstance(body, Append | Heartbeat | SnapshotChunk)
                 self._become(RaftRole.FOLLOWER, message.term, sender if from_leader else None)
@@ -549,7 +549,7 @@ class RaftCore:
         return RaftRejectReason.UNEXPECTED
 
     def _answer_older_term(self, sender: int, body: Body) -> None:
-        """Reply with the current term to a stale sender that could not otherwise discover it.
+        """Reply to a message from an older term, so that its sender discovers the current term.
 
         Consider a member that campaigned while it was cut off, and so has a higher term than the
         group. It rejects the leader, and because of pre-vote its own campaigns do not spread its
@@ -608,7 +608,10 @@ class RaftCore:
     def _handle_vote_request(
         self, sender: int, body: PreVote | Vote, term: int
     ) -> RaftRejectReason | None:
-        """Grant one vote per term, and only for a log that is at least as complete as this one.
+        """Grant or deny a request for a vote or pre-vote.
+
+        A member votes once per term, and only for a candidate whose log is at least as up to date
+        as its own.
 
         Learners and members that do not know the candidate also answer, because the candidate may
         have a newer membership (dissertation 4.2.2).

@@ -36,7 +36,7 @@ class ConfChangeRejectedError(PreconditionError):
 
 
 class StateLostError(HostError):
-    """This manager's disk is an old copy: it lacks entries that the manager has confirmed."""
+    """This manager has lost acknowledged log entries, because its disk is an outdated copy."""
 
 
 class StorageError(HostError):

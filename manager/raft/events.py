@@ -137,7 +137,10 @@ class StateLost:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateOutdated:
-    """Other members have seen a higher start count for this one, so its disk is an old copy."""
+    """This member was started from an outdated copy of its disk.
+
+    Other members have seen a higher start count (incarnation) from it.
+    """
 
     incarnation: int
     seen: int

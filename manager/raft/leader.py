@@ -101,7 +101,7 @@ class RaftLeader:
         self.transfer: Transfer | None = None
         self.uncommitted_bytes = log.size_between(log.commit, log.last_index)
         self._new_reads: dict[ReadId, None] = {}
-        """Reads that no heartbeat round covers yet, in order of arrival."""
+        """Read requests that are waiting for the next heartbeat round, in order of arrival."""
         self._confirming_reads: deque[tuple[int, int, ReadId]] = deque()
         """Reads that await confirmation, as (heartbeat round, read index, read), oldest first."""
         self._read_round = 0
@@ -207,7 +207,7 @@ class RaftLeader:
         return True
 
     def active_members(self) -> set[int]:
-        """Return the members heard from within an election timeout, and this one."""
+        """Return the IDs of the leader and all members that replied within an election timeout."""
         oldest = self._ticks - self._config.election_ticks
         active = {self._config.raft_id}
         for raft_id, progress in self.progress.items():
@@ -217,7 +217,7 @@ class RaftLeader:
 
     def _broadcast_heartbeat(self) -> None:
         for raft_id, progress in self.progress.items():
-            # Not beyond ``match``: the follower's log may differ after it.
+            # Cap the commit index at ``match``, because the follower's log may differ after it.
             commit = min(progress.match, self._log.commit)
             self._send(raft_id, Heartbeat(commit=commit, round=self._read_round))
 
@@ -386,7 +386,10 @@ class RaftLeader:
     # Leadership transfer (dissertation 3.10) ----------------------------------------------------
 
     def start_transfer(self, to: int | None) -> int:
-        """Start a transfer; see :meth:`manager.raft.core.RaftCore.transfer_leadership`."""
+        """Start a leadership transfer, and return the Raft ID of its target.
+
+        See :meth:`manager.raft.core.RaftCore.transfer_leadership`.
+        """
         own_id = self._config.raft_id
         membership = self._log.membership
         if self.transfer is not None:

@@ -1,4 +1,4 @@
-"""The in-memory Raft log: a snapshot, later entries, and how far they are saved and applied.
+"""The in-memory Raft log, which tracks the entries that are saved, committed and applied.
 
 The core never reads the disk, because all stored entries are also in memory. These invariants
 always hold::
@@ -100,7 +100,7 @@ class RaftLog:
         return sum(entry.size for entry in entries)
 
     def append(self, entry: RaftEntry) -> None:
-        """Add an entry to the end."""
+        """Append an entry to the log. Its index must directly follow the last one."""
         if entry.index != self.last_index + 1 or entry.term < self.last_term:
             raise InvariantError(f"Entry {entry.index} cannot follow {self.last_index}.")
         self._entries.append(entry)

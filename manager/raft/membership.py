@@ -1,4 +1,4 @@
-"""The members of a Raft group, and the changes to them.
+"""The membership of a Raft group, and the rules for changing it.
 
 Each change adds, promotes, updates or removes one member, so any majority before the change shares
 a member with any majority after it. Source: Ongaro's dissertation, sections 4.1 and 4.2.
@@ -45,7 +45,10 @@ class ConfChange:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftMembership:
-    """All members at one point of the log. Each membership entry holds the complete list."""
+    """The members of a Raft group at a given log index.
+
+    Each membership entry in the log holds the complete list.
+    """
 
     members: Mapping[int, LogMember] = field(default_factory=dict)
     removed: frozenset[int] = frozenset()
@@ -116,7 +119,7 @@ class RaftMembership:
         return RaftMembership(members=rest, removed=self.removed | {raft_id})
 
     def reduced_to(self, member: LogMember) -> RaftMembership:
-        """Return a group with this single member, for disaster recovery."""
+        """Return a membership with everyone except ``member`` removed, for disaster recovery."""
         others = frozenset(self.members) - {member.raft_id}
         return RaftMembership(members={member.raft_id: member}, removed=self.removed | others)
 

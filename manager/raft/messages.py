@@ -211,5 +211,5 @@ class RaftMessage:
     to: int
     term: int
     incarnation: int
-    """How many times the sender has started from its disk."""
+    """The sender's start count, which reveals a member that runs from an old copy of its disk."""
     body: Body

@@ -80,7 +80,7 @@ class RaftStatus(LogStatus):
 
     role: RaftRole
     settled: bool
-    """False while a new leader has not applied all commands of earlier leaders."""
+    """False while this member is a new leader that has yet to apply entries from earlier terms."""
     outage: str = NO_LEADER
 
 
@@ -357,7 +357,7 @@ class RaftNode:
             return
         self._rejections[event.reason] += 1
         count = self._rejections[event.reason]
-        # Warn about the 1st, 10th, 100th and so on.
+        # Warn about the 1st, 10th and 100th occurrence, and so on.
         warn = event.reason not in _NORMAL_REJECTIONS and str(count).strip("0") == "1"
         fields["sender"] = f"{event.sender:x}"
         report = log.warning if warn else log.debug

@@ -448,7 +448,8 @@ def _translate_errors(path: Path) -> Iterator[None]:
     except sqlite3.OperationalError as cause:
         if "locked" in str(cause):
             raise StorageError(f"Another process uses {path}; stop it first.") from cause
-        # A table is missing, as in an empty file; or, without a code, a value cannot be decoded.
+        # Either a table is missing, as in an empty file, or a value cannot be decoded. The latter
+        # error has no code.
         if getattr(cause, "sqlite_errorcode", None) in {None, sqlite3.SQLITE_ERROR}:
             raise _corrupt(path, str(cause)) from cause
         raise StorageError(

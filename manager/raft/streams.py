@@ -1,4 +1,4 @@
-"""A stream of Raft messages on the wire: each has a four-byte, big-endian length prefix."""
+"""Frames Raft messages for a byte stream, with a four-byte, big-endian length prefix."""
 
 from __future__ import annotations
 

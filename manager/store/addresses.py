@@ -181,7 +181,7 @@ class AddressPool:
         self.used = sum(self._in_range(number) for number in self.holders)
         self.cursor: int | None = None
         self._resting: list[tuple[int, int]] = []  # (freed at, address), sorted; free and in range
-        self._freed_at: dict[int, int] = {}  # the same by address
+        self._freed_at: dict[int, int] = {}  # address -> time at which it was freed
 
     def __contains__(self, address: Address) -> bool:
         return address in self.subnet

@@ -77,7 +77,7 @@ read the new format (:mod:`swarm.release`).
 """
 
 FEATURES_FORMAT: Final = 1
-"""The format number once the swarm has used a setting that release 0.1 would ignore.
+"""The log format number for swarms that have used a setting unknown to release 0.1.
 
 Compatibility with 0.1 and earlier: the encoding is unchanged, but a manager that is downgraded
 stops at this number, so it can never lead. Such a setting is accepted only if all managers support
@@ -85,13 +85,13 @@ it (:mod:`swarm.features`).
 """
 
 SCHEDULING_FORMAT: Final = 2
-"""The format number once the swarm has used a setting of ``Feature.SCHEDULING``.
+"""The log format number for swarms that have used ``Feature.SCHEDULING``.
 
 Compatibility with 0.2 and earlier: this number stops managers that would drop such fields.
 """
 
 ALLOWLISTS_FORMAT: Final = 3
-"""The format number once the swarm has used an allowlist for a published port.
+"""The log format number for swarms that have used an allowlist for a published port.
 
 Compatibility with 0.3 and earlier: this number stops managers that would leave the port open.
 """
@@ -116,7 +116,7 @@ class StoreChange:
     table: TableId
     id: str
     object: bytes = b""
-    """The new object; empty for DELETE."""
+    """The encoded new object, or empty for a deletion."""
     parts: tuple[int, ...] = ()
     """Indexes of the transaction's shared parts that complete this object."""
     fields: tuple[int, ...] = ()
@@ -164,7 +164,7 @@ class StoreOutcome:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreRecord:
-    """One object in a snapshot. Its version and times are here, not in ``object``."""
+    """An encoded object in a snapshot, with its version and timestamps stored separately."""
 
     table: TableId
     object: bytes = b""

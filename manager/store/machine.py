@@ -101,8 +101,9 @@ class StoreMachine:
         self.state = StoreState()
         self.index = 0
         self.size = 0
-        # Each object as logged, in the parts that it shares with others. Encoding 10,000 tasks
-        # again would add 0.35 s to each snapshot, and meanwhile the manager sends no heartbeats.
+        # Each object's encoding from the log, split into parts that objects can share. Encoding
+        # 10,000 tasks again would add 0.35 s to each snapshot, during which the manager sends no
+        # heartbeats.
         self._encoded: dict[tuple[int, str], tuple[bytes, ...]] = {}
         self._outcomes: deque[StoreOutcome] = deque()
         self._by_attempt: dict[bytes, StoreOutcome] = {}
@@ -150,7 +151,7 @@ class StoreMachine:
         if repeated is not None:
             return repeated
         if any(cluster.log_move is not None for cluster in self.state.clusters.all()):
-            # This leaves no trace, so that all managers take the same state to the next log.
+            # Do not record this outcome, so that all managers take the same state to the next log.
             return DroppedError("The managers are moving to another log; try again.")
         undo = UndoLog()
         start = len(entry.changes)
@@ -196,7 +197,7 @@ class StoreMachine:
             )
             if new.id != change.id:
                 raise WireError(f"a change of {change.id} carries {new.id}")
-        # Nodes contain their networks, so they change with them.
+        # Nodes embed copies of their networks, so a network update also changes them.
         nodes = self.state.nodes.by_network(change.id) if isinstance(old, Network) else ()
         self.state.change(old, new, time, undo)
         undo.add(setattr, self, "size", self.size)
@@ -326,7 +327,7 @@ class StoreMachine:
         new.index = index
         new.state.format = snapshot.format
         try:
-            # Networks first, because the others have addresses on them.
+            # Restore networks first, because other objects have addresses on them.
             for record in sorted(snapshot.records, key=lambda item: item.table != TableId.NETWORK):
                 new._restore_record(record)
         except SwarmError as error:

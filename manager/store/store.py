@@ -1,4 +1,4 @@
-"""The store: immediate reads, writes through the replicated log, and a stream of commits."""
+"""The cluster's object store, which reads from memory and writes through the replicated log."""
 
 from __future__ import annotations
 
@@ -111,11 +111,11 @@ class Store:
         return Watch(history, position)
 
     def history(self) -> Watch:
-        """Return the stream of commits from the oldest one that is still kept."""
+        """Return a stream of commits that starts with the oldest one in the history."""
         return Watch(self._history, self._history.start)
 
     async def transact(self, build: Callable[[Transaction], T], *, request_id: str = "") -> T:
-        """Run ``build``, commit its changes, and return what it returned.
+        """Run ``build`` in a transaction, commit the changes, and return its result.
 
         Objects in the result have a provisional version; the view has the real one. If the caller
         is cancelled or gets QuorumLostError, the transaction may still be committed. It is safe to

@@ -418,7 +418,7 @@ class TaskTable(ObjectTable[Task]):
         return self._select(("failed", service_id))
 
     def reserving(self, node_id: str) -> tuple[Task, ...]:
-        """Return the tasks of a node that have not ended and may hold resources or host ports."""
+        """Return a node's unfinished tasks that may hold resources or host ports."""
         return self._select(("reserving", node_id))
 
     def count_active(self, node_id: str, service_id: str | None = None) -> int:
