@@ -47,7 +47,7 @@ class Availability(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ManagerConfig:
-    """A manager's configuration. The cluster settings in it apply only on the first start.
+    """A manager's configuration. Settings stored in the cluster apply only on the first start.
 
     Raises:
         InvalidArgumentError: a value is invalid.
@@ -105,7 +105,9 @@ class ManagerConfig:
     def listen(self) -> tuple[str, int]:
         """Host (empty for all addresses) and port to listen on."""
         host, port = split_target(self.listen_addr)
-        return ("" if host in {"0.0.0.0", "::"} else host), port
+        if host in {"0.0.0.0", "::"}:
+            return "", port
+        return host, port
 
     def __post_init__(self) -> None:
         for addr in (self.listen_addr, self.advertise_addr, *self.join_addrs):

@@ -61,11 +61,12 @@ def sign_node_certificate(
     cluster: Cluster, node_id: str, role: NodeRole, csr: bytes, now: int
 ) -> Certificate:
     """Sign a certificate request (PEM); ``now`` is the wall-clock time in nanoseconds."""
+    certificate_role = Role.MANAGER if role is NodeRole.MANAGER else Role.WORKER
     chain = signing_ca(cluster).issue(
         csr,
         node_id=node_id,
         cluster_id=cluster.id,
-        role=Role.MANAGER if role is NodeRole.MANAGER else Role.WORKER,
+        role=certificate_role,
         validity=certificate_validity(cluster),
         now=utc(now),
     )

@@ -57,7 +57,8 @@ def issue_client_certificate(
         )
     if docker and (deploy or docker not in _DOCKER_ROLES):
         raise InvalidArgumentError("access to the Docker API must be 'read-only' or 'full'")
-    role = _DOCKER_ROLES.get(docker, Role.DEPLOYER if deploy else Role.SCHEDULER)
+    scheduler_role = Role.DEPLOYER if deploy else Role.SCHEDULER
+    role = _DOCKER_ROLES.get(docker, scheduler_role)
     cluster = tx.clusters.only()
     valid = tuple(record for record in cluster.client_certificates if (record.expiry or 0) > tx.now)
     if any(record.name == name for record in valid):

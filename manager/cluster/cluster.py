@@ -141,11 +141,12 @@ def update_cluster(
         worker=worker if new_worker_token else root.join_tokens.worker,
         manager=manager if new_manager_token else root.join_tokens.manager,
     )
+    kept_unlock_keys = () if rotate_unlock_key else cluster.unlock_keys
     updated = replace(
         cluster,
         spec=replace(spec, ca_config=ca_config),
         root_ca=replace(root, join_tokens=tokens),
-        unlock_keys=() if rotate_unlock_key else cluster.unlock_keys,
+        unlock_keys=kept_unlock_keys,
     )
     tx.update(_with_unlock_key(updated, secrets.token_bytes))
 
@@ -224,13 +225,14 @@ def redacted(cluster: Cluster) -> Cluster:
     """
     rotation = cluster.root_ca.root_rotation
     ca_config = replace(cluster.spec.ca_config, signing_ca_cert=b"", signing_ca_key=b"")
+    redacted_rotation = None if rotation is None else replace(rotation, ca_key=b"")
     return replace(
         cluster,
         spec=replace(cluster.spec, ca_config=ca_config),
         root_ca=replace(
             cluster.root_ca,
             ca_key=b"",
-            root_rotation=None if rotation is None else replace(rotation, ca_key=b""),
+            root_rotation=redacted_rotation,
         ),
         network_bootstrap_keys=(),
         encryption_key_lamport_clock=0,

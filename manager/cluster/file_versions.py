@@ -76,7 +76,8 @@ def update_file(
     target = earlier.id if earlier else new_id
     ids = {version.id: target for version in versions if version.id != target}
     for service in tx.services.using_files(ids):
-        switch_files(tx, service, ids, labels.get(STACK_LABEL, "") if deploying else "")
+        stack = labels.get(STACK_LABEL, "") if deploying else ""
+        switch_files(tx, service, ids, stack)
 
 
 def retired_files(view: View) -> set[str]:

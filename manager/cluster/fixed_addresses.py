@@ -107,7 +107,11 @@ def _check_former_virtual_ip(
 def on_network(view: View, network: Network, addresses: Iterable[Address]) -> list[Address]:
     """Return the ``addresses`` that lie in one of a network's subnets."""
     pools = () if is_local(network.spec) else view.pools(network.id)
-    return [address for address in addresses if any(address in pool for pool in pools)]
+    matching = []
+    for address in addresses:
+        if any(address in pool for pool in pools):
+            matching.append(address)
+    return matching
 
 
 def slot_addresses(

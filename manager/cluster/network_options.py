@@ -44,7 +44,8 @@ def network_requirements(spec: NetworkSpec) -> Iterator[tuple[Feature, str]]:
 
 
 def options_of(spec: NetworkSpec) -> NetworkOptions:
-    return parse_options(spec.driver_config.options if spec.driver_config else {})
+    options = spec.driver_config.options if spec.driver_config else {}
+    return parse_options(options)
 
 
 def routed_prefixes(spec: NetworkSpec) -> list[HostRoute]:

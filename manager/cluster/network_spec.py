@@ -90,7 +90,8 @@ def check_platform(network: Network, node: Node) -> None:
     """
     platform = node.description.platform if node.description else None
     if platform is not None and platform.os.lower() == "windows" and is_encrypted(network):
-        name = (node.description.hostname if node.description else "") or node.id
+        hostname = node.description.hostname if node.description else ""
+        name = hostname or node.id
         raise PreconditionError(
             f"node {name} runs Windows, which does not support the encrypted network"
             f" {network.spec.annotations.name}: use a Linux node, or a network without --opt"
@@ -216,7 +217,8 @@ def _check_overlay_options(spec: NetworkSpec) -> None:
     check_values(options, Place.NETWORK_OPTION)
     parse_options(options)  # rejects conflicting options
     if text := options.get(MTU_OPTION, ""):
-        minimum = MIN_MTU[6 if spec.ipv6_enabled else 4]
+        ip_version = 6 if spec.ipv6_enabled else 4
+        minimum = MIN_MTU[ip_version]
         mtu = int(text) if text.isascii() and text.isdigit() and len(text) < 6 else -1
         if mtu and not minimum <= mtu <= MAX_MTU:
             raise InvalidArgumentError(

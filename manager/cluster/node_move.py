@@ -101,7 +101,8 @@ def drain_step(tx: Transaction, node_id: str, *, force: bool = False) -> list[st
             AVAILABILITY_LABEL: node.spec.availability.name.lower(),
             **node.spec.annotations.labels,
         }
-        _update(tx, node, NodeAvailability.PAUSE if exposed else NodeAvailability.DRAIN, labels)
+        next_availability = NodeAvailability.PAUSE if exposed else NodeAvailability.DRAIN
+        _update(tx, node, next_availability, labels)
         for service in exposed:
             _send_one_ahead(tx, service, node_id)
     if force:  # with start-first, a task on a drained node would wait for its replacement

@@ -79,7 +79,8 @@ def use_features(tx: Transaction, spec: ServiceSpec | NetworkSpec) -> None:
     if needed := _requirements(spec):
         only_managers = all(feature in _PER_TASK for feature, _ in needed)
         try:
-            require_features(tx.nodes.managers() if only_managers else tx.nodes.all(), spec)
+            nodes = tx.nodes.managers() if only_managers else tx.nodes.all()
+            require_features(nodes, spec)
         except PreconditionError:
             if only_managers and needs_nothing_new(tx, spec):
                 return  # the older managers must still be able to read the log

@@ -125,7 +125,8 @@ def end_run(status: JobStatus, *, completed: int, total: int, error: str, time: 
 
 def _rescheduled(status: JobStatus, spec: ServiceSpec, now: int) -> JobStatus:
     paused = is_on(spec.annotations.labels, PAUSED_LABEL)
-    return replace(status, paused=paused, next_execution=None if paused else next_run(spec, now))
+    next_execution = None if paused else next_run(spec, now)
+    return replace(status, paused=paused, next_execution=next_execution)
 
 
 def _started(status: JobStatus, now: int) -> JobStatus:

@@ -84,9 +84,8 @@ def check_files_exist(tx: Transaction, task: TaskSpec) -> None:
             if file.kind == kind and file.id not in table
         ]
         if missing:
-            raise InvalidArgumentError(
-                f"{kind}{'s' if len(missing) > 1 else ''} not found: {', '.join(missing)}"
-            )
+            plural = "s" if len(missing) > 1 else ""
+            raise InvalidArgumentError(f"{kind}{plural} not found: {', '.join(missing)}")
 
 
 def _is_name(text: str) -> bool:

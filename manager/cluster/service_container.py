@@ -49,7 +49,8 @@ def _check_image(image: str) -> None:
     if not image:
         raise InvalidArgumentError("ContainerSpec: image reference must be provided")
     registry, slash, rest = image.partition("/")
-    match = _REPOSITORY.fullmatch(rest if slash and _REGISTRY.fullmatch(registry) else image)
+    without_registry = rest if slash and _REGISTRY.fullmatch(registry) else image
+    match = _REPOSITORY.fullmatch(without_registry)
     if match is None or len(match["path"]) > MAX_IMAGE_NAME or _IMAGE_ID.fullmatch(image):
         raise InvalidArgumentError(
             f"ContainerSpec: {json.dumps(image[:512])} is not a valid repository/tag"

@@ -286,7 +286,8 @@ def _with_endpoint(tx: Transaction, service: Service) -> Service:
         check_service_policy(spec, attached)
         check_allowlists(spec, attached)
 
-    check_changes(check_rules, service.spec, stored.spec if stored else None)
+    stored_spec = stored.spec if stored else None
+    check_changes(check_rules, service.spec, stored_spec)
     try:
         endpoint = allocate_endpoint(tx, service, networks)
     except ConflictError as error:  # engines expect INVALID_ARGUMENT for a port in use

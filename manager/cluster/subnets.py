@@ -120,10 +120,12 @@ def address_pools(view: View, family: IPAMFamily) -> tuple[tuple[Subnet, ...], i
     unique local /48 derived from the cluster id (RFC 4193).
     """
     cluster = next(iter(view.clusters), None)
-    configured = map(parse_subnet, cluster.default_address_pool if cluster else ())
+    pool_cidrs = cluster.default_address_pool if cluster else ()
+    configured = map(parse_subnet, pool_cidrs)
     pools = tuple(pool for pool in configured if pool.version == family)
     if family is IPAMFamily.IPV6:
-        global_id = hashlib.sha256((cluster.id if cluster else "").encode()).digest()[:5]
+        cluster_id = cluster.id if cluster else ""
+        global_id = hashlib.sha256(cluster_id.encode()).digest()[:5]
         return pools or (IPv6Network((b"\xfd" + global_id + bytes(10), 48)),), IPV6_SUBNET_SIZE
     size = DEFAULT_SUBNET_SIZE
     if cluster is not None and cluster.subnet_size:
@@ -203,7 +205,8 @@ def _free_subnet(
     avoided = [*(HostRoute(used, direct=True) for used in taken), *in_pools]
     for conflicts in (HostRoute.overlaps, HostRoute.rules_out):
         for pool in pools:
-            if (subnet := _lowest_free(view, pool, size, avoided, conflicts)) is not None:
+            subnet = _lowest_free(view, pool, size, avoided, conflicts)
+            if subnet is not None:
                 return subnet
     reason = f" (nodes have routes into it, such as {min(in_pools).target})" if in_pools else ""
     raise ExhaustedError(

@@ -78,7 +78,11 @@ def _places(view: View, task: Task) -> set[str]:
 
 
 def _names(view: View, service: Service, tasks: Sequence[Task]) -> str:
-    places = sorted({(task.slot, "" if task.slot else _hostname(view, task)) for task in tasks})
+    distinct = set()
+    for task in tasks:
+        hostname = "" if task.slot else _hostname(view, task)
+        distinct.add((task.slot, hostname))
+    places = sorted(distinct)
     names = [f"{service.spec.annotations.name}.{slot or host}" for slot, host in places]
     text = ", ".join(names[:MAX_NAMED])
     if len(names) > MAX_NAMED:

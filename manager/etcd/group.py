@@ -214,7 +214,8 @@ class Group:
             leader is not None and leader.raft_id == self._raft_id and leader.lease == self._lease
         )
         if leader != self.control.leader:
-            self._guard_leader(None if leads else leader, control, tasks)
+            remote_leader = None if leads else leader
+            self._guard_leader(remote_leader, control, tasks)
         term = leader.term if leads and leader is not None else None
         if term is not None and term != self.term:
             # Nobody else can append any more, so this is the end of the earlier leaders' entries.
@@ -248,7 +249,8 @@ class Group:
         if self.term is None:
             leader = self.leader_id
             member = self.control.members.get(leader or 0)
-            raise NotLeaderError(leader, member.addr if member else None)
+            leader_addr = member.addr if member else None
+            raise NotLeaderError(leader, leader_addr)
         return self.term
 
     async def change(self, change: pb.RequestOp) -> None:

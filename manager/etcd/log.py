@@ -209,7 +209,8 @@ class EtcdLog:
         while True:
             await self._read_wanted.wait()
             self._read_wanted.clear()
-            readers, self._readers = self._readers, []
+            readers = self._readers
+            self._readers = []
             try:
                 index = await self._replica.catch_up(SILENCE_SECONDS)
             except (EtcdUnavailableError, EtcdRefusedError, UnavailableError) as error:
@@ -228,9 +229,10 @@ class EtcdLog:
         """This manager's current view of the leader and the members."""
         group = self._group
         reason = group.trouble or "an election is in progress"
+        term = group.control.leader.term if group.control.leader else 0
         return LogStatus(
             id=self._member.raft_id,
-            term=group.control.leader.term if group.control.leader else 0,
+            term=term,
             leader_id=group.leader_id,
             members=group.control.members,
             active=frozenset(group.control.leases),

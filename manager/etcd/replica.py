@@ -283,6 +283,7 @@ def _append_error(response: pb.TxnResponse, position: Position) -> SwarmError:
     entries, head = (result.response_range.kvs for result in response.responses)
     if entries:
         return DroppedError("Another leader's entry took this one's place; try again.")
-    if (head[0].value if head else b"") == position.tag:
+    head_tag = head[0].value if head else b""
+    if head_tag == position.tag:
         return NotLeaderError()
     return QuorumLostError("Leadership was lost; whether the change takes effect is unknown.")

@@ -31,7 +31,8 @@ def main() -> int:
     options = parser.parse_args()
     try:
         text = sys.stdin.readline().strip()
-        docker = read_docker_state(options.directory, parse_unlock_key(text) if text else None)
+        unlock_key = parse_unlock_key(text) if text else None
+        docker = read_docker_state(options.directory, unlock_key)
         converted = convert(docker, time.time_ns(), set(options.drained))
         size = len(converted.state.snapshot)
         limit = min(MAX_STATE_BYTES.values())

@@ -79,7 +79,8 @@ def describe(state: DockerState, view: View, findings: list[Finding]) -> dict[st
 
 
 def hostname_of(node: Node) -> str:
-    return (node.description.hostname if node.description else "") or node.id
+    hostname = node.description.hostname if node.description else ""
+    return hostname or node.id
 
 
 def _node(node: Node, manager_addr: str) -> dict[str, Any]:
@@ -89,10 +90,11 @@ def _node(node: Node, manager_addr: str) -> dict[str, Any]:
     roles = [node.role, node.spec.desired_role]
     if not down:
         roles.append(node.certificate.role)
+    role = "manager" if manager_addr or NodeRole.MANAGER in roles else "worker"
     return {
         "ID": node.id,
         "Hostname": hostname_of(node),
-        "Role": "manager" if manager_addr or NodeRole.MANAGER in roles else "worker",
+        "Role": role,
         "Down": down,
         "ManagerAddr": manager_addr,
         "EngineVersion": engine.engine_version if engine else "",

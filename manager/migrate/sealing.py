@@ -62,7 +62,8 @@ def data_keys_untrusted(key_file: bytes, unlock_key: bytes | None) -> tuple[byte
         record = parse_untrusted(raft_pb2.SealedRecord, data)
         if record.algorithm != PLAIN and unlock_key is None:
             raise PermissionDeniedError("this swarm is locked, and no unlock key was given")
-        key = _open(record, [unlock_key] if unlock_key else [])
+        unlock_keys = [unlock_key] if unlock_key else []
+        key = _open(record, unlock_keys)
         if key is None:
             raise PermissionDeniedError(
                 "the unlock key is wrong: "

@@ -91,7 +91,8 @@ async def rotate_keys(store: Store, age: KeyAge, period: float) -> None:
         lamport = cluster.encryption_key_lamport_clock
         age.record(lamport)
         exposed = has_exposed_keys(cluster)
-        left = age.seconds_left(GENERATION_PAUSE.total_seconds() if exposed else period)
+        max_age = GENERATION_PAUSE.total_seconds() if exposed else period
+        left = age.seconds_left(max_age)
         exhausted = has_worn_key(cluster, store.view.nodes.all())
         if exhausted:
             left = min(left, age.seconds_left(WORN_KEY_PERIOD.total_seconds()))

@@ -30,7 +30,8 @@ async def apply_roles(store: Store, replication: Log) -> None:
     changes = ChangeFeed(store, Node)
     pending: set[str] = set()
     while True:
-        batch = await changes.next(RETRY_SECONDS if pending else None)
+        max_wait = RETRY_SECONDS if pending else None
+        batch = await changes.next(max_wait)
         nodes = store.view.nodes.all() if batch is None else [change.new for change in batch]
         pending |= {node.id for node in nodes if isinstance(node, Node) and _has_wrong_role(node)}
         for node_id in tuple(pending):

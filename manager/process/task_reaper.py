@@ -68,7 +68,8 @@ class TaskReaper:
         changes = ChangeFeed(self._store, Network, Node, Service, Task, Secret, Config)
         failed = False
         while True:
-            batch = await changes.next(RETRY_SECONDS if failed or self._attachments else None)
+            max_wait = RETRY_SECONDS if failed or self._attachments else None
+            batch = await changes.next(max_wait)
             view = self._store.view
             if batch is None:  # The changes are unknown, so check everything.
                 self._check(view.tasks.all())
@@ -137,7 +138,8 @@ class TaskReaper:
 
     def _trim_history(self) -> None:
         """Remove the oldest ended tasks of slots that exceed the history limit."""
-        slots, self._slots = self._slots, set()
+        slots = self._slots
+        self._slots = set()
         view = self._store.view
         clusters = view.clusters.all()
         limit = clusters[0].spec.orchestration.task_history_retention_limit if clusters else -1
@@ -181,7 +183,8 @@ def slot_of(task: Task) -> Slot:
 
     The key is (service ID, slot number, node ID). Only tasks without a slot number have a node ID.
     """
-    return task.service_id, task.slot, "" if task.slot else task.node_id
+    node_id = "" if task.slot else task.node_id
+    return task.service_id, task.slot, node_id
 
 
 def _remove(tx: Transaction, task_id: str) -> None:

@@ -204,7 +204,8 @@ class RaftCore:
         restore: RaftSnapshot | None = None
         committed: tuple[RaftEntry, ...] = ()
         if self._restore_unsaved is None:
-            restore, self._restore = self._restore, None
+            restore = self._restore
+            self._restore = None
             if restore is not None:
                 self.log.applied = restore.index
             committed = self.log.take_committed(
@@ -225,14 +226,17 @@ class RaftCore:
 
     def advance(self) -> None:
         """Record that the last write batch is on disk, and release the messages that need it."""
-        batch, self._writing = self._writing, None
+        batch = self._writing
+        self._writing = None
         if batch is None:
             raise InvariantError("advance() was called, but no batch is being written.")
         self.log.saved = self.log.saving
         self._durable = batch.state.term, batch.state.vote
         if batch.snapshot is not None and batch.snapshot is self._restore_unsaved:
-            self._restore, self._restore_unsaved = self._restore_unsaved, None
-        released, self._syncing = self._syncing, []
+            self._restore = self._restore_unsaved
+            self._restore_unsaved = None
+        released = self._syncing
+        self._syncing = []
         self._release(released)
         if self.leader is not None:
             self.leader.maybe_commit()
@@ -336,7 +340,8 @@ class RaftCore:
     def not_leader_error(self) -> NotLeaderError:
         """Build a NotLeaderError with the current leader's ID and address, if they are known."""
         member = self.log.membership.members.get(self.leader_id or 0)
-        return NotLeaderError(self.leader_id, member.addr if member else None)
+        leader_addr = member.addr if member else None
+        return NotLeaderError(self.leader_id, leader_addr)
 
     def _require_leader(self) -> RaftLeader:
         if self.leader is None:
@@ -382,7 +387,8 @@ class RaftCore:
         if self._writing is not None:
             return None
         entries = self.log.unsaved()
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         if (self.term, self.vote) == self._durable and not entries and not self._snapshot_unsaved:
             # The state that these messages depend on was saved in the previous batch.
             self._release(held)
@@ -529,7 +535,8 @@ class RaftCore:
             # A pre-vote carries a proposed term, which no member has entered yet.
             if not isinstance(body, PreVote | PreVoteReply) or body == PreVoteReply(granted=False):
                 from_leader = isinstance(body, Append | Heartbeat | SnapshotChunk)
-                self._become(RaftRole.FOLLOWER, message.term, sender if from_leader else None)
+                leader_id = sender if from_leader else None
+                self._become(RaftRole.FOLLOWER, message.term, leader_id)
         match body:
             case Append() | Heartbeat() | SnapshotChunk() if self.leader is None:
                 return self._handle_from_leader(sender, body)
@@ -625,7 +632,8 @@ class RaftCore:
         complete = (body.last_term, body.last_index) >= (self.log.last_term, self.log.last_index)
         granted = may_vote and complete
         if pre_vote:
-            self._send(sender, PreVoteReply(granted=granted), term=term if granted else self.term)
+            reply_term = term if granted else self.term
+            self._send(sender, PreVoteReply(granted=granted), term=reply_term)
         else:
             if granted:
                 self.vote = sender

@@ -63,10 +63,11 @@ def save_keys(path: Path, keys: DataKeys, unlock_key: bytes | None) -> None:
     Raises:
         HostError: the file cannot be written.
     """
+    wrapped_keys = {str(number): _wrap(key, unlock_key) for number, key in keys.keys.items()}
     document = {
         "version": 1,
         "wrap": "clear" if unlock_key is None else "unlock",
-        "keys": {str(number): _wrap(key, unlock_key) for number, key in keys.keys.items()},
+        "keys": wrapped_keys,
     }
     replace_file(path, json.dumps(document).encode(), durable=True)
 

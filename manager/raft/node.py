@@ -313,7 +313,8 @@ class RaftNode:
         self._applied_bytes += entry.size
         term, caller = self._proposals.pop(entry.index, (0, None))
         if caller is not None:
-            _resolve(caller, result, error if term == entry.term else _dropped())
+            failure = error if term == entry.term else _dropped()
+            _resolve(caller, result, failure)
 
     def _answer_reads(self, ready: Ready) -> None:
         for read in ready.reads:
@@ -503,6 +504,7 @@ class RaftNode:
     def status(self) -> RaftStatus:
         """This member's current role, term, leader and membership."""
         core = self._running()
+        active = core.leader.active_members() if core.leader else ()
         return RaftStatus(
             id=core.id,
             term=core.term,
@@ -510,7 +512,7 @@ class RaftNode:
             leader_id=core.leader_id,
             settled=_settled(core),
             members=core.log.membership.members,
-            active=frozenset(core.leader.active_members() if core.leader else ()),
+            active=frozenset(active),
         )
 
     def on_status(self, callback: Callable[[RaftStatus], None]) -> Callable[[], None]:

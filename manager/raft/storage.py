@@ -233,6 +233,7 @@ class RaftStorage:
                 snapshot_index = previous.snapshot_index
                 snapshot_term = previous.snapshot_term
             last = execute("SELECT term FROM log ORDER BY idx DESC LIMIT 1").fetchone()
+            last_term = last[0] if last else batch.prev_term
             state = _StateRecord(
                 term=batch.state.term,
                 vote=batch.state.vote or 0,
@@ -240,7 +241,7 @@ class RaftStorage:
                 first_index=batch.first_index,
                 prev_term=batch.prev_term,
                 last_index=batch.last_index,
-                last_term=last[0] if last else batch.prev_term,
+                last_term=last_term,
                 snapshot_index=snapshot_index,
                 snapshot_term=snapshot_term,
             )

@@ -165,7 +165,8 @@ class RaftThread:
         return partial(self._callbacks.pop, callback, None)
 
     def _set_status(self, new: RaftStatus) -> None:
-        old, self._status = self._status, new
+        old = self._status
+        self._status = new
         if self._loop is not None and (
             old is None or _notified_fields(old) != _notified_fields(new)
         ):
@@ -269,7 +270,8 @@ class _MachineProxy:
 
         This runs before any task result that depends on them can reach the main loop.
         """
-        calls, self._calls = self._calls, []
+        calls = self._calls
+        self._calls = []
 
         def run() -> None:
             for call in calls:

@@ -268,7 +268,8 @@ class RaftTransport:
         """
         while True:
             await asyncio.sleep(SEED_SECONDS)
-            message, self._undelivered = self._undelivered, None
+            message = self._undelivered
+            self._undelivered = None
             known = {self._addr, *(peer.addr for peer in self._peers.values())}
             for addr in self._seeds:
                 if message is not None and addr not in known:

@@ -187,9 +187,10 @@ class StoreMachine:
                 before = self._encoded[change.table, change.id]
                 encoded = (updated_node(b"".join(before), change),)
                 unchanged = unchanged_attributes(old, change)
+            created_at = time if old is None else old.meta.created_at
             meta = Meta(
                 version=Version(index=entry.index),
-                created_at=time if old is None else old.meta.created_at,
+                created_at=created_at,
                 updated_at=time,
             )
             new = read_object(
@@ -230,13 +231,14 @@ class StoreMachine:
             for change in transaction.changes
             if change.action is StoreAction.CREATE
         )
+        remembered = () if rejected or len(created) > MAX_REMEMBERED_IDS else created
         self._keep_outcome(
             StoreOutcome(
                 id=transaction.id,
                 request_id=transaction.request_id,
                 index=index,
                 rejected=rejected,
-                created=() if rejected or len(created) > MAX_REMEMBERED_IDS else created,
+                created=remembered,
             )
         )
 
@@ -335,10 +337,9 @@ class StoreMachine:
         for saved in snapshot.pools:
             for pool in new.state.pools.get(saved.network_id, ()):
                 if str(pool.subnet) == saved.subnet:
-                    pool.restore(
-                        None if saved.cursor is None else _unpack(saved.cursor),
-                        [(rest.freed_at, _unpack(rest.address)) for rest in saved.resting],
-                    )
+                    cursor = None if saved.cursor is None else _unpack(saved.cursor)
+                    resting = [(rest.freed_at, _unpack(rest.address)) for rest in saved.resting]
+                    pool.restore(cursor, resting)
         new.state.last_vni = snapshot.last_vni
         new.state.last_ports = {last.protocol: last.port for last in snapshot.last_ports}
         for outcome in snapshot.outcomes:

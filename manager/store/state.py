@@ -216,7 +216,8 @@ class StoreState:
 
     def _network_name(self, network_id: str) -> str:
         network = self.networks.get(network_id)
-        return (network.spec.annotations.name if network else "") or network_id
+        name = network.spec.annotations.name if network else ""
+        return name or network_id
 
     # Changes --------------------------------------------------------------------------------------
 

@@ -249,7 +249,8 @@ class Transaction(View):
         Compatibility with 0.3 and earlier: managers that would ignore the setting can no longer
         read the log.
         """
-        self._format = max(self._format, SCHEDULING_FORMAT if scheduling else FEATURES_FORMAT)
+        required_format = SCHEDULING_FORMAT if scheduling else FEATURES_FORMAT
+        self._format = max(self._format, required_format)
         if allowlists:
             self._format = max(self._format, ALLOWLISTS_FORMAT)
 
