@@ -25,7 +25,7 @@ DAEMON_SOCKET: Final = "swarm.sock"
 """File name of the daemon's local API socket, in the run directory."""
 
 DOCKER_SOCKET: Final = "docker.sock"
-"""File name of the Docker API socket for the swarm and the local engine, in the run directory."""
+"""File name of the socket on which Overswarm serves the Docker API, in the run directory."""
 
 SOCKET_GROUP: Final = "swarm"
 """The Unix group whose members may use the local API."""
@@ -232,7 +232,7 @@ KEY_SUBSYSTEMS: Final = (GOSSIP_KEYS, IPSEC_KEYS)
 """Subsystems that managers distribute encryption keys for."""
 
 KEYS_PER_SUBSYSTEM: Final = 3
-"""Number of encryption keys that are kept for gossip, and likewise for IPsec.
+"""Number of encryption keys kept per subsystem (gossip and IPsec).
 
 The oldest key only decrypts, the middle one encrypts, and the newest is distributed in advance.
 """

@@ -91,7 +91,7 @@ class WireError(SwarmError):
 
 
 class InvariantError(SwarmError):
-    """A bug in this program. It ends the process, which is then restarted."""
+    """An internal invariant was violated, which is a bug. The process exits and is restarted."""
 
     status = "INTERNAL"
 

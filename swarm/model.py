@@ -257,7 +257,7 @@ class Driver:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IPAMConfig:
-    """One subnet; ``range`` limits which of its addresses are allocated."""
+    """The configuration of one subnet. If ``range`` is set, addresses are allocated from it."""
 
     family: IPAMFamily = IPAMFamily.UNKNOWN
     subnet: str = ""
@@ -274,7 +274,7 @@ class IPAMOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkAttachmentConfig:
-    """A requested attachment; ``target`` is the network's id or name."""
+    """A request to attach a task to the network whose ID or name is ``target``."""
 
     target: str = ""
     aliases: tuple[str, ...] = ()
@@ -469,7 +469,7 @@ class EncryptionConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BlacklistedCertificate:
-    """Certificate of a removed node; refused until it expires."""
+    """A revoked certificate, such as a removed node's, which managers reject."""
 
     expiry: int | None = None
     address: str = ""
@@ -497,7 +497,7 @@ class LogMove:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientCertificate:
-    """A certificate that lets a program, not a node, call the managers."""
+    """The record of a certificate issued to an API client, such as an external scheduler."""
 
     name: str = ""
     cn: str = ""
@@ -670,7 +670,10 @@ class JobStatus:
     job_iteration: Version = Version()
     last_execution: int | None = None
     next_execution: int | None = None
-    """The time of the job's next run. This and the following fields require a schedule."""
+    """The time of a scheduled job's next run, in nanoseconds since the epoch.
+
+    This field and the following ones are set only for jobs with a schedule.
+    """
     running: bool = False
     last_result: str = ""
     last_error: str = ""
@@ -794,6 +797,9 @@ class Cluster:
     vxlan_udp_port: int = 0
     client_certificates: tuple[ClientCertificate, ...] = ()
     exposed_key_clock: int = 0
-    """The Lamport time below which network keys are known to a removed node, or 0 if none are."""
+    """The Lamport time that separates exposed network keys from safe ones, or 0 if all are safe.
+
+    Keys with a lower time are known to a removed node.
+    """
     log_move: LogMove | None = None
     slot_homes: tuple[SlotHome, ...] = ()

@@ -58,7 +58,7 @@ class Cursor:
         new = {}
         for element, count in counts.items():
             old = self.counts.get(element)
-            # An element that expired while nothing happened has started again from zero.
+            # The counter restarts from zero if the element has expired since the last reading.
             added = count.connections
             if old and old.expiry > self.checked and old.connections <= count.connections:
                 added -= old.connections

@@ -113,7 +113,7 @@ def _list(nft: Nftables, table: str, name: str) -> Iterator[tuple[Element, Count
 def _prune(
     nft: Nftables, table: str, verdict: str, counts: Mapping[Element, Count], cursor: Cursor
 ) -> list[Element]:
-    """Delete elements without a connection since the previous reading, and return them."""
+    """Delete the set elements that have been idle since the previous reading, and return them."""
     deadline = time.time() + _PRUNE_MARGIN
     unchanged = (
         element

@@ -42,19 +42,19 @@ MAX_READING_SHARE: Final = 0.05
 """Maximum fraction of time spent reading flows, which occupies the data plane's worker."""
 
 MAX_NAMES: Final = 8
-"""Maximum number of host names for an external server.
+"""Maximum number of host names recorded for a flow's external server.
 
-With more, the flow only shows its address.
+If the server has more names, the flow shows only its address.
 """
 
 _HOST: Final = ""
-"""The network id of outbound connections, in saved flows and in the API."""
+"""The placeholder network ID under which outbound connections are saved and reported."""
 
 log = structlog.get_logger(component="flows")
 
 
 class FlowRecorder:
-    """Keeps the flows of this node's containers. It does nothing while none of them has a policy.
+    """Records the connections of this node's containers, if a network policy applies to them.
 
     Attributes:
         totals: connections since the agent started, by network id and verdict.
@@ -73,7 +73,7 @@ class FlowRecorder:
 
     @property
     def size(self) -> int:
-        """The number of flows."""
+        """The number of recorded flows."""
         return len(self._state.ledger)
 
     async def run(self) -> None:
@@ -114,7 +114,7 @@ class FlowRecorder:
         return Facts(flows=flows, recordings=recordings)
 
     def recordings(self) -> list[RecordingFacts]:
-        """Describe every network that is recorded or has flows."""
+        """Return the recording status of each network that has a policy or recorded flows."""
         losses = self._state.ledger.losses
         return [
             RecordingFacts(

@@ -28,7 +28,10 @@ log = structlog.get_logger(component="flows")
 
 @dataclass(slots=True)
 class TableCursors:
-    """The cursors of a table in the kernel, by verdict; ``marker`` identifies the table."""
+    """The last counter readings of one nftables table, by verdict.
+
+    ``marker`` identifies the table, and changes when the table is recreated.
+    """
 
     marker: str = ""
     cursors: dict[str, Cursor] = field(default_factory=dict)
@@ -36,7 +39,9 @@ class TableCursors:
 
 @dataclass(slots=True)
 class State:
-    """The recorded flows, and each network's name and cursors by network id.
+    """The flow recorder's persistent state: flows, network names and last counter readings.
+
+    Names and readings are keyed by network ID.
 
     The empty id stands for outbound connections.
 
@@ -80,7 +85,7 @@ def save(state: State, directory: Path) -> None:
 
 
 def load(directory: Path) -> State:
-    """Return the saved state; an empty one if the file is missing or damaged."""
+    """Load the flow recorder's state, or return an empty one if the file is missing or damaged."""
     try:
         saved = files.load(_Saved, directory / FILE)
         if saved is None:

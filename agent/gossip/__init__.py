@@ -1,4 +1,4 @@
-"""Gossip on port 7946: which nodes are alive, and the endpoint tables of the networks.
+"""The gossip protocols on port 7946, which detect failed nodes and replicate endpoint tables.
 
 Both protocols are those of stock Docker engines: SWIM with Lifeguard, as in memberlist
 (:mod:`agent.gossip.swim`), and NetworkDB on top of it (:mod:`agent.gossip.networkdb`). Neither has

@@ -1,4 +1,4 @@
-"""One gossip node without sockets or a clock: SWIM, NetworkDB, and the seeds to join.
+"""Combines SWIM and NetworkDB into one state machine that has no sockets or clock of its own.
 
 The caller passes in everything that arrives, with the time, then takes what the node wants to
 send::
@@ -103,7 +103,7 @@ class GossipNode:
         self.swim.receive_packet(data, host, port)
 
     def serve_stream(self, frame: Frame, now: float) -> bytes | None:
-        """Handle a request over a stream; return the frame to answer with, if any."""
+        """Handle a request received over TCP, and return the reply frame, if any."""
         self.timers.advance(now)
         return self.swim.serve_stream(frame)
 

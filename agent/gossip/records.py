@@ -23,10 +23,10 @@ from swarm.util.ip import IPNetwork
 ENDPOINT_TABLE: Final = "endpoint_table"
 PEER_TABLE: Final = "overlay_peer_table"
 NO_VIRTUAL_IP: Final = "<nil>"
-MAX_LIST: Final = 1024  # aliases or ports in one record
+MAX_LIST: Final = 1024  # Maximum number of aliases or ports in one record.
 # Maximum number of labels of a standalone container, so that its record fits into a packet.
 MAX_LABELS: Final = 48
-MAX_TEXT: Final = 1024  # characters of a name
+MAX_TEXT: Final = 1024  # Maximum length of a name, in characters.
 _DISABLED_TAG: Final = b"\x48"  # field 9 as a varint
 _MAC = re.compile(r"(?:[0-9a-fA-F]{2}:){5}[0-9a-fA-F]{2}")
 _M = TypeVar("_M", bound=Message)

@@ -35,7 +35,7 @@ from swarm.errors import HostError, InvariantError, WireError
 
 RECEIVE_BUFFER: Final = 4 << 20
 REPORT_INTERVAL: Final = 60.0
-LINGER: Final = 1.0  # seconds in which a node that has left still answers
+LINGER: Final = 1.0  # Seconds for which a node keeps responding after it has left.
 _ROUNDING: Final = 0.00049
 """Margin added to timer deadlines, in seconds, because uvloop rounds them to milliseconds.
 
@@ -83,7 +83,7 @@ class Gossip:
             InvalidArgumentError: the keys or the address are invalid.
         """
         if config.node_name is None:
-            # Not from ``rng``: two nodes with the same seed must not have the same name.
+            # Do not use ``rng``, because nodes with the same random seed need different names.
             config = replace(config, node_name=random_name(random.SystemRandom()))
         self._node = GossipNode(
             config, keys=keys, rng=rng, make_nonce=lambda: os.urandom(security.NONCE_SIZE), now=0.0
@@ -195,7 +195,7 @@ class Gossip:
         self._act(lambda: self._node.db.publisher.leave_network(network))
 
     def put(self, table: str, network: str, key: str, value: bytes) -> None:
-        """Publish an entry or its new value; see :meth:`Publisher.put`."""
+        """Create or update a table entry, and gossip it. See :meth:`Publisher.put`."""
         self._act(lambda: self._node.db.publisher.put(table, network, key, value))
 
     def delete(self, table: str, network: str, key: str) -> None:
@@ -307,7 +307,7 @@ class Gossip:
         self._traffic["datagram_bytes_sent"] += len(packet.data)
         try:
             datagrams.sendto(packet.data, (packet.host, packet.port))
-        except ValueError as error:  # uvloop, if the address is of the other family
+        except ValueError as error:  # uvloop raises this for an address of the wrong IP version
             self._log.debug("gossip.datagram.unsendable", reason=str(error))
 
     async def _wait(self, done: Callable[[], bool], deadline: float) -> None:

@@ -204,7 +204,7 @@ class GossipStreams:
                 del self._large_users[user], self._large_locks[user]
 
     def _check_size(self, size: int, host: str, *, sent: bool) -> None:
-        """Warn before frames become so large that engines refuse them."""
+        """Track the largest frame size, and warn if it approaches the limit of Docker engines."""
         if size > self.largest_frame:
             self.largest_frame = size
             if size > SIZE_WARNING:

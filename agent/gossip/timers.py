@@ -41,7 +41,7 @@ class _PeriodicAction:
 
 
 class Timers:
-    """Actions ordered by deadline; equal deadlines run in the order in which they were set.
+    """A timer queue that runs actions by deadline, and in scheduling order for equal deadlines.
 
     Attributes:
         now: seconds on this clock.
@@ -57,7 +57,7 @@ class Timers:
         self._rounds: list[_PeriodicAction] = []
 
     def start(self, outside: float) -> None:
-        """Synchronize with the caller's clock without advancing."""
+        """Record the initial reading of the caller's clock, from which elapsed time is measured."""
         self._outside = outside
 
     def advance(self, outside: float) -> None:

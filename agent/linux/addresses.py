@@ -61,7 +61,10 @@ class InterfaceWatch(AddressEvents):
 
 
 class AddressMonitor(AddressEvents):
-    """Calls ``changed`` after a delay when an address accepted by ``matters`` changes."""
+    """Watches IP addresses, and calls ``changed`` shortly after one is added or removed.
+
+    ``matters`` selects the addresses to watch, and ``seconds`` is the delay.
+    """
 
     def __init__(
         self, changed: Callable[[], None], seconds: float, matters: Callable[[IPAddress], bool]

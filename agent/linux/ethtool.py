@@ -1,4 +1,4 @@
-"""Checksum offload of a device in the calling thread's network namespace.
+"""Reads and sets checksum offload for devices in the calling thread's network namespace.
 
 Source: Linux ``include/uapi/linux/{sockios,ethtool}.h``.
 """

@@ -52,7 +52,7 @@ async def hang_up(pid: int) -> None:
 
     The work continues if the caller is cancelled.
     """
-    # A thread of its own, because the kernel releases all tracees when their tracer ends.
+    # Use a separate thread, because the kernel releases all tracees when their tracer exits.
     tracer = threading.Thread(target=_Tree(pid).hang_up, name="hangup", daemon=True)
     tracer.start()
     while tracer.is_alive():  # noqa: ASYNC110  # a thread cannot be awaited
@@ -137,7 +137,10 @@ class _Tree:
             waiting += children(pid)
 
     def _advance(self, pid: int) -> bool:
-        """Signal a process, or let it make a system call; return False if it has to wait."""
+        """Move a traced process one step towards its exit. Return False if it has to wait.
+
+        The step either signals the process, or lets it make one system call.
+        """
         tracee = self._held[pid]
         changed, status = os.waitpid(pid, os.WNOHANG)
         if changed and not os.WIFSTOPPED(status):

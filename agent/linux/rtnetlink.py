@@ -1,4 +1,4 @@
-"""Links, addresses, routes and neighbours of a network namespace.
+"""Reads and configures links, addresses, routes and neighbours through rtnetlink.
 
 The functions encode requests for :meth:`NetlinkSocket.request`; :class:`RouteSocket` reads.
 
@@ -298,7 +298,7 @@ def set_arp_retries(index: int, *, interval: int, attempts: int) -> Message:
 
 
 def put_address(index: int, address: IPInterface, *, prefix_route: bool = True) -> Message:
-    """Assign an address, in IPv6 without duplicate address detection.
+    """Build a request that adds an address to a link, skipping IPv6 duplicate address detection.
 
     With ``prefix_route`` the kernel also adds a route to the subnet.
     """
@@ -602,7 +602,10 @@ class RouteSocket(NetlinkSocket):
         return [parse_rule(body) for body in self._dump_family(request)]
 
     def _dump_family(self, request: Message) -> list[bytes]:
-        """Dump one address family; a kernel that lacks it would answer with all the others."""
+        """Run a dump request, and keep only the replies of the requested address family.
+
+        A kernel that lacks this family replies with the entries of all other families.
+        """
         return [body for body in self.dump(request) if body[0] == request.body[0]]
 
     def neighbours(self) -> list[NeighbourEntry]:
@@ -658,7 +661,7 @@ def parse_link(body: bytes) -> Link:
 
 
 def parse_address(body: bytes) -> tuple[int, IPInterface]:
-    """Decode an RTM_NEWADDR body: index of the link, address."""
+    """Decode an RTM_NEWADDR body into a (link index, address) pair."""
     _, length, _, _, index = _IFADDR.unpack_from(body)
     attrs = attributes(body, _IFADDR.size)
     raw = attrs.get(_IFA_LOCAL) or attrs[_IFA_ADDRESS]

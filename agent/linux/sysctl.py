@@ -1,4 +1,4 @@
-"""Sysctls of the calling thread's network namespace."""
+"""Reads and writes the sysctls of the calling thread's network namespace."""
 
 from __future__ import annotations
 
@@ -66,13 +66,13 @@ class IpSysctls:
 
 
 def read(path: str) -> str | None:
-    """Return a sysctl below ``net``, None if it does not exist."""
+    """Return the value of a ``net`` sysctl, or None if it does not exist."""
     with IpSysctls() as sysctls:
         return sysctls.read(path)
 
 
 def write(path: str, value: str) -> None:
-    """Set a sysctl below ``net``.
+    """Set the value of a ``net`` sysctl.
 
     Raises:
         HostError: the kernel rejected it.

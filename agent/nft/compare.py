@@ -1,4 +1,4 @@
-"""Compares a table in the kernel with its description.
+"""Compares an nftables table in the kernel with its desired state.
 
 nftables lists a rule in a different form from the one it was written in. To obtain the expected
 listing, the rules are created once in a scratch network namespace.

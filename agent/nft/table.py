@@ -114,7 +114,7 @@ def replace_commands(
     the kernel runs a deleted chain's rules until shortly after the transaction, and their lookups
     would fail.
     """
-    # Verdicts would keep their chains from being deleted.
+    # A chain cannot be deleted while a verdict refers to it.
     wanted = {name for name, types in table.sets.items() if not types.endswith("verdict")}
     kept = {}
     if listed and not table.user_chain:

@@ -32,7 +32,7 @@ class _Object(NamedTuple):
 
 
 class UserRules:
-    """Keeps an nft script in ``directory`` for each table that has additions by the user."""
+    """Saves the rules that users add to the agent's tables, as nft scripts in ``directory``."""
 
     def __init__(self, directory: Path | None) -> None:
         self._directory = directory

@@ -171,7 +171,7 @@ class NameGate:
         return True
 
     def names(self, interface: str, address: IPAddress, *, age: float = 0.0) -> list[str]:
-        """Return a container's host names for ``address``, as of ``age`` seconds ago."""
+        """Return the names that a container had resolved to ``address``, ``age`` seconds ago."""
         self._catch_up()
         container = self._containers.get(interface)
         return container.resolved.names(address, self._clock() - age) if container else []
@@ -274,7 +274,10 @@ def _element(
 
 
 def _forget(nft: Nftables, gone: Mapping[str, frozenset[str]]) -> None:
-    """Delete the used-set elements of removed containers, which would otherwise last for days."""
+    """Delete removed containers from the nftables sets that track the destinations in use.
+
+    Their elements would otherwise take days to expire.
+    """
     for pattern in frozenset().union(*gone.values()):
         for version in IP:
             name = used_set(pattern, version)

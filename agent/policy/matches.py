@@ -38,7 +38,7 @@ def by_set(elements: Iterable[Element]) -> Elements:
 
 
 def hooked(chains: Mapping[str, tuple[str, ...]], **priorities: int) -> dict[str, Chain]:
-    """Turn lists of rules into chains.
+    """Build nftables chains from a mapping of chain names to rules.
 
     A chain listed in ``priorities`` is attached to the netfilter hook of the same name.
     """

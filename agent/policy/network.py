@@ -122,7 +122,7 @@ class NetworkTable:
         return rules.layout(description.mode, self._generation, self._classes, prefixes)
 
     def _index(self) -> None:
-        """Assign a class to each profile in use, and index the client sets by tag.
+        """Assign a class ID to each distinct set of server rules, and index client sets by tag.
 
         Services without tasks are included, so that starting a task only adds elements.
         """

@@ -34,12 +34,15 @@ from agent.policy.rules import ALLOWED, DIRECTIONS, OUTBOUND_TABLE, REFUSED, REQ
 from swarm.settings.policy import OutboundRule, names_in
 
 MAX_USED: Final = 65535
-"""Capacity of the set of addresses in use for one host name.
+"""Capacity of the nftables set that tracks which of a host name's addresses are in use.
 
 If it is full, a new connection only lasts until its DNS answer expires.
 """
 USED_TIMEOUT: Final = "5d"
-"""Idle timeout of an address in use. It equals conntrack's timeout for TCP connections."""
+"""Idle time after which a resolved address no longer counts as in use by a container.
+
+It equals conntrack's timeout for TCP connections.
+"""
 
 _NEIGHBOURS: Final = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } ip6 hoplimit 255"
 

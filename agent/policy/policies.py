@@ -139,7 +139,7 @@ class Policies:
         return explain_network(network.table, source, address, port)
 
     def explain_outbound(self, interface: str, address: IPAddress, port: int) -> PolicyFacts | None:
-        """Evaluate a container's outbound rules for a connection, or return None without any."""
+        """Evaluate a container's outbound rules for a connection. Return None if it has none."""
         if interface not in self._limited:
             return None
         identity, allowed = self._limited[interface]
@@ -188,7 +188,7 @@ class Policies:
         self._directory.release(network_id)
 
     def restored(self) -> None:
-        """Enable kernel updates, once all of the previous agent's networks have been added."""
+        """Start writing policies to the kernel. Call this once all networks have been restored."""
         self._restored.set()
         self.updates.set()
 

@@ -137,7 +137,7 @@ class Journal:
         self._offset = self.lines = 0
 
     def read(self) -> list[Lookup]:
-        """Return the lookups that this process has not seen."""
+        """Return the DNS lookups that were appended to the journal since the last read."""
         try:
             size = self._path.stat().st_size
             if size == self._offset:

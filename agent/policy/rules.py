@@ -99,7 +99,10 @@ class Profile:
 
     @cached_property
     def selectors(self) -> dict[str, frozenset[str]]:
-        """The client tags of each set that the rules use, by set name without the IP version."""
+        """Maps the name of each nftables client set to the identity tags that select its members.
+
+        The names lack the IP version suffix.
+        """
         return {_set_name(tags): tags for tags in map(self._tags, self.rules) if tags}
 
     @cached_property
@@ -129,7 +132,7 @@ def _set_name(tags: Collection[str]) -> str:
 
 
 def class_id(number: int) -> str:
-    """Return the id of a class of servers, in the form of a tc class id.
+    """Format a number as a tc class ID, which identifies servers that share the same rules.
 
     A packet carries it in its priority field while the policy is evaluated.
 

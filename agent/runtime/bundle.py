@@ -44,7 +44,7 @@ from swarm.util.files import private_directory, read_json, replace_file
 NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
 STORAGE_SIZE: Final = "20%"
-"""Share of the host's memory for the files that a container writes to its root file system."""
+"""Size limit of a container's writable root file system, as a share of the host's memory."""
 
 MAX_ARGUMENT: Final = 128 * 1024
 """The kernel's size limit for one command-line argument, in bytes (``MAX_ARG_STRLEN``)."""
@@ -89,7 +89,9 @@ class Bundle:
         return (self.path / "confined").exists()
 
     def create(self) -> None:
-        """Create the directory, with a file system that keeps the container from filling ``/run``.
+        """Create the bundle directory, with a size-limited tmpfs for the container's files.
+
+        The limit keeps the container from filling ``/run``.
 
         Raises:
             ConflictError: the directory exists.
@@ -106,7 +108,7 @@ class Bundle:
             raise HostError(f"cannot create the container's file system: {error}") from error
 
     def confine(self) -> None:
-        """Protect the nested mounts of a newly created container, or raise HostError."""
+        """Make a new container's read-only mounts recursively read-only, or raise HostError."""
         pid = int((self.path / "pid").read_text(encoding="ascii"))
         protect_submounts(pid, read_json(self.path / "config.json")["mounts"])
         (self.path / "confined").touch()
@@ -157,7 +159,7 @@ class Bundle:
         """Put the container's own addresses into its hosts file."""
         own = ((address, spec.effective_hostname) for address in addresses)
         text = "".join(f"{address}\t{names}\n" for address, names in (*_HOSTS, *own))
-        # The container has this very file mounted, so it must not be replaced.
+        # Write in place, because this inode is bind-mounted into the container.
         (self.path / "hosts").write_text(text, encoding="utf-8")
 
     def check_command(self, argv: Sequence[str], env: Mapping[str, str], cwd: str) -> None:

@@ -19,7 +19,7 @@ INIT: Final = "/usr/bin/tini-static"
 """The init program of every container, which forwards signals and reaps orphans."""
 
 NAME_FILES: Final = ("resolv.conf", "hosts", "hostname")
-"""Files of ``/etc`` that each container has in its bundle."""
+"""The files in ``/etc`` that are generated for each container and stored in its bundle."""
 
 TOP_LEVEL: Final = ("bin", "lib", "lib32", "lib64", "libx32", "sbin")
 """Top-level paths that are directories on some hosts, and links into ``/usr`` on others."""

@@ -36,7 +36,10 @@ from swarm.util.files import read_json, write_json
 from swarm.util.lookup import lookup
 
 KILL_TIMEOUT: Final = 30.0
-"""Seconds to wait for the end after SIGKILL. Only a process stuck in the kernel takes so long."""
+"""Seconds to wait for a container to exit after SIGKILL.
+
+Only a process that is stuck in the kernel takes this long.
+"""
 REMOVAL_TIMEOUT: Final = 15.0
 """How long to wait for a container's automatic removal before returning its exit code.
 
@@ -70,7 +73,7 @@ class _Container:
 
 
 class Runtime:
-    """The containers of this node.
+    """Creates, runs and removes the containers of this node's built-in runtime.
 
     Everything is kept under ``run_dir/containers/ID``, so another Runtime on the same directory
     finds it. ``run()`` must be running for ``on_exit`` to be called and ``auto_remove`` to work.
@@ -223,7 +226,7 @@ class Runtime:
         container.bundle.set_addresses(container.current.spec, addresses)
 
     async def start(self, reference: str) -> Container:
-        """Run the command.
+        """Start the command of a created container.
 
         Raises:
             PreconditionError: it was started before.
@@ -232,7 +235,7 @@ class Runtime:
         container = self._find(reference)
         path = container.path
         try:
-            # Exclusively, so that only one caller starts it.
+            # Create the file exclusively, so that only one caller starts the container.
             (path / "started").touch(exist_ok=False)
         except FileExistsError as error:
             raise PreconditionError("the container has already been started") from error
@@ -265,7 +268,7 @@ class Runtime:
     async def stop(
         self, reference: str, *, signal: int = signals.SIGTERM, grace: float = 10.0
     ) -> int:
-        """Signal the command, kill it after ``grace`` seconds, and return its exit code.
+        """Signal a container, kill it after ``grace`` seconds, and return its exit code.
 
         A container that was not started stays as it is, with exit code 0.
 
@@ -287,7 +290,7 @@ class Runtime:
         raise DeadlineError(f"container {name} did not exit after being killed")
 
     async def kill(self, reference: str, signal: int) -> None:
-        """Send a signal to the command.
+        """Send a signal to a container's main command.
 
         Raises:
             PreconditionError: it is not running.
@@ -450,7 +453,7 @@ class Runtime:
         )
 
     async def _ended(self, container: _Container) -> int:
-        """Wait for a container's end and return its exit code."""
+        """Wait until a container has exited, and return its exit code."""
         while True:
             self._refresh(container)
             if container.current.state.over:
@@ -487,7 +490,7 @@ class Runtime:
             container.watcher = self._group.create_task(self._watch(container))
 
     async def _watch(self, container: _Container) -> None:
-        """Wait for a container's end, then call ``on_exit`` and release its namespaces."""
+        """Wait for a container to exit, then call ``on_exit`` and release its namespaces."""
         await self._ended(container)
         current = container.current
         spec = current.spec
@@ -500,7 +503,7 @@ class Runtime:
         if self.on_exit is not None:
             try:
                 await self.on_exit(current)
-            except Exception:  # the watch over the other containers must go on
+            except Exception:  # keep monitoring the other containers
                 log.exception("container.on_exit_failed", container=spec.id)
         if spec.id not in self._containers:
             return  # removed by the callback

@@ -55,7 +55,7 @@ class CommandSession(AbstractAsyncContextManager["CommandSession"]):
 
     @abstractmethod
     async def close_stdin(self) -> None:
-        """End the input. A terminal gets the end-of-file character."""
+        """Close the command's standard input, or send the EOF character if it is a terminal."""
 
     @abstractmethod
     async def resize(self, rows: int, columns: int) -> None: ...
@@ -271,11 +271,11 @@ class ExecSession(CommandSession):
             await super().hang_up()
 
     async def __aexit__(self, *_: object) -> None:
-        """Detach. The command loses its streams, and its terminal hangs up."""
+        """Detach from the command, closing its streams and hanging up its terminal."""
         self._on_close()
         for reader in self._readers:
             reader.cancel()
-        await asyncio.wait(self._readers)  # they use the terminal until then
+        await asyncio.wait(self._readers)  # the readers must stop before the terminal is closed
         if self._terminal is not None:
             os.close(self._terminal)
         await self.signal(signal.SIGKILL)  # the runtime's process, not the command

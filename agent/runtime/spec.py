@@ -95,7 +95,7 @@ class ContainerSpec:
     created_at: float
     """The creation time, in seconds since the epoch."""
     auto_remove: bool = False
-    """Remove the container once its command has ended and ``on_exit`` has returned."""
+    """Whether to remove the container after it has exited and ``on_exit`` has returned."""
     dns_search: tuple[str, ...] = ()
     user: str = ""
     """The user who runs the command, as ``NAME|UID[:GROUP|GID]``. Empty means root."""
@@ -133,7 +133,7 @@ class Container:
 
 
 def validate(spec: ContainerSpec) -> None:
-    """Refuse a spec that can never run.
+    """Validate a container spec before the container is created.
 
     Raises:
         InvalidArgumentError: the spec is invalid.

@@ -46,7 +46,7 @@ _Read = Callable[[Any], Any]
 
 
 def encode(value: object, skip: Collection[str] = ()) -> Any:
-    """Return the protobuf message of a model object, without the attributes in ``skip``."""
+    """Convert a model object to a protobuf message, omitting the attributes in ``skip``."""
     message = _table(type(value)).message()
     fill(message, value, skip)
     return message
@@ -62,7 +62,7 @@ def fill(message: Message, value: object, skip: Collection[str] = ()) -> None:
 
 
 def decode(kind: type[T], message: Message, **known: Any) -> T:
-    """Return the model object of a protobuf message.
+    """Convert a protobuf message to a model object.
 
     Args:
         kind: the model class.
@@ -91,7 +91,7 @@ def dumps(value: object) -> bytes:
 
 
 def loads(kind: type[T], data: bytes) -> T:
-    """Return the model object that ``data`` encodes.
+    """Deserialize a model object of type ``kind`` from protobuf bytes.
 
     Raises:
         WireError: ``data`` is not such a message.
@@ -198,7 +198,7 @@ def _convert_message(message_type: Descriptor, kind: Any) -> tuple[_Write, _Read
     if kind is bytes:
         return (
             lambda message, value: message.MergeFromString(value),
-            lambda message: message.SerializeToString(deterministic=True),  # to be compared
+            lambda message: message.SerializeToString(deterministic=True),  # keeps bytes comparable
         )
     write: _Write = _fill_shared if kind.__name__ in _SHARED else fill
     return write, lambda message: decode(kind, message)

@@ -48,7 +48,7 @@ from swarm.util import text
 
 ROOT_VALIDITY: Final = timedelta(seconds=630_720_000)
 MIN_ROOT_VALIDITY: Final = timedelta(days=365)
-"""A root provided by the user must be valid for at least this long, as in Docker."""
+"""Minimum remaining validity of a user-supplied root certificate. Docker has the same limit."""
 
 ROOT_BACKDATE: Final = timedelta(minutes=5)
 NODE_BACKDATE: Final = timedelta(hours=1)
@@ -67,7 +67,7 @@ class CsrError(InvalidArgumentError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SigningCA:
-    """A root certificate, with its private key if this process may sign.
+    """A root CA certificate and, if available, the private key for issuing certificates.
 
     Attributes:
         cert_pem: the root as joining nodes get it; the digest in join tokens covers exactly these

@@ -106,7 +106,7 @@ class Role(StrEnum):
     ADMINISTRATOR = "swarm-administrator"
     """A client with full access to the Docker API."""
     API = "swarm-api"
-    """A server of the Docker API."""
+    """The role in the server certificate that a manager presents to Docker API clients."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -208,7 +208,9 @@ def identity_of(cert: x509.Certificate) -> Identity:
 
 
 def issuer_id(pem: bytes) -> tuple[bytes, bytes]:
-    """Return subject and public key (both DER) of a CA certificate, as in :class:`NodeTLSInfo`.
+    """Return the DER-encoded subject and public key of a CA certificate.
+
+    These identify the issuer in :class:`NodeTLSInfo`.
 
     Raises:
         CertificateError: the certificate cannot be parsed.

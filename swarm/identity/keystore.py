@@ -48,7 +48,7 @@ class LockedError(PreconditionError):
 
 
 class KeyStore:
-    """The certificate directory of one node. Its methods block."""
+    """Stores a node's certificates and private key in a directory, using blocking I/O."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory

@@ -34,7 +34,7 @@ adds ``state``, ``status``, ``direction`` and ``original_dport``. An address or 
 
 NUMERIC_FIELDS: Final = frozenset({"saddr", "daddr", "sport", "dport", "original_dport"})
 RAW_PAYLOAD: Final = "raw_payload"
-"""The field of a condition that inspects arbitrary bytes of a packet. It is never evaluated."""
+"""Pseudo field name for conditions that match raw packet bytes, which cannot be evaluated."""
 
 _PROTOCOL_NAMES: Final = {"6": "tcp", "17": "udp", "132": "sctp"}
 _UFW_POLICY: Final = re.compile(r"ufw6?-(after-logging|reject|track)-forward")
@@ -83,7 +83,7 @@ class Condition:
 
     @cached_property
     def ranges(self) -> list[range] | None:
-        """The values as ranges of integers, or None if they are not all addresses or ports."""
+        """The condition's values as integer ranges, or None unless all are addresses or ports."""
         try:
             return [parse_range(value) for value in self.values]
         except ValueError:
@@ -105,7 +105,7 @@ class Condition:
         return actual in self.values
 
     def _covers(self, actual: range) -> bool | None:
-        """Return True if all of a range is listed, False if none of it is, and otherwise None."""
+        """Return whether the condition's values include a range, or None if partly or unknown."""
         if self.ranges is None:
             return None
         overlaps = False
@@ -116,7 +116,10 @@ class Condition:
         return None if overlaps else False
 
     def _has_conntrack_flag(self, packet: Packet) -> bool | None:
-        """Test the state and the status together, because iptables lists both in one option."""
+        """Return whether a packet's conntrack state or status matches, or None if unknown.
+
+        The two are tested together, because iptables lists both in one option.
+        """
         if packet.get("state") in self.values or packet.get("status") in self.values:
             return True
         known = {"new", "established", "related", "invalid", "untracked"}
@@ -137,7 +140,7 @@ class Rule:
 
     chain: str
     target: str
-    """ACCEPT, DROP, RETURN, CONTINUE, UNKNOWN or the name of a chain."""
+    """The rule's action: ACCEPT, DROP, RETURN, CONTINUE, UNKNOWN or a chain to jump to."""
     text: str
     conditions: tuple[Condition, ...] = ()
     position: int = 0

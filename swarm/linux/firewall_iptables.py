@@ -22,9 +22,12 @@ from swarm.linux.firewall import (
 
 _QUOTED: Final = r'"(?:\\.|[^"\\])*"'
 _LINE: Final = re.compile(rf"(?: {_QUOTED}|.)+")
-"""One line of a listing. A quoted comment may contain line breaks."""
+"""Matches one entry of ``iptables -S`` output, including line breaks in quoted comments."""
 _OPTION: Final = re.compile(rf'(! )?(-\S+)((?<=--comment) -\S*|(?: (?:{_QUOTED}|[^-!"\s]\S*))*)')
-"""An option's negation, name and arguments. Only a comment can begin with a hyphen."""
+"""Matches an iptables option, and captures its negation, name and arguments.
+
+Only the argument of ``--comment`` can begin with a hyphen.
+"""
 
 _VERDICTS: Final = {"ACCEPT": ACCEPT, "DROP": DROP, "REJECT": DROP, "RETURN": RETURN}
 _HARMLESS_TARGET: Final = re.compile(

@@ -84,7 +84,7 @@ def parse_table(listing: Listing, text: str, version: int) -> dict[str, list[Rul
 
 
 def _may_hide_version(rule: dict[str, Any]) -> bool:
-    """Return whether the listing of a rule may lack its condition on the IP version.
+    """Return whether nft may have omitted an IP version match when it listed a rule.
 
     nft 1.0.6 omits ``meta nfproto`` when it lists a rule that ends in ``reject with tcp reset``.
     """

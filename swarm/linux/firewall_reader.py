@@ -110,7 +110,10 @@ def _read_native_table(
 
 
 def _accept_other_devices(chain: str, table_text: str) -> Rule:
-    """Return a rule that limits an ingress chain to its devices, which older JSON listings omit."""
+    """Return a rule that accepts packets from devices that an ingress chain is not attached to.
+
+    The devices are parsed from the text listing, because older JSON listings omit them.
+    """
     pattern = rf"\tchain {re.escape(chain)} .*?hook ingress (?:devices? )?(.*?)priority "
     header = re.search(pattern, table_text, re.DOTALL)
     condition = Condition("unknown device")

@@ -91,7 +91,10 @@ def legacy_state(version: int, table: str, hook: str) -> bytes | None:
 
 
 def _getsockopt(version: int, option: int, request: bytes, size: int) -> bytes:
-    """Call getsockopt with an input buffer, which Python cannot. A failure leaves it unchanged."""
+    """Call getsockopt(2) with ``request`` in its buffer, and return the resulting buffer.
+
+    Python's own wrapper cannot pass input. If the call fails, the buffer is returned unchanged.
+    """
     family = socket.AF_INET if version == 4 else socket.AF_INET6
     level = socket.IPPROTO_IP if version == 4 else socket.IPPROTO_IPV6
     buffer = ctypes.create_string_buffer(request, size)

@@ -150,7 +150,10 @@ class NetnsDirectory:
         return self._directory / name
 
     def is_lasting(self) -> bool:
-        """Return whether the namespaces outlive this process, which requires PID 1 to see them."""
+        """Return whether the namespaces will outlive this process.
+
+        They do if the directory's mount is visible to PID 1.
+        """
         self._mount_directory()
         return _is_mounted(str(self._directory.resolve()), process="1")
 

@@ -247,7 +247,7 @@ class TlsDialer:
             raise DialError(fault, explain(fault, target, MANAGER_NAME, error)) from error
 
     def forget(self, target: str) -> None:
-        """Close all connections to a manager, and the sockets that lead to it."""
+        """Close all connections to a manager, and the local unix sockets that relay to it."""
         self._errors.pop(target, None)
         for route in tuple(self._routes.values()):
             if route.target == target:

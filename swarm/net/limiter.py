@@ -52,7 +52,7 @@ class ConnectionLimiter(Generic[T]):
         return len(self._clients) >= self._limits.total
 
     def is_free(self, now: float, patience: float) -> bool:
-        """Return whether a slot is free or has been idle for more than ``patience`` seconds."""
+        """Return whether a new client fits, or can evict one idle for over ``patience`` seconds."""
         if not self.full:
             return True
         active, _ = next(iter(self._clients.values()))
@@ -82,7 +82,7 @@ class ConnectionLimiter(Generic[T]):
         return next(client for client, (_, keys) in self._clients.items() if key in keys)
 
     def touch(self, client: T, now: float = 0.0) -> None:
-        """Note that a client is active."""
+        """Update a client's last activity time, which makes it the last to be evicted."""
         slot = self._clients.pop(client, None)
         if slot is not None:
             _, keys = slot

@@ -62,10 +62,13 @@ from swarm.net.tls import RAFT_PROTOCOL, TlsFault, classify, server_context
 from swarm.util.files import private_directory
 
 LOG_INTERVAL: Final = 10.0
-"""Seconds between two warnings with the same reason; rejections in between are only counted."""
+"""Minimum seconds between warnings about connections rejected for the same reason.
+
+Rejections in between are only counted.
+"""
 
 LEAST_MEMBERS: Final = 512
-"""Lower bound of the limit on authenticated connections, however small the machine is."""
+"""Number of authenticated connections that a manager allows even on the smallest machine."""
 
 _HANDSHAKES: Final = ConnectionLimits(total=512, address=32, subnet=256)
 _UNAUTHENTICATED: Final = ConnectionLimits(total=512, address=16, subnet=128)
@@ -123,7 +126,7 @@ class ListenerLimits:
     strangers: ConnectionLimits = _UNAUTHENTICATED
     """Limits on established connections from unauthenticated clients."""
     delay: float = 0.3
-    """Maximum queueing delay of a handshake step before accepting is paused, in seconds.
+    """Queueing delay of TLS handshakes above which the listener stops accepting, in seconds.
 
     New connections then wait in the backlog, so that an overloaded manager can finish the
     handshakes in progress.

@@ -28,7 +28,7 @@ class Pacer:
         await due.wait()
 
     def add(self, callback: Callable[[], None]) -> None:
-        """Queue ``callback`` to run in an event loop iteration with no other paced step."""
+        """Queue a callback. At most one queued callback runs per event loop iteration."""
         self._waiting.append((asyncio.get_running_loop().time(), callback))
         if len(self._waiting) == 1:
             self._schedule()

@@ -28,7 +28,7 @@ CLOSE_TIMEOUT: Final = 5.0
 """Seconds that one side of a relay has to flush its data after the other side has closed."""
 
 ALERT_TIMEOUT: Final = 1.0
-"""Seconds the peer has to read the alert after a failed handshake."""
+"""Seconds to keep a connection open after a failed handshake, so the peer gets the TLS alert."""
 
 _READ_SIZE: Final = 256 * 1024
 

@@ -114,7 +114,7 @@ def _listen_tcp(host: str, port: int) -> socket.socket:
 
 
 def listen_unix(path: Path) -> socket.socket:
-    """Listen on a unix socket in a private directory; replaces the socket of an earlier process.
+    """Listen on a unix socket in a private directory, replacing any stale socket file.
 
     Raises:
         HostError: it cannot be bound.
@@ -255,7 +255,7 @@ def set_ack_timeout(sock: socket.socket, seconds: float) -> None:
 
 
 def check_unix_path(path: Path) -> Path:
-    """Return the path of a unix socket if the kernel accepts its length.
+    """Check that a unix socket path is within the kernel's length limit, and return it.
 
     Raises:
         HostError: it is too long.

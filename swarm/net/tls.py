@@ -33,7 +33,7 @@ _TLS12_CIPHERS: Final = (
 
 
 class TlsFault(StrEnum):
-    """Why a connection failed, as counted and logged."""
+    """The cause of a failed TLS connection, as it appears in logs and counters."""
 
     REFUSED = "refused"
     UNREACHABLE = "unreachable"
@@ -113,7 +113,10 @@ def _configured(
 
 
 def load_cert_chain(context: ssl.SSLContext, cert_pem: bytes, key_pem: bytes) -> None:
-    """Load certificate and key from memory, although ``ssl`` accepts only files."""
+    """Load an in-memory certificate and private key into a TLS context.
+
+    They are passed through a memfd, because ``ssl`` accepts only files.
+    """
     fd = libc.memfd_create("overswarm-credentials")
     try:
         with os.fdopen(os.dup(fd), "wb") as file:

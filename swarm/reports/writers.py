@@ -32,7 +32,7 @@ def must_stop_first(spec: ServiceSpec) -> bool:
 
 
 def start_first_orders(spec: ServiceSpec) -> list[str]:
-    """Return which of ``update`` and ``rollback`` have the order start-first."""
+    """Return the operations (``update``, ``rollback``) for which a service uses start-first."""
     kinds = ("update", "rollback")
     return [kind for kind in kinds if update_config_of(spec, rollback=kind != "update").start_first]
 

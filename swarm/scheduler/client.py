@@ -92,7 +92,7 @@ class SchedulerClient:
         self._open_channel = open_channel
         self._call_timeout = call_timeout
         self._channels: dict[str, grpc.aio.Channel] = {}
-        self._turn = 0  # which target is used
+        self._turn = 0  # selects the current manager
 
     # Tasks
 
@@ -200,7 +200,7 @@ class SchedulerClient:
     # Services
 
     async def create_service(self, spec: ServiceSpec) -> Service:
-        """Create a service; its ``endpoint`` has the virtual addresses and ports.
+        """Create a service, and return it with its allocated virtual addresses and ports.
 
         Raises:
             ConflictError: the name is in use.

@@ -159,7 +159,7 @@ class _Condition:
 
 
 def _prefix(address: IPAddress, length: int) -> tuple[int, str]:
-    """Return the IP version and the first bits of an address."""
+    """Return an address's IP version, and its first ``length`` bits as a binary string."""
     return address.version, f"{address:b}"[:length]
 
 

@@ -99,7 +99,7 @@ class PlacedTask:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Refusal:
-    """Why a request was not carried out.
+    """A manager's explanation of why it refused a scheduler's request.
 
     Attributes:
         reason: machine-readable reason.

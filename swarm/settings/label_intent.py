@@ -50,7 +50,7 @@ def intended_label(key: str, value: str) -> tuple[str, str]:
 
 
 def resembles_key(key: str, setting: str) -> bool:
-    """Return whether a lower-case key spells or misspells a setting, ignoring any suffix."""
+    """Return whether a lower-case label key is similar to ``setting``, ignoring any suffix."""
     match = re.match(r"overswarm[-._]([-_a-z]{1,40})", key)
     name = setting.removeprefix("overswarm.")
     return match is not None and bool(get_close_matches(match[1], [name], cutoff=_MIN_SIMILARITY))

@@ -45,7 +45,7 @@ class Place(Enum):
 
 
 class Change(Enum):
-    """How a change to a label's value takes effect, worded for the manual."""
+    """The effect of changing a label's value. The enum values are phrases for the documentation."""
 
     AT_ONCE = "applies at once"
     REPLACES_TASKS = "replaces the tasks that it affects"

@@ -49,7 +49,7 @@ class Scope(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FloatingAddress:
-    """An address that belongs to the container that configured it last.
+    """An IP address that can move between containers. The last one to configure it holds it.
 
     Attributes:
         name: only containers with this name, service name or alias may take it; empty for all.

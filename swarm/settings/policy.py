@@ -1,4 +1,4 @@
-"""The language of network policies: parse, format and match. See ``docs/networking/policy.md``.
+"""Parses, formats and evaluates network policy rules. See ``docs/networking/policy.md``.
 
 - ``overswarm.policy``, on a network: ``open``, ``audit`` or ``enforce``.
 - ``overswarm.allow``, on a service or container: ``5432 from api, stack:tools; icmp from any``.
@@ -301,7 +301,7 @@ def mode_of(labels: Mapping[str, str]) -> Mode:
 
 
 def targets_of(labels: Mapping[str, str]) -> dict[str, str]:
-    """Return the rules in the labels of a network as text, by container name or prefix."""
+    """Map the TARGET of each ``overswarm.allow.TARGET`` network label to its unparsed rules."""
     start = f"{ALLOW}."
     return {key.removeprefix(start): text for key, text in labels.items() if key.startswith(start)}
 
@@ -466,7 +466,7 @@ def _is_address(text: str) -> bool:
 
 def _prefix(text: str) -> IPNetwork:
     try:
-        if "%" not in text:  # a scope is arbitrary text
+        if "%" not in text:  # an IPv6 scope ID could contain arbitrary text
             return ipaddress.ip_network(text)
     except ValueError:
         pass

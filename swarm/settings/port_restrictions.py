@@ -1,4 +1,4 @@
-"""Compares how far two specs of a service open its published ports.
+"""Detects service updates that relax the access restrictions of published ports.
 
 Two families of labels restrict a port: ``overswarm.clients`` limits the clients' addresses, and
 ``overswarm.publish`` limits the nodes' addresses.
@@ -18,7 +18,7 @@ from swarm.util.ip import IPNetwork
 
 _Port: TypeAlias = tuple[int, str]
 _UNRESTRICTED: Final = {CLIENTS: allowlists.ANY, PUBLISH: "0.0.0.0/0, ::/0"}
-"""For each family of labels, the value that allows every address."""
+"""Maps each port restriction label to the value that allows every address."""
 
 
 class WidenedPort(NamedTuple):
@@ -30,7 +30,10 @@ class WidenedPort(NamedTuple):
 
 
 def widened_ports(old: ServiceSpec, new: ServiceSpec, family: str) -> list[WidenedPort]:
-    """Return the ports of ``new`` for which a family of labels allows more than in ``old``."""
+    """Return the published ports that are less restricted in ``new`` than in ``old``.
+
+    ``family`` is the key prefix of the labels to compare, such as ``overswarm.clients``.
+    """
     widened = []
     for port in _ports(new):
         before = _allowed(old.annotations.labels, family, port)
@@ -43,7 +46,7 @@ def widened_ports(old: ServiceSpec, new: ServiceSpec, family: str) -> list[Widen
 
 
 def keep_restrictions(current: ServiceSpec, restored: ServiceSpec) -> ServiceSpec:
-    """Return ``restored`` with the current restriction of each port that it would open further."""
+    """Adjust the spec that a rollback restores, so that it relaxes no current port restriction."""
     for family in (CLIENTS, PUBLISH):
         labels = _restricted_labels(current, restored, family)
         restored = replace(restored, annotations=replace(restored.annotations, labels=labels))

@@ -17,9 +17,9 @@ from swarm.util.ip import IPNetwork
 ROUTES_LABEL: Final = "overswarm.routes"
 
 MAX_ROUTES: Final = 32
-"""Maximum number of direct subnets, and of routed subnets, that a node reports.
+"""Maximum number of routes of each kind (direct or via a gateway) that a node reports.
 
-A host with more reports wider subnets that contain them.
+If a host has more routes, they are merged into wider subnets.
 """
 
 

@@ -19,5 +19,5 @@ class Backoff:
         return pause
 
     def reset(self) -> None:
-        """Start again with the shortest pause."""
+        """Reset the retry delay to its initial value."""
         self.pause = self._first

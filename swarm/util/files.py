@@ -1,4 +1,4 @@
-"""Small state files, each replaced atomically: a crash leaves the old or the new content.
+"""Reads and atomically writes small state files. A crash leaves the old or the new content.
 
 :func:`write_json` and :func:`load` store a typed value as JSON. Keys that a later release has added
 are ignored.
@@ -109,7 +109,7 @@ def read_json(path: Path) -> Any:
 
 
 def read_texts(directory: Path, names: Iterable[str]) -> tuple[str, ...]:
-    """Read PEM files that must all exist.
+    """Return the contents of the named PEM files in ``directory``, all of which are required.
 
     Raises:
         HostError: a file cannot be read. The message lists all required files.

@@ -1,4 +1,4 @@
-"""Types for addresses of either IP version, and a faster way to parse them."""
+"""Type aliases for IPv4 and IPv6 values, and a caching address parser."""
 
 from __future__ import annotations
 
@@ -20,5 +20,8 @@ IPNetwork = IPv4Network | IPv6Network
 
 @lru_cache(maxsize=256)
 def parse_interface(text: str) -> IPInterface:
-    """Like ``ip_interface``, with a cache: starting a task needs its address some 30 times."""
+    """Parse an address with a prefix length, like ``ip_interface``, and cache the result.
+
+    Starting a task parses its address about 30 times.
+    """
     return ip_interface(text)

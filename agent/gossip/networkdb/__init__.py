@@ -1,4 +1,4 @@
-"""NetworkDB: which nodes are on which networks, and the entries of the networks' tables.
+"""NetworkDB, which replicates network memberships and per-network tables through gossip.
 
 An entry belongs to the node that wrote it last and has that node's Lamport time; for each key, the
 newest time wins everywhere. Node and network events are piggybacked on SWIM's messages, table

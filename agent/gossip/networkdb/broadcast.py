@@ -19,7 +19,7 @@ from agent.gossip.timers import Timer
 GOSSIP_PEERS: Final = 3
 # Number of peers that receive a local event over TCP if it is too large for a datagram.
 OVERSIZE_PEERS: Final = 16
-MAX_PACKETS: Final = 4  # datagrams per round and peer
+MAX_PACKETS: Final = 4  # Maximum number of datagrams per peer in one gossip round.
 MAX_ROUND_EVENTS: Final = 1024
 
 _T = TypeVar("_T")
@@ -30,7 +30,7 @@ class TableBroadcaster:
 
     def __init__(self, state: NetworkDBState) -> None:
         self._state = state
-        self._room = state.swim.packet_room - COMPOUND_HEADER - 1  # the type of the user message
+        self._room = state.swim.packet_room - COMPOUND_HEADER - 1  # 1 byte for the message type
         self._flush_timer: Timer | None = None
         self._flushed = -math.inf
 

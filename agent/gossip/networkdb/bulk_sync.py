@@ -19,9 +19,10 @@ from agent.gossip.networkdb.tables import TableKey
 from agent.gossip.networkdb.wire import MAX_TIME, BulkSync, compound, encode
 from agent.gossip.rejects import GossipReject
 
-MAX_PAYLOAD: Final = 1 << 20  # bytes of events in one message; engines refuse streams above 20 MiB
+# Maximum bytes of events in one message. Docker engines reject streams above 20 MiB.
+MAX_PAYLOAD: Final = 1 << 20
 MAX_PENDING: Final = 4096
-MAX_REPLIES: Final = 32  # concurrent replies to one peer
+MAX_REPLIES: Final = 32  # Maximum number of concurrent replies to one peer.
 JOIN_PEERS: Final = 8  # peers to sync with after joining a network
 DISCOVERED_PEERS: Final = 3  # peers to sync with when a push/pull reveals new ones on a network
 DISCOVERY_DELAY: Final = 0.1
@@ -358,6 +359,7 @@ class BulkSyncs:
     def _network_events(self, target: NodeRecord, networks: list[str]) -> list[bytes]:
         events = []
         for network in networks:
-            own = self._state.own_event(network)  # it may have been left since the sync was queued
+            # This node may have left the network since the sync was queued.
+            own = self._state.own_event(network)
             events += [encode(own), *self._state.nodes.network_events(network, exclude=target)]
         return events

@@ -45,10 +45,12 @@ from agent.gossip.swim.wire import MemberState
 from agent.gossip.timers import Timers
 from swarm.errors import WireError
 
-MAX_ENTRIES: Final = 1 << 20  # of all networks, including tombstones
-MAX_NODES: Final = 1 << 15  # including those gone within the last day
-MAX_NODE_NETWORKS: Final = 1 << 14  # of one node
-MAX_PUSH_PULL: Final = 8 << 20  # bytes of network events in one push/pull; engines accept 20 MiB
+MAX_ENTRIES: Final = 1 << 20  # Maximum number of entries on all networks, including tombstones.
+# Maximum number of known nodes, including any that departed within the last day.
+MAX_NODES: Final = 1 << 15
+MAX_NODE_NETWORKS: Final = 1 << 14  # Maximum number of networks per node.
+# Maximum bytes of network events in one push/pull. Docker engines accept 20 MiB.
+MAX_PUSH_PULL: Final = 8 << 20
 # Entries from bulk syncs are not relayed while the relay queue is longer than this.
 MAX_RELAY_BACKLOG: Final = 500
 # Tombstones of unknown keys are relayed only if they have more seconds left than this.
@@ -264,7 +266,7 @@ class NetworkDB:
         hidden = not deleted and owner.state is NodeRecordState.FAILED
         reap_at = None
         if hidden and current is not None and current.hidden:
-            reap_at = current.reap_at  # a new value does not extend the time
+            reap_at = current.reap_at  # a new value does not postpone the expiry
         elif hidden or deleted:
             age = self.state.timing.tombstone_age
             reap_at = self.state.timers.now + min(event.residual or age, age)

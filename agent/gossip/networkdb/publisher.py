@@ -66,7 +66,7 @@ class Publisher:
         return self._node_event not in self.broadcasts or not self._state.nodes.active_count
 
     def join_network(self, network: str) -> bool:
-        """Announce that this node is on a network; return False if it already was."""
+        """Announce that this node has joined a network. Return False if it was already a member."""
         _check_name(network)
         if self._state.joined(network) is not None:
             return False
@@ -218,7 +218,7 @@ class Publisher:
         )
 
     def check_table_event(self, event: TableEvent, local: ThisNodeNetwork) -> None:
-        """Refute a received table event that is attributed to this node but conflicts with it."""
+        """Refute a received table event that misrepresents one of this node's own entries."""
         key = TableKey(event.table, event.key)
         deleted = event.action is TableAction.DELETE
         current = self._state.tables.get(event.network, key)

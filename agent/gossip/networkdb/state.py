@@ -53,7 +53,9 @@ class PublishedEntry:
 
 @dataclass(slots=True, kw_only=True)
 class ThisNodeNetwork:
-    """A network that this node is on, or has left; called thisNodeNetwork in libnetwork.
+    """The local gossip state of a network that this node has joined or recently left.
+
+    It corresponds to ``thisNodeNetwork`` in libnetwork.
 
     Attributes:
         time: Lamport time of the last announced join or leave.

@@ -1,4 +1,4 @@
-"""Table entries: live ones, tombstones, and those hidden because their owner failed."""
+"""Stores gossip table entries, including tombstones and the hidden entries of failed nodes."""
 
 from __future__ import annotations
 

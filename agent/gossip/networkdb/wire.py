@@ -14,13 +14,13 @@ from swarm.api.networkdb import networkdb_pb2 as pb
 from swarm.errors import WireError
 
 MAX_DEPTH: Final = 4  # Maximum nesting depth of compound messages.
-MAX_EVENTS: Final = 1 << 20  # events in one message, all compounds together
-MAX_NAME: Final = 255  # characters of a node, network or table name
+MAX_EVENTS: Final = 1 << 20  # Maximum number of events in a message, including nested ones.
+MAX_NAME: Final = 255  # Maximum length of a node, network or table name, in characters.
 MAX_KEY: Final = 1024
-MAX_VALUE: Final = 256 << 10  # bytes of an entry
+MAX_VALUE: Final = 256 << 10  # Maximum size of an entry's value, in bytes.
 MAX_TIME: Final = 1 << 63  # higher Lamport times could overflow a peer's clock
-MAX_NETWORKS: Final = 1 << 16  # named in one bulk sync
-MAX_NETWORK_EVENTS: Final = 1 << 18  # in one push/pull
+MAX_NETWORKS: Final = 1 << 16  # Maximum number of networks in one bulk sync.
+MAX_NETWORK_EVENTS: Final = 1 << 18  # Maximum number of network events in one push/pull.
 COMPOUND_HEADER: Final = 5  # Overhead of a compound message below 16 KiB, in bytes.
 COMPOUND_PART: Final = 6  # Overhead of each event in a compound message, in bytes.
 

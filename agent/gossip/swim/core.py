@@ -39,8 +39,8 @@ from agent.gossip.swim.wire import MemberState
 from agent.gossip.timers import Timer, Timers
 from swarm.errors import WireError
 
-MAX_INBOX: Final = 4096  # messages waiting to be processed
-MAX_RELAYS: Final = 1024  # concurrent indirect pings for others
+MAX_INBOX: Final = 4096  # Maximum number of messages waiting to be processed.
+MAX_RELAYS: Final = 1024  # Maximum number of concurrent pings on behalf of other members.
 MAX_INCARNATION: Final = 0xFFFFFFFF
 _PROBE_KINDS: Final = {wire.Kind.PING, wire.Kind.INDIRECT_PING, wire.Kind.ACK, wire.Kind.NACK}
 
@@ -219,7 +219,7 @@ class Swim:
                 self.delegate.notify_message(message.body)
 
     def serve_stream(self, frame: Frame) -> bytes | None:
-        """Handle a request over a stream; return the frame to answer with, if any."""
+        """Handle a request received over TCP, and return the reply frame, if any."""
         match self.transport.accept_request(frame):
             case wire.Ping() as ping if self._is_for_me(ping):
                 return self.transport.encode_frame(wire.Ack(seq_no=ping.seq_no))
@@ -323,7 +323,7 @@ class Swim:
         ping = self._ping(seq_no, member.name)
         if member.state is MemberState.ALIVE:
             self._send(ping, member.host, member.port)
-        else:  # tell it about the suspicion, so that it can refute
+        else:  # Include the suspicion, so that the member can refute it.
             suspect = wire.Suspect(
                 incarnation=member.incarnation, node=member.name, from_=self.name
             )

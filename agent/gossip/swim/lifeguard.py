@@ -44,7 +44,7 @@ class Suspicion:
     def __init__(self, from_: str, *, now: float, members: int, timing: Timing) -> None:
         self._start = now
         self._from = {from_}
-        # With few members nobody could confirm.
+        # A small cluster has too few members to confirm a suspicion.
         wanted = max(0, timing.suspicion_mult - 2)
         self._confirmations = wanted if members - 2 >= wanted else 0
         scale = max(1.0, math.log10(max(1, members)))

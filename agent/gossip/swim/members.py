@@ -12,7 +12,10 @@ from typing import Final
 from agent.gossip.swim.wire import Alive, MemberState, PushNodeState
 
 VSN: Final = bytes((1, 5, 2, 0, 0, 0))
-"""Our memberlist versions: minimum, maximum and current, for the protocol and the delegate."""
+"""The version vector that this node advertises in memberlist messages.
+
+It holds the minimum, maximum and current version of the protocol, and then of the delegate.
+"""
 MAX_MEMBERS: Final = 1 << 14
 
 

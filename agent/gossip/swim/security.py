@@ -20,12 +20,12 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from swarm.errors import InvalidArgumentError, WireError
 
 KEYS_PER_SET: Final = 3
-KEY_SIZES: Final = (16, 24, 32)  # bytes; Swarm's are 16
+KEY_SIZES: Final = (16, 24, 32)  # Valid key sizes, in bytes. Swarm uses 16.
 NONCE_SIZE: Final = 12
 TAG_SIZE: Final = 16
-OVERHEAD: Final = 1 + NONCE_SIZE + TAG_SIZE  # of version 1
+OVERHEAD: Final = 1 + NONCE_SIZE + TAG_SIZE  # Bytes added by version 1 of the encryption format.
 FRAME_HEADER_SIZE: Final = 5
-MAX_FRAME: Final = 20 << 20  # bytes of an encrypted body; every engine refuses more
+MAX_FRAME: Final = 20 << 20  # Maximum bytes of an encrypted body. Docker has the same limit.
 _ENCRYPTED = 10
 _BLOCK = 16
 _FRAME_HEADER = struct.Struct(">BI")

@@ -1,4 +1,4 @@
-"""Encrypted packets (datagrams) and streams, without I/O.
+"""Encrypts and decrypts gossip datagrams and stream frames. This module does no I/O.
 
 Packets and requests to be sent wait in ``GossipTransport.outputs`` for whoever owns the sockets.
 """
@@ -15,7 +15,8 @@ from agent.gossip.swim import security, wire
 from agent.gossip.swim.security import GossipKeyring
 from swarm.errors import WireError
 
-REPLAY_WINDOW: Final = 1 << 14  # messages; five minutes at fifty messages a second
+# Number of messages remembered to detect replays: five minutes' worth at 50 per second.
+REPLAY_WINDOW: Final = 1 << 14
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,7 +141,7 @@ class GossipTransport:
         done: Callable[[wire.StreamMessage | None, str], None],
         expects_reply: bool = True,
     ) -> None:
-        """Send a message over a stream of its own; see :class:`StreamRequest`."""
+        """Queue a message to be sent over a new TCP connection. See :class:`StreamRequest`."""
         request = StreamRequest(
             host=host,
             port=port,
@@ -164,7 +165,7 @@ class GossipTransport:
             request.done(reply.message, "")
 
     def accept_request(self, frame: Frame) -> wire.StreamMessage | None:
-        """Return the message of a received request unless it is a replay."""
+        """Return the message in a received frame, or None if the frame is a replay."""
         return None if self._replayed(frame.tag) else frame.message
 
     def encode_frame(self, message: wire.StreamMessage) -> bytes:

@@ -22,9 +22,9 @@ from agent.gossip.swim import lzw
 from swarm.errors import WireError
 
 MAX_DEPTH: Final = 8  # Maximum nesting depth of compound, checksum and compression wrappers.
-MAX_PARTS: Final = 1024  # messages in one datagram, all compounds together
-MAX_DATAGRAM_SIZE: Final = 256 << 10  # bytes of one datagram after decompression
-MAX_STREAM_SIZE: Final = 40 << 20  # bytes of one stream message after decompression
+MAX_PARTS: Final = 1024  # Maximum number of messages in a datagram, including nested ones.
+MAX_DATAGRAM_SIZE: Final = 256 << 10  # Maximum size of a decompressed datagram, in bytes.
+MAX_STREAM_SIZE: Final = 40 << 20  # Maximum size of a decompressed stream message, in bytes.
 COMPOUND_HEADER: Final = 2
 COMPOUND_PART: Final = 2
 CRC_SIZE: Final = 5
