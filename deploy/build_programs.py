@@ -1,7 +1,7 @@
 """Compiles the BPF programs in ``agent/fastpath``: run ``python deploy/build_programs.py``.
 
-The object files are not in git. They are also compiled when the package is built or installed. They do not depend on
-the kernel's version, and fit every processor with this machine's byte order.
+The object files are not in git. They are also compiled when the package is built or installed. They
+do not depend on the kernel's version, and fit every processor with this machine's byte order.
 """
 
 from __future__ import annotations

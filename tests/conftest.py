@@ -1,4 +1,4 @@
-"""What applies to all tests: time limits, skips with a reason, and which tests may run side by side."""
+"""Shared test configuration: time limits, skip reasons and grouping for parallel runs."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def pytest_report_header() -> str:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """Keep the garbage collector away from modules and tests, which it would search again and again."""
+    """Exclude modules and tests from garbage collection, to avoid scanning them repeatedly."""
     gc.disable()
     try:
         return (yield)
@@ -61,7 +61,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.skip(reason="needs root: creates network namespaces"))
         if not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(_default_group(item)))
-    # Tests with daemons mostly wait, so the others fill the gaps at the end. A group's tests run in a row.
+    # Tests with daemons mostly wait, so the others fill the gaps at the end. A group's tests run in
+    # a row.
     groups = [*LONGEST, *map(_group, sorted(items, key=lambda item: not _uses_namespaces(item)))]
     ranks = {group: rank for rank, group in enumerate(dict.fromkeys(groups))}
     items.sort(key=lambda item: ranks[_group(item)])
@@ -69,7 +70,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None):
-    """End a shared lab after its last test, because it uses CPU time, and after a failure, which may have broken it."""
+    """Stop a shared lab after its last test, or after a failure that may have broken it."""
     try:
         return (yield)
     finally:
@@ -88,7 +89,7 @@ def _group(item: pytest.Item) -> str:
 
 
 def _default_group(item: pytest.Item) -> str:
-    """Return what runs in one worker: all tests that share a lab or an emulated machine, or else one file."""
+    """Return a test's scheduling group: its shared lab or emulated machine, or else its file."""
     if item.get_closest_marker("kernel"):
         return "kernel"
     if _uses_namespaces(item):
@@ -107,14 +108,17 @@ def _uses_namespaces(item: pytest.Item) -> bool:
 
 @pytest.fixture
 def own_ports() -> Iterator[None]:
-    """No other test can take a port that this one has just released, or the same number in another protocol."""
+    """Isolate the test's ports, so that no other test can take one that it has released.
+
+    This also protects the same port number in other protocols.
+    """
     with private_ports():
         yield
 
 
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[Cluster]:
-    """A cluster of real daemons that tests share: manager m1, workers w1 and w2, and w3 outside the cluster."""
+    """A shared cluster of real daemons: manager m1, workers w1 and w2, and non-member w3."""
     with clean_lab("main") as lab:
         lab.build(["m1", "w1", "w2", "w3"])
         lab.form(["m1", "w1", "w2"])

@@ -5,8 +5,8 @@ Create a certificate on a manager, then run the scheduler on any host::
     swarm client-cert create spread --out /etc/spread
     python spread.py --cert /etc/spread --service web --replicas 6
 
-On a manager node, ``--socket /run/swarm/swarm.sock`` works without a certificate. The scheduler stores nothing, so you can
-stop and restart it at any time.
+On a manager node, ``--socket /run/swarm/swarm.sock`` works without a certificate. The scheduler
+stores nothing, so you can stop and restart it at any time.
 """
 
 from __future__ import annotations

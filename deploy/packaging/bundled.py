@@ -1,6 +1,9 @@
-"""Lists the software that the packages bundle, with versions and licences: ``python deploy/packaging/bundled.py CONDA_META DEBIAN_DOCS TREE``.
+"""Lists the software that the packages bundle, with versions and licences.
 
-Writes ``TREE/BUNDLED``, and copies the licences of the conda and Debian packages to ``TREE/share/licenses``.
+Usage: ``python deploy/packaging/bundled.py CONDA_META DEBIAN_DOCS TREE``.
+
+Writes ``TREE/BUNDLED``, and copies the licences of the conda and Debian packages to
+``TREE/share/licenses``.
 """
 
 from __future__ import annotations
@@ -27,7 +30,9 @@ LINKED = {
     "cryptography": f"OpenSSL {backend.openssl_version_text().split()[1]} (Apache-2.0)",
     "google-crc32c": "crc32c (BSD-3-Clause)",
     "google-re2": "RE2 and pybind11 (BSD-3-Clause), Abseil (Apache-2.0)",
-    "grpcio": "BoringSSL and Abseil (Apache-2.0), c-ares (MIT), RE2 and upb (BSD-3-Clause), zlib (Zlib)",
+    "grpcio": (
+        "BoringSSL and Abseil (Apache-2.0), c-ares (MIT), RE2 and upb (BSD-3-Clause), zlib (Zlib)"
+    ),
     "aiohttp": "llhttp (MIT)",
     "pynacl": "libsodium (ISC)",
     "uvloop": "libuv (MIT)",

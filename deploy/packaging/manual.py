@@ -1,4 +1,7 @@
-"""Writes a man page for each command: ``python deploy/packaging/manual.py DIRECTORY``. The help texts are the only source."""
+"""Writes a man page for each command.
+
+Usage: ``python deploy/packaging/manual.py DIRECTORY``. The help texts are the only source.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Checks that all binaries in a directory run on RHEL 9 and Ubuntu 22.04: ``python deploy/packaging/portability.py DIRECTORY``."""
+"""Checks that all binaries in a directory run on RHEL 9 and Ubuntu 22.04.
+
+Usage: ``python deploy/packaging/portability.py DIRECTORY``.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,14 @@ HOST_LIBRARIES = frozenset(
 """What the packages may use from the host."""
 
 NEWEST = {"GLIBC": (2, 34), "GLIBCXX": (3, 4, 29), "CXXABI": (1, 3, 13), "GCC": (7, 0, 0)}
-"""Symbol versions of RHEL 9, which has glibc 2.34 and GCC 11. Ubuntu 22.04 has glibc 2.35 and GCC 12."""
+"""Symbol versions of RHEL 9, which has glibc 2.34 and GCC 11.
+
+Ubuntu 22.04 has glibc 2.35 and GCC 12.
+"""
 
 
 def problems(directory: Path) -> Iterator[str]:
-    """Yield a sentence for each library or symbol version that a binary needs and a host may lack."""
+    """Yield each library or symbol version that a binary needs and a host may lack."""
     files = sorted(path for path in directory.rglob("*") if path.is_file())
     bundled = {path.name for path in files}
     binaries = [path for path in files if not path.is_symlink() and _is_binary(path)]

@@ -9,8 +9,8 @@ can run at the same time.
 - ``hosts`` creates namespaces and NAT routers, and ``links`` their interfaces.
 - ``processes`` starts and finds processes, and ``enter`` runs a command on a host.
 - ``faults`` drops packets, ``capture`` counts them, ``leftovers`` finds what a lab left behind.
-- ``engine`` runs a Docker engine on a host, ``podman`` configures Podman, and ``image`` builds their
-  test image.
+- ``engine`` runs a Docker engine on a host, ``podman`` configures Podman, and ``image`` builds
+  their test image.
 - ``workloads`` are programs for containers.
 - ``demo``, ``demo_encrypted``, ``demo_docker`` and ``demo_migrate`` are the demos.
 """

@@ -1,4 +1,4 @@
-"""Attack: records of a compromised worker that a kernel cannot accept, so that other changes are lost."""
+"""Attack: a compromised worker sends records that the kernel rejects, to block other changes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.lab
 
 
 def test_valid_records_are_applied_beside_invalid_ones(cluster: Cluster) -> None:
-    """An IPv6 scope, the addresses of the network and of everybody on it, and a tunnel to everybody."""
+    """Covers an IPv6 scope, network and broadcast addresses, and a broadcast tunnel address."""
     ingress = ingress_network(cluster)
     assert ingress.ipam is not None
     subnet = ingress.ipam.configs[0].subnet.rpartition(".")[0]

@@ -70,7 +70,7 @@ def test_after_a_minute_no_node_accepts_its_keys(cluster: Cluster, removed: list
 
 @pytest.fixture
 def silent(cluster: Cluster) -> Iterator[str]:
-    """The address of w3, which had a container on a network of m1, and does not say that it leaves."""
+    """The address of w3, which shared a network with m1 and does not announce its departure."""
     lab = cluster.lab
     lab.join("w3", lab.state.require("m1").address, lab.tokens("m1")["worker"])
     cluster.network("shared")
@@ -87,7 +87,10 @@ def silent(cluster: Cluster) -> Iterator[str]:
 
 @pytest.mark.long
 def test_its_packets_are_rejected_soon(cluster: Cluster, silent: str) -> None:
-    """A dead node's containers may still run, so its packets are accepted for half an hour. Not so here."""
+    """A removed node does not get the grace period of a dead one.
+
+    A dead node's containers may still run, so its packets are accepted for half an hour.
+    """
     listing = ("nft", "list", "set", "inet", TUNNEL_TABLE, "senders")
     assert silent in cluster.lab.run("m1", *listing).stdout
     remove_w3(cluster)

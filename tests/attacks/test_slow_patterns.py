@@ -1,4 +1,4 @@
-"""Attack: a short text makes a regular expression backtrack for hours, during which the process does nothing else."""
+"""Attack: a short text makes a regular expression backtrack for hours, blocking the process."""
 
 from __future__ import annotations
 

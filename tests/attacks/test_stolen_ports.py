@@ -1,4 +1,4 @@
-"""Attack: a compromised worker publishes a port that the hosts use themselves, such as that of SSH."""
+"""Attack: a compromised worker publishes a port that the hosts use themselves, such as SSH's."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ print(socket.create_connection((sys.argv[1], int(sys.argv[2])), timeout=3).recv(
 
 
 def test_ports_of_the_hosts_stay_theirs(cluster: Cluster, stranger: str) -> None:
-    """Also those of the cluster that nobody listens on, because every worker may become a manager."""
+    """This includes unused cluster ports, because every worker may become a manager."""
     lab = cluster.lab
     ingress = ingress_network(cluster)
     assert ingress.ipam is not None

@@ -56,7 +56,7 @@ echo $pid
 
 
 class Target:
-    """A container on m1 and a process on m1 itself, which both print the datagrams that they receive."""
+    """A container on m1 and a process on m1 itself that both print incoming datagrams."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -73,7 +73,7 @@ class Target:
         self.exit = exit_address.split()[3].partition("/")[0]
 
     def packet(self, network: str, address: str, mac: str, text: str) -> list[str]:
-        """Return where to send a VXLAN packet with a datagram to an address behind the tunnel, and its bytes."""
+        """Build a VXLAN packet for an address behind the tunnel; return destination and bytes."""
         frame = wire.datagram(
             "203.0.113.7", address, ("02:42:00:00:00:07", mac), PORT, text.encode()
         )
@@ -132,7 +132,7 @@ def test_strangers_reach_nothing(target: Target, stranger: str) -> None:
 
 
 def test_members_reach_containers_but_not_what_a_firewall_protects(target: Target) -> None:
-    """An attacker who controls a worker is in its networks, but not behind other nodes' firewalls."""
+    """A compromised worker is in its networks, but not behind other nodes' firewalls."""
     assert target.attack("w1") == ({"overlay"}, set())
 
 

@@ -1,4 +1,7 @@
-"""The attacks with VXLAN packets on nodes whose fast path is turned off; elsewhere it is on, as by default."""
+"""The attacks with VXLAN packets on nodes whose fast path is turned off.
+
+Elsewhere it is on, as by default.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Run benchmarks and print a table of each: ``python -m tests.bench [NAME...]``.
 
-A benchmark is a module of this folder with ``run() -> Sequence[Row]``; the first line of its docstring
-is the table's title. Progress goes to standard error, results to standard output. The status is 1 when
-a benchmark failed, 0 otherwise, whatever was measured.
+A benchmark is a module of this folder with ``run() -> Sequence[Row]``; the first line of its
+docstring is the table's title. Progress goes to standard error, results to standard output. The
+status is 1 when a benchmark failed, 0 otherwise, whatever was measured.
 """
 
 from __future__ import annotations

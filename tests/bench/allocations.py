@@ -1,9 +1,10 @@
-"""Tasks placed per second through ``Scheduler.CreateTasks``, against bare synced SQLite transactions.
+"""Task placement rate of ``Scheduler.CreateTasks``, compared with synced SQLite transactions.
 
-Real manager processes on one machine, one and three of them; the nodes' sessions are open and nobody
-reads their assignments. Every task is on one network and gets an address there. The floor commits one
-synced row of 600 bytes a task (and, for batches, one a batch), as a raft log of one member does.
-The leader's processor time is told beside the rate: it does not depend on what else the machine does.
+Real manager processes on one machine, one and three of them; the nodes' sessions are open and
+nobody reads their assignments. Every task is on one network and gets an address there. The floor
+commits one synced row of 600 bytes a task (and, for batches, one a batch), as a raft log of one
+member does. The leader's processor time is told beside the rate: it does not depend on what else
+the machine does.
 """
 
 from __future__ import annotations
@@ -116,7 +117,7 @@ async def _measure(count: int) -> tuple[dict[int, Measured], float]:
 
 
 def _processor_seconds(managed: Managed) -> float:
-    """Return how much processor time a manager has used: what other work on the machine does not change."""
+    """Return a manager's CPU time, which is independent of other load on the machine."""
     if managed.process is None:
         raise RuntimeError("the manager does not run")
     text = Path(f"/proc/{managed.process.pid}/stat").read_text(encoding="ascii")

@@ -1,7 +1,8 @@
 """Attach and detach on one node that fills up to 4000 containers of one network.
 
-At the data plane: from the call until packets pass. The floor is what the kernel alone takes for the least
-that any container network does: a veth pair with one end in the namespace, an address, both ends up.
+At the data plane: from the call until packets pass. The floor is what the kernel alone takes for
+the least that any container network does: a veth pair with one end in the namespace, an address,
+both ends up.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Connections and bytes through a virtual address and through the routing mesh, against direct.
 
-Two nodes of ours over one veth. Through a virtual address: a container asks a backend on the other node.
-Through the mesh: a client outside of the cluster asks one node, and a backend on the other node answers it
-by the way it came. The floor of the first is the same backend under its own address; that of the second a
-program on the node itself, asked by the same client over the same link.
+Two nodes of ours over one veth. Through a virtual address: a container asks a backend on the other
+node. Through the mesh: a client outside of the cluster asks one node, and a backend on the other
+node answers it by the way it came. The floor of the first is the same backend under its own
+address; that of the second a program on the node itself, asked by the same client over the same
+link.
 """
 
 from __future__ import annotations

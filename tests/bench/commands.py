@@ -1,7 +1,7 @@
 """Commands that ask the managers, as whole processes.
 
-They run alternately with ``docker node ls`` against a real engine in swarm mode. All have a real-time priority, so that other
-programs disturb only the processes that answer.
+They run alternately with ``docker node ls`` against a real engine in swarm mode. All have a
+real-time priority, so that other programs disturb only the processes that answer.
 """
 
 from __future__ import annotations
@@ -83,7 +83,10 @@ def run() -> Sequence[Row]:
 
 
 def _goal(name: str, floor: float) -> str:
-    """Return 1.5 times the time of ``docker node ls`` for our equivalent, and 1.7 times for our other commands."""
+    """Return the time budget of a command, relative to ``docker node ls``.
+
+    The factor is 1.5 for our equivalent, and 1.7 for our other commands.
+    """
     factor = 1.5 if name == "swarm node ls" else 1.7
     return f"<= {floor * 1000 * factor:.0f} ms" if name.startswith("swarm") else ""
 

@@ -1,7 +1,7 @@
-"""Throughput and latency of an encrypted overlay against Docker's, and against devices that are made by hand.
+"""Throughput and latency of an encrypted overlay, compared with Docker and a manual setup.
 
-Where this kernel has no ESP it runs in an emulated machine under Debian's stock kernel: only the shares of
-the floor mean anything there, the figures themselves are those of an emulator.
+Where this kernel has no ESP it runs in an emulated machine under Debian's stock kernel: only the
+shares of the floor mean anything there, the figures themselves are those of an emulator.
 """
 
 from __future__ import annotations

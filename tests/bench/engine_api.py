@@ -1,7 +1,7 @@
 """Docker's API: lists of many objects, and calls that the host's engine answers.
 
-The same requests go alternately to our socket and to a stock engine's. Both managers have simulated nodes and services
-without tasks.
+The same requests go alternately to our socket and to a stock engine's. Both managers have simulated
+nodes and services without tasks.
 """
 
 from __future__ import annotations

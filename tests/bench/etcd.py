@@ -1,7 +1,7 @@
-"""The managers' log in etcd against embedded Raft: three managers, three members of etcd, alternately.
+"""Compares etcd with embedded Raft in alternating runs, with three managers and etcd members.
 
-Every write is ``network create`` through the leader's local socket. All processes share this machine's processors
-and its one disk, and both kinds sync every write.
+Every write is ``network create`` through the leader's local socket. All processes share this
+machine's processors and its one disk, and both kinds sync every write.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Measures established connections by the CPU time of the one thread that holds both ends; the paths take turns."""
+"""Measures established connections by the CPU time of the one thread that holds both ends.
+
+The paths take turns.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """How long no write is accepted: the leader killed with SIGKILL, and handed over in good order.
 
-Three manager processes on loopback with the default timings; a writer at another manager than the leader
-writes one network after the other, and the gap around the event counts, less an ordinary write.
+Three manager processes on loopback with the default timings; a writer at another manager than the
+leader writes one network after the other, and the gap around the event counts, less an ordinary
+write.
 """
 
 from __future__ import annotations

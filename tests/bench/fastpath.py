@@ -1,9 +1,10 @@
 """CPU time of packets within a node, between nodes and through published ports, beside Docker.
 
-There are three pairs of hosts: nodes with the fast path, nodes without it, and Docker engines in a swarm of their own.
-The data path of each pair is a veth, because a real switch costs the hosts no CPU time. One thread holds both ends of a
-connection, so it does all the work of both hosts, and its CPU time is measured. The paths take turns, batch by batch.
-The hosts' own network is that of the nodes without the fast path.
+There are three pairs of hosts: nodes with the fast path, nodes without it, and Docker engines in a
+swarm of their own. The data path of each pair is a veth, because a real switch costs the hosts no
+CPU time. One thread holds both ends of a connection, so it does all the work of both hosts, and its
+CPU time is measured. The paths take turns, batch by batch. The hosts' own network is that of the
+nodes without the fast path.
 
 A client outside has a veth to the first host of each pair. Docker's routing mesh needs IPVS, so the
 peer of a published port is ``docker run -p`` on a bridge, which does less.

@@ -1,12 +1,12 @@
-"""Hundreds and thousands of nodes: what they cost managers, and what a restart of a manager does to them.
+"""Measures the load of thousands of nodes on managers, and the effect of a manager restart.
 
-Real manager processes on loopback serve simulated nodes. The leader is killed and started again under each number of
-nodes; meanwhile another process creates networks. Compare the CPU times: everything else also depends on what the
-simulated nodes and other programs take of this machine.
+Real manager processes on loopback serve simulated nodes. The leader is killed and started again
+under each number of nodes; meanwhile another process creates networks. Compare the CPU times:
+everything else also depends on what the simulated nodes and other programs take of this machine.
 
-``python -m bench.fleet 1000 3000 --managers 3`` (in ``tests``) measures other numbers of nodes, and ``--failover``
-only their return after the leader was killed. Its floor is the time that the same nodes need for one mutual TLS handshake
-each with a server that does nothing else.
+``python -m bench.fleet 1000 3000 --managers 3`` (in ``tests``) measures other numbers of nodes, and
+``--failover`` only their return after the leader was killed. Its floor is the time that the same
+nodes need for one mutual TLS handshake each with a server that does nothing else.
 """
 
 from __future__ import annotations
@@ -306,7 +306,7 @@ def _log(managed: Managed) -> Iterable[dict[str, Any]]:
 
 
 async def _bare_handshakes(managed: Managed, nodes: Sequence[SimulatedNode]) -> float:
-    """Return the seconds until each node has made a handshake with a process that has a manager's certificate."""
+    """Return the seconds for all nodes to handshake with a server using a manager certificate."""
     progress(f"{len(nodes)} nodes: bare handshakes")
     async with _child("--accept", str(managed.directory / "s/certificates")) as (_, output):
         port = int(await output.readline())
@@ -378,7 +378,7 @@ async def _probe(managed: Managed) -> AsyncIterator[list[float]]:
 
 
 def _create_networks(target: str) -> None:
-    """Create networks until SIGTERM; print the seconds that each took since the manager has started again."""
+    """Create networks until SIGTERM; print the duration of each since the manager's restart."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     times: list[float] = []
     with contextlib.suppress(KeyboardInterrupt):

@@ -1,10 +1,12 @@
 """Memory and processor time of an idle worker and an idle manager.
 
-PSS divides the pages of programs and libraries between the processes that use them, here those of all nodes of the lab. The
-kernel can drop these pages. "Alone" counts them once for the node, as on a machine of its own. The API process does not
-count, because it ends after ten minutes without clients.
+PSS divides the pages of programs and libraries between the processes that use them, here those of
+all nodes of the lab. The kernel can drop these pages. "Alone" counts them once for the node, as on
+a machine of its own. The API process does not count, because it ends after ten minutes without
+clients.
 
-One worker has no container engine, and the other has Docker. A swarm of Docker's, of the same size, idles beside them.
+One worker has no container engine, and the other has Docker. A swarm of Docker's, of the same size,
+idles beside them.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from swarmctl.lab.processes import processes_of
 SETTLE: Final = 20.0
 """Seconds after which a new cluster is idle."""
 INTERVAL: Final = 60.0
-"""Seconds for which processor time is measured: the longest period of an idle node's regular work."""
+"""Seconds over which CPU time is measured. Covers an idle node's least frequent periodic job."""
 
 _PSS: Final = re.compile(r"Pss: +(\d+) kB")
 _PRIVATE: Final = re.compile(r"Pss_(?:Anon|Shmem): +(\d+) kB")
@@ -95,7 +97,7 @@ def _rows(what: str, used: Usage) -> list[Row]:
 
 @contextlib.contextmanager
 def _engines(lab: Lab) -> Iterator[None]:
-    """Run an engine on w2, and a swarm of Docker's with the manager d1 and the workers d2 and d3."""
+    """Run an engine on w2, and a Docker swarm with the manager d1 and the workers d2 and d3."""
     for host in ("d1", "d2", "d3"):
         lab.add_bare(host)
     engines = start_engines(lab, ("w2", "d1", "d2", "d3"))

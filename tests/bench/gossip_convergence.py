@@ -68,7 +68,7 @@ class Probe:
         self.sim.put(host, NETWORK, key, VALUE)
 
     def awaits(self, host: Host) -> bool:
-        """Tell whether an event of a node has not arrived everywhere, so that the node must live on."""
+        """Return whether a node must stay alive because one of its events is still spreading."""
         name = host.node.name
         return any(event.waiting and event.owner == name for event in self.events.values())
 
@@ -91,7 +91,7 @@ class Probe:
 
 
 def quiet(size: int) -> tuple[list[Event], Traffic, Traffic, float]:
-    """Return events of a quiet cluster, traffic without and with them, and seconds each was taken."""
+    """Return a quiet cluster's events, its traffic without and with them, and the durations."""
     sim = Simulation(size, timing=LAN)
     hosts = _formed(sim, size)
     sim.run(2.0)

@@ -1,4 +1,4 @@
-"""What gossip costs one node: processor time per 1000 events, memory per 10,000 entries, and how both grow."""
+"""Measures how gossip scales per node: CPU time per 1000 events and memory per 10,000 entries."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""How long it takes to detect a dead node, and how many living nodes are declared dead, under packet loss.
+"""Measures the detection time for dead nodes, and false positives, under packet loss.
 
-Virtual time, default timing. A death is detected when every living node has declared the victim dead. A false
-positive is a living node that another one declared dead; each sample watches the cluster for a minute.
+Virtual time, default timing. A death is detected when every living node has declared the victim
+dead. A false positive is a living node that another one declared dead; each sample watches the
+cluster for a minute.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""What gossip costs every node of a large fleet when one node joins or dies: processor time, memory, bytes.
+"""Measures CPU time, memory and traffic per node when one node of a large fleet joins or dies.
 
-It is measured on one real node that knows all others, because simulating all of them would take 10 GB. All nodes are on one
-network, with four endpoints each. ``OVERSWARM_BENCH_NODES`` chooses the sizes.
+It is measured on one real node that knows all others, because simulating all of them would take 10
+GB. All nodes are on one network, with four endpoints each. ``OVERSWARM_BENCH_NODES`` chooses the
+sizes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Requests about one object, in a cluster ten times the usual size.
 
-Two managers, each with a swarm of its own, take turns with each request. Its time is that of all processes on its way.
+Two managers, each with a swarm of its own, take turns with each request. Its time is that of all
+processes on its way.
 """
 
 from __future__ import annotations

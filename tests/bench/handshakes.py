@@ -1,7 +1,8 @@
 """Heartbeats between managers while strangers make 1000 TLS handshakes per second.
 
-A heartbeat is a small call from one manager to the leader, on a connection that exists already: the path of
-Raft's messages. The strangers repeat a recorded first message, so an attack costs them next to nothing.
+A heartbeat is a small call from one manager to the leader, on a connection that exists already: the
+path of Raft's messages. The strangers repeat a recorded first message, so an attack costs them next
+to nothing.
 """
 
 from __future__ import annotations

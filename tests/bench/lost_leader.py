@@ -1,7 +1,8 @@
 """How long no write is accepted after the leader's host has vanished, against a Docker swarm.
 
-Both swarms have three managers. All packets to and from the leader's host are dropped, and ``docker network create`` is repeated
-on another manager until it succeeds. The swarms are measured alternately.
+Both swarms have three managers. All packets to and from the leader's host are dropped, and
+``docker network create`` is repeated on another manager until it succeeds. The swarms are measured
+alternately.
 """
 
 from __future__ import annotations

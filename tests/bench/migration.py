@@ -1,10 +1,11 @@
-"""Migration from Docker: the interruption on a swarm of three hosts, and the conversion of 10,000 tasks.
+"""Measures migration from Docker: downtime on three hosts, and the conversion of 10,000 tasks.
 
 Each host is a manager with a firewall, a task, a proxy with Docker's socket, and a standalone
 client. Clients try every 50 ms. The peer is a restart of Docker on one of these hosts.
 
-For the conversion, the files are generated, at the worst moment: a snapshot with all objects, and a log of 9,999 entries after it, just before
-Docker would write the next snapshot. ``SERVICES`` in the environment changes the size.
+For the conversion, the files are generated, at the worst moment: a snapshot with all objects, and a
+log of 9,999 entries after it, just before Docker would write the next snapshot. ``SERVICES`` in the
+environment changes the size.
 """
 
 from __future__ import annotations
@@ -200,7 +201,10 @@ def _conversion() -> list[Row]:
     restoring = time.perf_counter() - began
     return [
         Row(
-            what=f"read, validate and convert {SERVICES:,} services with {SERVICES * REPLICAS:,} tasks",
+            what=(
+                f"read, validate and convert {SERVICES:,} services with "
+                f"{SERVICES * REPLICAS:,} tasks"
+            ),
             value=seconds,
             unit="s",
             floor=restoring,

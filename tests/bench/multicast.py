@@ -1,7 +1,7 @@
 """Multicast: what a copy costs, and how long a floating address is away when keepalived fails over.
 
-The floor of a copy is a unicast datagram between two containers of the same node. The floor of a failover is the same
-pair of keepalived on a plain bridge.
+The floor of a copy is a unicast datagram between two containers of the same node. The floor of a
+failover is the same pair of keepalived on a plain bridge.
 """
 
 from __future__ import annotations
@@ -36,7 +36,10 @@ GROUP, FLOATING = "239.1.2.3", "10.79.0.100"
 RECEIVERS = (10, 1000)
 FAILOVERS = 5
 ENDS = ((signal.SIGTERM, 1), (signal.SIGKILL, 0.3))
-"""How the master ends, and keepalived's ``advert_int``. After a crash, the backup waits for three of these."""
+"""How the master ends, and keepalived's ``advert_int``.
+
+After a crash, the backup waits for three of these.
+"""
 
 
 def run() -> Sequence[Row]:
@@ -104,7 +107,10 @@ def _failovers(folder: Path) -> Iterator[Row]:
             ours = _outages(folder, end, *containers)
             floor = _outages(folder, end, *(node.netns for node in plain))
             yield Row(
-                what=f"a third host gets no answer after {end.name} to keepalived (advert_int {interval})",
+                what=(
+                    f"a third host gets no answer after {end.name} to keepalived "
+                    f"(advert_int {interval})"
+                ),
                 value=statistics.median(ours),
                 best=min(ours),
                 worst=max(ours),
@@ -117,7 +123,7 @@ def _failovers(folder: Path) -> Iterator[Row]:
 
 
 def _outages(folder: Path, end: signal.Signals, client: str, *members: str) -> list[float]:
-    """End the master several times; return the longest time without an answer in each, in milliseconds."""
+    """Stop the master several times; return the longest outage of each in milliseconds."""
     with in_netns(client):
         pinger = Pinger(FLOATING)
     with pinger.socket, contextlib.ExitStack() as stack:

@@ -1,11 +1,11 @@
 """Questions a container's name server answers, per second and how fast, with 10 and 10,000 names.
 
-The server as it is in the agent, with a container of its own; one client process beside it in the same
-namespace asks by UDP, and then one by one for the time of an answer. The floor is a server that sends
-every datagram back, in the same process and loop, asked by the same client.
+The server as it is in the agent, with a container of its own; one client process beside it in the
+same namespace asks by UDP, and then one by one for the time of an answer. The floor is a server
+that sends every datagram back, in the same process and loop, asked by the same client.
 
-Then a real node is compared with a swarm of Docker's: names of containers, forwarded names, and the time of an answer
-while another container floods. There, dnsperf measures the rates.
+Then a real node is compared with a swarm of Docker's: names of containers, forwarded names, and the
+time of an answer while another container floods. There, dnsperf measures the rates.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Processor time of 5000 remote endpoints, as gossip announces them: added at once, one more, removed."""
+"""Measure the CPU time to add 5000 gossiped endpoints, add one more, and remove them."""
 
 from __future__ import annotations
 

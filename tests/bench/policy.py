@@ -1,7 +1,7 @@
 """What a network policy costs per packet with 5,000 containers, and how soon a change takes effect.
 
-The same network is open and enforcing alternately, with the fast path off. A packet's cost is CPU time from the sender's
-system call to the receiver's socket, through both routers.
+The same network is open and enforcing alternately, with the fast path off. A packet's cost is CPU
+time from the sender's system call to the receiver's socket, through both routers.
 """
 
 from __future__ import annotations

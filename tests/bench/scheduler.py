@@ -1,8 +1,9 @@
 """The leader's CPU time for one task's change, and for scaling a service up.
 
-The real store, scheduler and task reaper run on a log in memory, with simulated nodes, so the time includes building
-and applying the transactions, but not Raft or gRPC. A change is a task that fails and is replaced. The floor for the
-large service is the small one, and the floor for scaling is the same placements written without a scheduler.
+The real store, scheduler and task reaper run on a log in memory, with simulated nodes, so the time
+includes building and applying the transactions, but not Raft or gRPC. A change is a task that fails
+and is replaced. The floor for the large service is the small one, and the floor for scaling is the
+same placements written without a scheduler.
 """
 
 from __future__ import annotations

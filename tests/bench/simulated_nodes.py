@@ -1,7 +1,8 @@
-"""Simulated nodes: each joins with a token and then does what an agent does, with as little CPU time as possible.
+"""Simulated nodes that join with a token and then act like agents, using minimal CPU time.
 
-A node has one TLS connection with a session, its assignments and heartbeats, and the timeouts and pauses of an agent.
-The gRPC library would take more CPU time here than in the managers, so :class:`Connection` speaks HTTP/2 itself.
+A node has one TLS connection with a session, its assignments and heartbeats, and the timeouts and
+pauses of an agent. The gRPC library would take more CPU time here than in the managers, so
+:class:`Connection` speaks HTTP/2 itself.
 """
 
 from __future__ import annotations
@@ -32,8 +33,10 @@ SESSION_SECONDS: Final = 5.0
 
 MAX_PAUSE: Final = 8.0
 CONNECTING: Final = 32
-"""Nodes that connect at the same time. Real nodes have a CPU each; with more, those of this process would wait for it
-until they give up."""
+"""Maximum number of nodes that connect at once.
+
+Simulated nodes share one CPU, so a larger number would time out while waiting for it.
+"""
 
 _DISPATCHER: Final = "/docker.swarmkit.v1.Dispatcher/"
 _NODE_CA: Final = "/docker.swarmkit.v1.NodeCA/"

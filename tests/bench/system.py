@@ -1,8 +1,9 @@
 """Attach and first packet of the whole system, and its traffic beside that of a Docker swarm.
 
-A cluster of three daemons and, on the same machine, two Docker engines in a swarm of their own (where
-``docker.io`` is installed). An attach is the call of the API, managers and gossip included. The first
-packet is a ping to a container on another host, which must have heard of the newcomer to answer.
+A cluster of three daemons and, on the same machine, two Docker engines in a swarm of their own
+(where ``docker.io`` is installed). An attach is the call of the API, managers and gossip included.
+The first packet is a ping to a container on another host, which must have heard of the newcomer to
+answer.
 """
 
 from __future__ import annotations

@@ -35,8 +35,8 @@ class Row:
         count: how many there were.
         floor: the same unit, measured in the same run: what no implementation can beat, or a peer.
         floor_name: what the floor is.
-        goal: what it should be, for people. One that begins ``<= 1500`` or ``>= 5000`` (in ``unit``) is
-            judged by ``value``.
+        goal: what it should be, for people. One that begins ``<= 1500`` or ``>= 5000`` (in
+            ``unit``) is judged by ``value``.
     """
 
     what: str
@@ -51,7 +51,7 @@ class Row:
 
     @property
     def ratio(self) -> float | None:
-        """How many times worse than the floor; for times the value by it, for rates it by the value."""
+        """Factor by which the value is worse than the floor, for both times and rates."""
         if not self.floor or not self.value:
             return None
         return self.floor / self.value if self.unit.endswith("/s") else self.value / self.floor
@@ -74,7 +74,7 @@ class Row:
 def of_times(
     what: str, seconds: Sequence[float], *, floor: float | None = None, **more: str
 ) -> Row:
-    """Return the row of several times in milliseconds: median, shortest, longest; ``floor`` in seconds."""
+    """Return a row with the median, minimum and maximum in ms. ``floor`` is in seconds."""
     return Row(
         what=what,
         value=statistics.median(seconds) * 1000,
@@ -102,7 +102,7 @@ def of_rates(what: str, rates: Sequence[float], *, floor: float | None = None, *
 
 
 def progress(text: str) -> None:
-    """Say on standard error what is going on, so that nobody takes a long measurement for a hang."""
+    """Print progress to standard error, so that a long measurement does not look like a hang."""
     sys.stderr.write(f"  {text}\n")
     sys.stderr.flush()
 

@@ -1,8 +1,8 @@
-"""One host, against a Docker swarm: starting tasks and containers, the outage during an update, and logs.
+"""Compares task and container start-up, update downtime and logs with Docker, on one host.
 
-The same commands go alternately to our socket and to a stock engine in swarm mode. The outage is measured on a host-mode port,
-because Docker's routing mesh needs IPVS. Both swarms have the engine start their containers, so one row shows what that
-alone takes.
+The same commands go alternately to our socket and to a stock engine in swarm mode. The outage is
+measured on a host-mode port, because Docker's routing mesh needs IPVS. Both swarms have the engine
+start their containers, so one row shows what that alone takes.
 """
 
 from __future__ import annotations
@@ -186,7 +186,7 @@ def _busy_seconds() -> float:
 
 
 def _start_containers(engine: Manager) -> float:
-    """Return the seconds that an engine needs to start containers with one interface, without any orchestrator."""
+    """Return the seconds that a standalone engine takes to start single-interface containers."""
 
     def start(_: int) -> str:
         request = {"Image": IMAGE, "Cmd": WEB[1:], "HostConfig": {"NetworkMode": "plain"}}

@@ -1,7 +1,8 @@
 """Throughput and latency of an overlay against a bare VXLAN that is made by hand.
 
-Both join two namespaces over the same underlay (a veth), alternately. The hand-made one is what a person with
-``ip`` would make: a VXLAN device in each namespace, its remote fixed, no router, no rules.
+Both join two namespaces over the same underlay (a veth), alternately. The hand-made one is what a
+person with ``ip`` would make: a VXLAN device in each namespace, its remote fixed, no router, no
+rules.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ def overlay(world: World, **more: Any) -> tuple[Any, Any, str]:
 
 
 def serve(world: World) -> None:
-    """Give the network a service address and address translation, so that connections are tracked."""
+    """Give the network a service address and NAT, so that connections are tracked."""
     net = network_of(1)
     for node in world.nodes[-2:]:
         node.plane.change_vips(net.id, (net.subnets[0].cidr[200],), ())
@@ -83,7 +84,7 @@ def serve(world: World) -> None:
 
 
 def by_hand(world: World) -> tuple[Any, Any, str]:
-    """Return two namespaces joined by VXLAN between the same nodes, and the second one's address."""
+    """Return two namespaces joined by VXLAN between the same nodes, and the second's address."""
     nodes, containers = world.nodes[-2:], (world.container(), world.container())
     for i, container in enumerate(containers):
         here, there = nodes[i], nodes[1 - i]
@@ -102,7 +103,7 @@ def by_hand(world: World) -> tuple[Any, Any, str]:
 def bridged(
     nodes: Sequence[Any], new_namespace: Callable[[], Any], mtu: int = 1450
 ) -> tuple[Any, Any, str]:
-    """Return two namespaces joined as engines do it: a veth each, a bridge, a VXLAN device on it."""
+    """Return two namespaces joined as in Docker: a veth each, a bridge, a VXLAN device on it."""
     containers = new_namespace(), new_namespace()
     for i, container in enumerate(containers):
         here, there, bridge = nodes[i], nodes[1 - i], new_namespace()

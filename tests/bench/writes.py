@@ -1,8 +1,9 @@
-"""Writes per second and their latency: 1, 3 and 5 managers on one machine, against bare synced SQLite.
+"""Write rate and latency of 1, 3 and 5 managers on one machine, compared with synced SQLite.
 
-Every write is ``network create`` through a manager's local socket (the leader's, or another's that passes it
-on), all processes sharing this machine's processors and its one disk. The floor commits rows of the same
-size, one synced transaction each, as the raft log does; for the rate, one each for writes that came at once.
+Every write is ``network create`` through a manager's local socket (the leader's, or another's that
+passes it on), all processes sharing this machine's processors and its one disk. The floor commits
+rows of the same size, one synced transaction each, as the raft log does; for the rate, one each for
+writes that came at once.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ def run() -> list[Row]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measured:
-    """Seconds of single writes at the leader and at a follower, and writes per second of many at once."""
+    """Measure write latency at the leader and a follower, and the rate of concurrent writes."""
 
     at_leader: list[float]
     elsewhere: list[float]

@@ -263,7 +263,10 @@ async def test_lines_cross_no_host_or_zone(browser: Browser) -> None:
         }).map(element => element.textContent) }"""
     )
     assert crossed == []
-    clipped = "names => names.filter(name => name.scrollWidth > name.clientWidth).map(name => name.textContent)"
+    clipped = (
+        "names => names.filter(name => name.scrollWidth > name.clientWidth)"
+        ".map(name => name.textContent)"
+    )
     assert await page.locator(".head b, .container:not(.broken) .name").evaluate_all(clipped) == []
 
 
@@ -405,7 +408,10 @@ def in_stacks(*pairs: str) -> dict[str, Any]:
 async def test_twelve_services_fit_the_window_with_their_whole_names(browser: Browser) -> None:
     source = Given(in_stacks(*SHOP))
     page = await browser.open(source, viewport={"width": 1440, "height": 900})
-    clipped = "names => names.filter(name => name.scrollWidth > name.clientWidth).map(name => name.textContent)"
+    clipped = (
+        "names => names.filter(name => name.scrollWidth > name.clientWidth)"
+        ".map(name => name.textContent)"
+    )
     assert await page.locator(".container .name").evaluate_all(clipped) == []
     await page.keyboard.press("c")
     for shape, pairs in GRAPHS.items():

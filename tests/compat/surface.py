@@ -1,10 +1,12 @@
 """Lists the public surface of the Overswarm that this interpreter imports, one item per line.
 
-``docs/reference/compatibility.md`` says what is public. To add a release to the recorded list, install it in a virtual environment and run::
+``docs/reference/compatibility.md`` says what is public. To add a release to the recorded list,
+install it in a virtual environment and run::
 
     VENV/bin/python tests/compat/surface.py --record
 
-Without an option, it prints the recorded items that are missing. This script must work with every release, so it imports the old module paths and tolerates what a release lacks.
+Without an option, it prints the recorded items that are missing. This script must work with every
+release, so it imports the old module paths and tolerates what a release lacks.
 """
 
 from __future__ import annotations
@@ -81,7 +83,9 @@ def protos() -> Iterator[str]:
         for field in message.fields:
             kind = FieldDescriptorProto.Type.Name(field.type).removeprefix("TYPE_").lower()
             kind = {"message": "bytes", "enum": "int32"}.get(kind, kind)  # the same on the wire
-            yield f"proto {path} {field.number} {field.name} {'repeated ' * field.is_repeated}{kind}"
+            yield (
+                f"proto {path} {field.number} {field.name} {'repeated ' * field.is_repeated}{kind}"
+            )
             for value in field.enum_type.values if field.enum_type else ():
                 yield f"proto {field.enum_type.full_name} {value.number} {value.name}"
 
@@ -164,7 +168,7 @@ def describe(name: str, value: object) -> Iterator[str]:
 
 
 def _parameters(function) -> Iterator[str]:
-    """Yield each way to pass a parameter: ``name``, ``name@POSITION``, and ``name=`` if it may be omitted."""
+    """Yield each way to pass a parameter: ``name``, ``name@POSITION``, ``name=`` if optional."""
     renamed = getattr(
         function.__init__ if inspect.isclass(function) else function, "renamed_arguments", {}
     )
@@ -211,12 +215,18 @@ def _sources(*packages: str) -> Iterator[ast.Module]:
 
 
 def json_output(swarm: Callable[..., str], worker: Callable[..., str]) -> set[str]:
-    """Return the keys in the JSON that commands print. The arguments run ``swarm`` on a manager and on a worker."""
+    """Return the keys in the JSON that commands print.
+
+    The arguments run ``swarm`` on a manager and on a worker.
+    """
     name = "surface"
     swarm("network", "create", "--attachable", "--label", "KEY=1", name)
     try:
-        swarm("service", "create", "--name", name, "--replicas", "0", "--network", name, "-p", "18765:80", "-e", "A=1",
-              "-l", "KEY=1", "--constraint", "node.role==worker", "--", "sleep", "600")  # fmt: skip
+        swarm(
+            "service", "create", "--name", name, "--replicas", "0", "--network", name,
+            "-p", "18765:80", "-e", "A=1", "-l", "KEY=1", "--constraint", "node.role==worker",
+            "--", "sleep", "600",
+        )  # fmt: skip
         worker("run", "-d", "--name", name, "--network", name, "--", "sleep", "600")
         outputs = {
             f"{kind} inspect": swarm(kind, "inspect", target)

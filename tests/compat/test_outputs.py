@@ -1,7 +1,7 @@
 """Scripts see the values and exit codes that a release gave them. Additions need no change here.
 
-``outputs/VERSION.txt`` has one value per line, from that release's own daemon and command. To record
-a release, add it to ``RELEASES`` and run its first test with ``RECORD=VERSION``.
+``outputs/VERSION.txt`` has one value per line, from that release's own daemon and command. To
+record a release, add it to ``RELEASES`` and run its first test with ``RECORD=VERSION``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What earlier releases stored and started opens whole, and programs written for them run unchanged."""
+"""Data, workloads and client programs from earlier releases keep working."""
 
 from __future__ import annotations
 

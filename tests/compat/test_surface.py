@@ -16,7 +16,10 @@ REMOVED = re.compile(
     r"proto overswarm\.v1\.(Placement|NetworkWish) "  # renamed; the new messages are recorded
     r"|python swarm\.identity\.certs:CertificateError\((fault@0|text@1)\)"  # see test_deprecated.py
 )
-"""What differs between the two releases of 0.1.0, so that a list cannot show both forms. Never add to this."""
+"""What differs between the two releases of 0.1.0, so that a list cannot show both forms.
+
+Never add to this.
+"""
 
 
 def test_commands_routes_protos_metrics_labels_and_modules():

@@ -1,4 +1,4 @@
-"""Removes from a command's output what differs between runs and machines, and shortens the prefix of errors."""
+"""Normalises command output by removing run-specific values and shortening error prefixes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _SPACE = ((r"[ \t\r]+$", ""), (r"(?<=\S)[ \t]+", " "), (r"^[ \t]+", " "))
 
 
 def normal(text: str, names: Mapping[str, str]) -> list[str]:
-    """Return the lines that are not blank; ``names`` are variables, whose values are replaced by their names."""
+    """Return the non-blank lines, with each value in ``names`` replaced by its variable name."""
     for name, value in names.items():
         text = re.sub(rf"(?<!\w){re.escape(value)}(?!\w)", name, text)
     for pattern, substitute in (*_RANDOM, *_PREFIX, *_SPACE):

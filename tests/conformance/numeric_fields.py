@@ -1,4 +1,7 @@
-"""Prints where the specs have numbers and durations in Docker's JSON. The list comes from the protos."""
+"""Prints where the specs have numbers and durations in Docker's JSON.
+
+The list comes from the protos.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hosts with Docker engines, on which scenarios run: beside our daemons, or in Docker's own swarm mode."""
+"""Docker hosts that run scenarios, either with our daemons or in Docker's own swarm mode."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Generates Go templates from a seed, and renders them with Go's own ``text/template``, which the docker command contains."""
+"""Generates Go templates from a seed, and renders them with Go's own ``text/template``.
+
+The docker command serves as the renderer.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,10 @@ MISTAKES = (
 
 
 class Generator:
-    """Writes templates that parse. Arguments have the types that their functions need, except in ``MISTAKES``."""
+    """Writes templates that parse.
+
+    Arguments have the types that their functions need, except in ``MISTAKES``.
+    """
 
     def __init__(self, seed: int) -> None:
         self._rng = random.Random(seed)
@@ -200,7 +206,7 @@ class Generator:
 
 
 class Go:
-    """Renders templates with ``docker volume inspect --format``, against a server that has a volume of every name."""
+    """Renders templates with ``docker volume inspect --format``, against a stub server."""
 
     def __init__(self, directory: Path) -> None:
         self._environment = {
@@ -216,7 +222,10 @@ class Go:
         return None if result.returncode else from_bytes(result.stdout).removesuffix("\n")
 
     def render_all(self, templates: Sequence[str]) -> list[str | None]:
-        """Do the same in one call, for templates that parse. Each volume selects one, and may fail on its own."""
+        """Render templates that parse in a single call.
+
+        Each volume selects one template, and may fail independently.
+        """
         form = "".join(
             f'{{{{if eq .Name "{number}"}}}}\x02{number}\x03{template}\x03\x02{{{{end}}}}'
             for number, template in enumerate(templates)

@@ -1,6 +1,7 @@
 """Where ``swarm`` and ``docker`` have the same command, they show the same values of one swarm.
 
-The commands and their flags come from the two command trees. The layout may differ, and ``swarm`` may show more.
+The commands and their flags come from the two command trees. The layout may differ, and ``swarm``
+may show more.
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ SETUP = (
         " -p mode=host,published=82,target=82 --network blue -- sh -c 'echo hello; exec sleep 900'"
     ),
     f"swarm service create --name done --mode global-job {ONCE} -- true",
-    "swarm service create --name fail --restart-max-attempts 1 --restart-delay 0s -- sh -c 'exit 3'",
+    (
+        "swarm service create --name fail --restart-max-attempts 1 --restart-delay 0s "
+        "-- sh -c 'exit 3'"
+    ),
 )
 SERVICES = "web10 web9 Zed talk done fail"
 SETTLED = [
@@ -107,7 +111,8 @@ NOT_COMPARED = {
     "info": "describes our daemon, not an engine",
     **dict.fromkeys(("init", "join", "leave", "unlock"), "print only advice for the same program"),
     **dict.fromkeys(
-        ("attach", "exec", "logs", "ps", "rm", "run", "stop", "network connect", "network disconnect"),
+        ("attach", "exec", "logs", "ps", "rm", "run", "stop", "network connect",
+          "network disconnect"),
         "work on our own containers, not on those of an engine",
     ),
 }  # fmt: skip

@@ -1,4 +1,7 @@
-"""The scenarios leave nothing out. The lists come from the docker command and the protos, so they cannot go stale."""
+"""The scenarios leave nothing out.
+
+The lists come from the docker command and the protos, so they cannot go stale.
+"""
 
 from __future__ import annotations
 
@@ -181,7 +184,7 @@ def test_every_field_has_a_claim():
 
 
 def test_every_number_is_tried_as_zero_and_as_absent():
-    """The steps for the JSON take their list from the protos; those for the behaviour must name each number."""
+    """The behaviour steps must name each number; the JSON steps get theirs from the protos."""
     (scenario,) = (each for each in SCENARIOS if each.path.stem == "zeros")
     named = set()
     for step in scenario.steps:

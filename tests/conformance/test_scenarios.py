@@ -1,4 +1,7 @@
-"""Replays each scenario on Overswarm and compares it with Docker's recorded output; with ``RECORD``, records it."""
+"""Replays each scenario on Overswarm and compares it with Docker's recorded output.
+
+With ``RECORD``, records that output instead.
+"""
 
 from __future__ import annotations
 

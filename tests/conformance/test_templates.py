@@ -49,7 +49,10 @@ LENIENT = {
     "{{/* a}}{{/* a}}": "",
     "{{if false}}{{nothing $x}}{{end}}": "",
 }
-"""Mistakes that Go refuses, but that earlier releases rendered; ``docs/reference/templates.md`` lists them."""
+"""Mistakes that Go refuses, but that earlier releases rendered.
+
+``docs/reference/templates.md`` lists them.
+"""
 
 
 @pytest.fixture(scope="module")

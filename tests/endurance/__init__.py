@@ -1,7 +1,8 @@
 """The endurance test: real managers, agents and engines under a random mix of work and faults.
 
-``run`` has the loop. Each round applies some ``operations`` to the ``workload`` while some ``faults`` happen on the
-``testbed``. Then it takes a ``snapshot`` again and again, until no check finds a problem in it:
+``run`` has the loop. Each round applies some ``operations`` to the ``workload`` while some
+``faults`` happen on the ``testbed``. Then it takes a ``snapshot`` again and again, until no check
+finds a problem in it:
 
 - ``reports`` compares what the cluster says with its containers.
 - ``traffic`` tries names, virtual addresses, published ports and policies from every host.
@@ -9,6 +10,6 @@
 - ``connections`` keeps connections open, which must survive.
 - ``leftovers`` and ``resources`` examine the hosts after everything has been removed.
 
-An operation, a fault or a check is one function and one entry in the table at the end of its module. The ``journal``
-records the steps.
+An operation, a fault or a check is one function and one entry in the table at the end of its
+module. The ``journal`` records the steps.
 """

@@ -1,6 +1,7 @@
 """Run real managers, agents and engines under a random mix of operations and faults.
 
-The run ends at the first violation. Exit status: 0 without one, 1 with one, 2 if the run could not be completed.
+The run ends at the first violation. Exit status: 0 without one, 1 with one, 2 if the run could not
+be completed.
 """
 
 from __future__ import annotations

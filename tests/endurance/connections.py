@@ -1,4 +1,4 @@
-"""Connections that stay open across rounds, and must survive whatever leaves both of their ends running."""
+"""Connections that stay open across rounds, and must survive as long as both ends are running."""
 
 from __future__ import annotations
 
@@ -23,7 +23,11 @@ TCP_RTO_MAX_MS = 44  # linux/tcp.h, since 6.15
 
 @dataclass(frozen=True)
 class Route:
-    """A way to a server: ``direct`` or ``virtual`` from the probe of a host, or ``published`` from outside through a host."""
+    """A route to a server.
+
+    It is ``direct`` or ``virtual`` from a host's probe, or ``published`` from outside through a
+    host.
+    """
 
     kind: str
     host: str
@@ -77,7 +81,10 @@ class Connection:
 
 
 class Connections:
-    """From every host to every probe, and to every task of ``everywhere``. A thread keeps them busy."""
+    """Connections from every host to every probe, and to every task of ``everywhere``.
+
+    A thread keeps them busy.
+    """
 
     def __init__(self, bed: Testbed) -> None:
         self._bed = bed
@@ -116,7 +123,10 @@ class Connections:
             yield from self._connect("published", host, None, target, backends)
 
     def drop_touched(self, now: Snapshot, partitioned: set[str]) -> None:
-        """Close those with an end that was restarted, and the balanced ones of hosts that may have looked dead."""
+        """Close the connections that a fault may legitimately have broken.
+
+        Either one end was restarted, or they are load-balanced on a host that may have looked dead.
+        """
         running = {(each.id, each.started) for each in now.running_containers()}
         with self._lock:
             for route, connection in list(self._open.items()):

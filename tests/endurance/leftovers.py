@@ -1,4 +1,4 @@
-"""Checks that the store and the hosts are as they were at the start, once everything has been removed."""
+"""Checks that the store and the hosts return to their initial state once everything is removed."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _KERNEL = {
 }
 _PORTS = (*PUBLISHED.values(), MESH_PORT)
 _OF_WORKLOAD = re.compile(rf"\b(10(\.\d+){{3}}|{'|'.join(map(str, _PORTS))})\b")
-"""Tables and chains stay after their first use, so only what names an overlay address or a published port counts."""
+"""Matches overlay addresses and published ports. Empty tables and chains may remain after use."""
 
 _KEPT = re.compile(
     r"""
@@ -141,7 +141,8 @@ def _files(bed: Testbed, host: str) -> set[str]:
     state = bed.lab.state
     run_dir = state.run_dir(host)
     roots = {"run": run_dir, "state": state.state_dir(host), "memory": memory_dir(run_dir)}
-    # A process keeps a numbered socket for each manager that it has called. Those count as its descriptors.
+    # A process keeps a numbered socket for each manager that it has called. Those count as its
+    # descriptors.
     in_use = run_in_netns(state.netns(host), Path("/proc/thread-self/net/unix").read_text).split()
     found = {
         f"{name}/{path.relative_to(root)}"

@@ -1,7 +1,8 @@
 """What users do.
 
-Each kind of operation is a function that chooses one for the cluster's present state, or returns None if there is
-nothing that it could do. An operation may fail while a fault lasts; it is then repeated, and must succeed.
+Each kind of operation is a function that chooses one for the cluster's present state, or returns
+None if there is nothing that it could do. An operation may fail while a fault lasts; it is then
+repeated, and must succeed.
 """
 
 from __future__ import annotations
@@ -35,8 +36,8 @@ class Operation:
     """Commands that belong together.
 
     Attributes:
-        subjects: the names of what it changes. Tasks of these services and on these hosts may be replaced, and no
-            other operation of the round has one of them.
+        subjects: the names of what it changes. Tasks of these services and on these hosts may be
+            replaced, and no other operation of the round has one of them.
         is_done: whether a snapshot shows its effect; None if it has none that can be seen.
         fails_requests: it may fail requests to the web application.
     """
@@ -188,10 +189,14 @@ def change_network(choice: Choice) -> Operation:
     host = next((each.host for each in users if each.host in choice.hosts), choice.active_host())
     connects = all(each.host != host for each in users)
     return Operation(
-        [docker("network", "connect" if connects else "disconnect", "spare", probe(host), host=host)],
+        [
+            docker(
+                "network", "connect" if connects else "disconnect", "spare", probe(host), host=host
+            )
+        ],
         ["spare", f"availability of {host}"],
         lambda now: ("spare" in now.container(probe(host)).addresses) == connects,
-    )  # fmt: skip
+    )
 
 
 def change_availability(choice: Choice) -> Operation | None:
@@ -250,8 +255,10 @@ def rotate_ca(choice: Choice) -> Operation:
     return Operation(
         [docker("swarm", "ca", "--rotate", "-d")],
         ["swarm"],
-        lambda now: now.swarm["RootRotationInProgress"] or now.swarm["TLSInfo"]["TrustRoot"] != root,
-    )  # fmt: skip
+        lambda now: (
+            now.swarm["RootRotationInProgress"] or now.swarm["TLSInfo"]["TrustRoot"] != root
+        ),
+    )
 
 
 def rotate_keys(choice: Choice) -> Operation:

@@ -76,7 +76,10 @@ class Round:
 
 
 class Deck:
-    """Deals names in random order, and shuffles again only if none is left to use, so that a short run misses few."""
+    """Deals names in random order without repeats, so that a short run misses few.
+
+    The names are reshuffled only when no usable one is left.
+    """
 
     def __init__(self, names: Sequence[str], rng: Random) -> None:
         self._names = names
@@ -84,7 +87,10 @@ class Deck:
         self._left: list[str] = []
 
     def deal(self, make: Callable[[str], T | None]) -> T | None:
-        """Return what ``make`` returns for the first name that it can use; the others stay for later."""
+        """Return what ``make`` returns for the first name that it can use.
+
+        The others stay for later.
+        """
         for _ in range(2):
             for name in dict.fromkeys(self._left):
                 if made := make(name):
@@ -95,7 +101,10 @@ class Deck:
 
 
 class Planner:
-    """The seed fixes the choices, as long as the cluster's state is the same. Timing is real, so that may differ."""
+    """The seed fixes the choices, as long as the cluster's state is the same.
+
+    Timing is real, so that may differ.
+    """
 
     def __init__(self, seed: int, faults: Sequence[str], stack: Stack) -> None:
         self._stack = stack

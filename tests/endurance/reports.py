@@ -1,4 +1,7 @@
-"""Checks that what the cluster reports is true, and is what was asked for. Each yields the problems that it finds."""
+"""Checks that the cluster's reports match both reality and the desired state.
+
+Each check yields the problems that it finds.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,10 @@ def nodes(bed: Testbed, now: Snapshot) -> Iterator[str]:
         is_manager = host in now.managers
         status = (node.get("ManagerStatus") or {}).get("Reachability")
         if status != ("reachable" if is_manager else None) or ("manager" in running) != is_manager:
-            yield f"{host} is a {node['Spec']['Role']} with the manager status {status}, and runs {sorted(running)}"
+            yield (
+                f"{host} is a {node['Spec']['Role']} with the manager status {status}, "
+                f"and runs {sorted(running)}"
+            )
     if now.swarm["RootRotationInProgress"] and not now.outage:
         yield "the rotation of the root certificate has not ended"
 
@@ -55,7 +61,10 @@ def services(bed: Testbed, now: Snapshot) -> Iterator[str]:
 
 
 def _waiting_for_data(now: Snapshot, service: str) -> int:
-    """Count the sticky slots that wait for a host that cannot run tasks. They also hold up an update."""
+    """Count the sticky slots that wait for a host that cannot run tasks.
+
+    They also hold up an update.
+    """
     reasons = tuple(f"waiting for node {host}," for host in now.nodes if host not in now.active)
     return sum(
         task.service == service and task.state == "pending" and task.error.startswith(reasons)

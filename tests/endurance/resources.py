@@ -1,6 +1,7 @@
 """Checks that memory, descriptors, threads and stored data do not grow.
 
-They are measured whenever the cluster is empty, and compared with the first measurement of the same process.
+They are measured whenever the cluster is empty, and compared with the first measurement of the same
+process.
 """
 
 from __future__ import annotations
@@ -14,7 +15,10 @@ from endurance.testbed import HOSTS, Testbed
 from swarmctl.lab.processes import start_time
 
 MAX_GROWTH = {"MiB of memory": 48, "descriptors": 32, "threads": 12, "MiB of state": 16}
-"""Room for what is loaded on first use, a leader's connections, and bounded caches and logs. It is the same for runs of any length."""
+"""Room for what is loaded on first use, a leader's connections, and bounded caches and logs.
+
+It is the same for runs of any length.
+"""
 
 _ROLES = ("agent", "manager", "front", "api")
 

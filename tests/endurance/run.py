@@ -1,4 +1,7 @@
-"""The loop: create the workload, run rounds of operations and faults, remove everything, and check after each step."""
+"""The main loop: creates the workload, runs rounds of operations and faults, and cleans up.
+
+The checks run after each step.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,10 @@ class ViolationError(Exception):
 
 
 class Run:
-    """One run. A problem is a violation if it lasts for ``patience`` seconds without a new fault."""
+    """One run.
+
+    A problem is a violation if it lasts for ``patience`` seconds without a new fault.
+    """
 
     def __init__(self, bed: Testbed, planner: Planner, journal: Journal, patience: float) -> None:
         self._bed = bed
@@ -73,7 +79,11 @@ class Run:
             self._settle([self._backups.restore])
             self._settle([leftovers.store, baseline.hosts, resources.growth, *CHECKS])
             # Docker's API hides a network that is being removed, but it keeps its subnet.
-            self._insist(docker("network", "create", "-d", "overlay", f"--subnet={workload.SUBNET_POOL}", "all"))  # fmt: skip
+            self._insist(
+                docker(
+                    "network", "create", "-d", "overlay", f"--subnet={workload.SUBNET_POOL}", "all"
+                )
+            )
             self._settle([partial(self._work_off, workload.removals)])
             for line in resources.lines:
                 self._journal.step(line)
@@ -200,7 +210,10 @@ class Run:
         return []
 
     def _has_missed_end(self, words: Sequence[str], host: str) -> bool:
-        """Return whether ``docker run`` waits for a container without a process, as it does after a crash of containerd."""
+        """Return whether ``docker run`` waits for a container without a process.
+
+        This happens after a crash of containerd.
+        """
         if tuple(words[:2]) != ("docker", "run"):
             return False
         try:

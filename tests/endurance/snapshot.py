@@ -72,7 +72,10 @@ class Container:
 
 @dataclass(frozen=True)
 class Task:
-    """A task of a service. ``slot`` is the host for a global service, and ``service`` an id if that was removed."""
+    """A task of a service.
+
+    ``slot`` is the host for a global service, and ``service`` an id if that was removed.
+    """
 
     id: str
     service: str
@@ -110,7 +113,7 @@ class Snapshot:
         services = _by_name(ask("/services"))
         self.services = {name: each for name, each in services.items() if "JobStatus" not in each}
         self.jobs = {name: each for name, each in services.items() if "JobStatus" in each}
-        """Their tasks and containers come and go at any time, and are left out of ``tasks`` and ``containers``."""
+        """Jobs by name. Their short-lived tasks are left out of ``tasks`` and ``containers``."""
         job_ids = {each["ID"] for each in self.jobs.values()}
         self.secrets = _by_name(ask("/secrets"))
         self.configs = _by_name(ask("/configs"))
@@ -143,7 +146,10 @@ class Snapshot:
         return {name for name in labels if labels[name].get("overswarm.sticky") == "true"}
 
     def running(self, service: str = "") -> list[Task]:
-        """Return the tasks that are shown as running. As in Docker, those on a Down node keep their last state."""
+        """Return the tasks that are shown as running.
+
+        As in Docker, those on a Down node keep their last state.
+        """
         return [
             task
             for task in self.tasks

@@ -1,4 +1,7 @@
-"""A short run of the endurance test, for CI. ``make endure`` runs it for longer, and with other seeds."""
+"""A short run of the endurance test, for CI.
+
+``make endure`` runs it for longer, and with other seeds.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The hosts under test: a lab of four nodes, each with a Docker engine and a disk that can be filled."""
+"""The hosts under test: four lab nodes, each with a Docker engine and a disk that can be filled."""
 
 from __future__ import annotations
 
@@ -76,8 +76,9 @@ class Testbed:
     def swarm_lab(self, *words: str) -> None:
         """Run the checkout's ``swarm lab``.
 
-        That makes the daemons run its code. It also keeps them from being our children: the lab collects the exit
-        status of every child while it starts one, including those of the commands in other threads.
+        That makes the daemons run its code. It also keeps them from being our children: the lab
+        collects the exit status of every child while it starts one, including those of the commands
+        in other threads.
         """
         result = subprocess.run(
             [self._swarm, "lab", "--name", self.lab.name, *words],
@@ -93,7 +94,7 @@ class Testbed:
         self.engines[host].start(*(["--live-restore"] if host in LIVE_RESTORE else []))
 
     def processes(self, host: str) -> dict[str, int]:
-        """Return the ids of a host's agent, manager, front, api, keeper and containerd, as far as they run."""
+        """Return the PIDs of a host's running agent, manager, front, api, keeper and containerd."""
         found: dict[str, int] = {}
         for pid in sorted(processes.processes_of(self.lab.state, host), key=processes.start_time):
             with suppress(OSError):

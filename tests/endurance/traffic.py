@@ -1,4 +1,4 @@
-"""Checks names, virtual addresses, published ports and policies, with real traffic from every host."""
+"""Checks names, virtual addresses, published ports and policies with traffic from every host."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MAX_DIALS = 100
 
 
 def dial(address: str, port: int = PORT) -> tuple[socket.socket, str]:
-    """Connect from this thread's network namespace; return the socket and the server's host name."""
+    """Connect from this thread's namespace; return the socket and the server's host name."""
     connection = socket.create_connection((address, port), timeout=TIMEOUT)
     try:
         with connection.makefile() as lines:
@@ -41,7 +41,7 @@ def netns_of(container: Container) -> Path:
 
 
 def overlay_networks(bed: Testbed, now: Snapshot) -> Iterator[str]:
-    """On each host, one container of each network reaches everything on it that the policy allows, and nothing else."""
+    """Check that one container per host and network reaches exactly what the policy allows."""
     clients: dict[tuple[str, str], Container] = {}
     for container in sorted(now.running_containers(), key=lambda each: bool(each.task)):
         for network in container.addresses.keys() & (now.networks.keys() - {"ingress"}):
@@ -101,9 +101,12 @@ def _servers(now: Snapshot, network: str, client: Container) -> Iterator[str]:
 def _answers(
     target: str, address: str, port: int, servers: list[Container], *, vacant: bool = False
 ) -> Iterator[str]:
-    """All these servers answer at an address, and only they. Without servers, connections are refused.
+    """Check that exactly these servers answer at an address.
 
-    A ``vacant`` virtual address has no backend. It may also be unreachable, because it refuses only for a minute after the last one.
+    Without servers, connections are refused.
+
+    A ``vacant`` virtual address has no backend. It may also be unreachable, because it refuses only
+    for a minute after the last one.
     """
     wanted = {each.hostname for each in servers} or {REFUSED}
     seen: set[str] = set()
@@ -130,7 +133,7 @@ def _resolve(name: str) -> set[str]:
 
 
 def _inside(netns: Path, check: Callable[..., Iterable[str]], *arguments: object) -> list[str]:
-    """Return the first problem that a check finds in a network namespace: each further one may take a timeout."""
+    """Run a check in a network namespace, and stop at the first problem to avoid timeouts."""
     return run_in_netns(netns, lambda: list(itertools.islice(check(*arguments), 1)))
 
 

@@ -84,12 +84,13 @@ def allow_label(hosts: Iterable[str]) -> str:
 
 def create_network(name: str, *flags: str) -> Command:
     return docker(
-        "network", "create", "-d", "overlay", "--attachable", f"--subnet={SUBNETS[name]}", *flags, name
+        "network", "create", "-d", "overlay", "--attachable",
+        f"--subnet={SUBNETS[name]}", *flags, name
     )  # fmt: skip
 
 
 def deploy(stack: str, version: int, rng: Random, directory: Path) -> Command:
-    """Write a stack file with the services ``web`` and ``db``, and return the command that deploys it."""
+    """Write a stack file with the services ``web`` and ``db``, and return its deploy command."""
 
     def service(replicas: int, condition: str) -> dict:
         policy = {"monitor": "1s", "failure_action": "continue"}
@@ -143,7 +144,7 @@ def prepare_application(application: Stack) -> None:
 
 
 def missing(application: Stack, now: Snapshot) -> Iterator[Command]:
-    """Yield the commands that create the permanent part of the workload, as far as it does not exist."""
+    """Yield the commands that create any missing parts of the permanent workload."""
     if "front" not in now.networks:
         yield create_network("front")
     if "guarded" not in now.networks:
@@ -180,7 +181,8 @@ def missing(application: Stack, now: Snapshot) -> Iterator[Command]:
         container = now.container(name)
         if not container:
             yield docker(
-                "create", f"--name={name}", f"--hostname={name}", "--restart=always", "--network=front",
+                "create", f"--name={name}", f"--hostname={name}", "--restart=always",
+                "--network=front",
                 IMAGE, *SERVER, host=host,
             )  # fmt: skip
         if not container or not container.process:

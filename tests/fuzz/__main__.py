@@ -1,7 +1,7 @@
 """Fuzz a target: ``python -m fuzz MODULE.TARGET SECONDS`` in the directory ``tests``.
 
-This needs atheris, which ``pip install atheris`` installs. :mod:`fuzz.corpus` keeps the inputs that reach new code.
-An input that crashes the target is written to the current directory: move it to
+This needs atheris, which ``pip install atheris`` installs. :mod:`fuzz.corpus` keeps the inputs that
+reach new code. An input that crashes the target is written to the current directory: move it to
 ``fuzz/findings/MODULE.TARGET``, and fix the parser.
 """
 

@@ -1,7 +1,7 @@
 """Inputs that have reached new code. The fuzzer continues from them, and the tests repeat them.
 
-``python -m fuzz.corpus`` in ``tests`` adds what the fuzzer has found since, and minimises the result. ``inputs`` has one
-file per target, with one input per line in Base64.
+``python -m fuzz.corpus`` in ``tests`` adds what the fuzzer has found since, and minimises the
+result. ``inputs`` has one file per target, with one input per line in Base64.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def unpack(target: str, examples: list[bytes]) -> Path:
 
 
 def minimise(target: Callable[[bytes], None], inputs: Iterable[bytes]) -> list[bytes]:
-    """Return a subset of the inputs that takes the same branches of our code, preferring short ones."""
+    """Return a subset of the inputs with the same branch coverage, preferring short ones."""
     branches = {data: _branches(target, data) for data in sorted(inputs)}
     missing = set().union(*branches.values())
     kept = []

@@ -72,7 +72,10 @@ def snapshot(data: bytes) -> None:
 
 
 def objects(data: bytes) -> None:
-    """Changed and added objects. Whatever the conversion returns, a manager must be able to restore."""
+    """Changed and added objects.
+
+    Whatever the conversion returns, a manager must be able to restore.
+    """
     source = Source(data, ("m1", "w1", "blue", "web", "10.1.0.9/16"))
     state = DockerState(node_id="m1")
     changed = []

@@ -1,4 +1,4 @@
-"""What programs on the host send: container engines, ``docker``, ``swarm``, and a manager's questions."""
+"""Fuzzes local input from container engines, ``docker`` and ``swarm``, and manager queries."""
 
 from __future__ import annotations
 
@@ -115,8 +115,10 @@ _CNI_TEXTS: Final = (
 )
 
 _TEMPLATE: Final = (
-    *("{{", "}}", "{{range ", "{{if ", "{{with ", "{{else}}", "{{else if ", "{{end}}", "$a := ", "$a "),
-    *("$.Task ", ".Task.Slot ", ".Service.Labels ", "nil ", "true ", "-1 ", "9" * 18, '"a" ', '"%5.2f%x%q" '),
+    *("{{", "}}", "{{range ", "{{if ", "{{with ", "{{else}}", "{{else if ", "{{end}}",
+      "$a := ", "$a "),
+    *("$.Task ", ".Task.Slot ", ".Service.Labels ", "nil ", "true ", "-1 ", "9" * 18,
+      '"a" ', '"%5.2f%x%q" '),
     *(f"{name} " for name in FUNCTIONS),
 )  # fmt: skip
 """What bytes outside ASCII stand for."""

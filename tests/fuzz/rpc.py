@@ -1,7 +1,8 @@
 """Every RPC of a manager, called by whoever may call it with the fewest rights.
 
-The request reaches the real handler, the store, and the duties of the leader. They share an event loop in virtual time.
-An error that nobody expects ends a real manager, and as the next one reads the same state, the whole cluster.
+The request reaches the real handler, the store, and the duties of the leader. They share an event
+loop in virtual time. An error that nobody expects ends a real manager, and as the next one reads
+the same state, the whole cluster.
 """
 
 from __future__ import annotations
@@ -250,7 +251,7 @@ class Manager:
                 self.store.restore(*self._saved)
 
     def _check_state(self) -> None:
-        """Check that another manager can take over the state, and that clients can read all of it."""
+        """Check that another manager can take over the state, and that clients can read it."""
         view, snapshot = self.store.view, self.store.snapshot()
         for table in (view.nodes, view.services, view.tasks, view.secrets, view.configs):
             for item in table.all():

@@ -1,7 +1,7 @@
 """Builds messages from the fuzzer's bytes.
 
-The parsers of protobuf and JSON are written in C, so the fuzzer cannot see how far its input gets in them. It
-chooses fields and values instead, and all its input reaches our code.
+The parsers of protobuf and JSON are written in C, so the fuzzer cannot see how far its input gets
+in them. It chooses fields and values instead, and all its input reaches our code.
 """
 
 from __future__ import annotations
@@ -19,11 +19,16 @@ _NUMBERS: Final = (1 << 7, 1 << 12, 65535, 65536, 1 << 31, 1 << 32, 1 << 62, 1 <
 NUMBERS: Final = tuple(n for each in _NUMBERS for n in (each - 1, each, 1 - each, -each))
 FLOATS: Final = (0.0, 1.0, -1.0, 0.5, 1e308, float("inf"), float("-inf"), float("nan"))
 TEXTS: Final = (
-    *("", "a", "web", "x" * 64, "x" * 5000, "é\u202e", "\0", "\n", "\x1b[2J", "../../etc", "/", "a/../b"),
-    *("10.0.1.2", "10.0.1.0/24", "0.0.0.0/0", "255.255.255.255", "::", "fd00::9%x", "::/0", "10.0.1.2/33"),
-    *("1", "-1", "9" * 5000, "1e999", "0x10", "nan", "true", "tcp", "udp", "host", "ingress", "overlay"),
-    *("02:42:0a:00:01:02", "a=b", "node.role==manager", "node.labels.a != b", "{{.Node.ID}}", "{{", "*"),
-    *("com.docker.network.driver.overlay.vxlanid_list", "4096,4097", "encrypted", "overswarm.scheduler"),
+    *("", "a", "web", "x" * 64, "x" * 5000, "é\u202e", "\0", "\n", "\x1b[2J",
+      "../../etc", "/", "a/../b"),
+    *("10.0.1.2", "10.0.1.0/24", "0.0.0.0/0", "255.255.255.255", "::", "fd00::9%x",
+      "::/0", "10.0.1.2/33"),
+    *("1", "-1", "9" * 5000, "1e999", "0x10", "nan", "true", "tcp", "udp", "host",
+      "ingress", "overlay"),
+    *("02:42:0a:00:01:02", "a=b", "node.role==manager", "node.labels.a != b",
+      "{{.Node.ID}}", "{{", "*"),
+    *("com.docker.network.driver.overlay.vxlanid_list", "4096,4097", "encrypted",
+      "overswarm.scheduler"),
 )  # fmt: skip
 """Texts that mean something somewhere, or should not."""
 
@@ -31,11 +36,13 @@ JSON_TEXTS: Final = ("\ud800", "[" * 2000)
 """JSON can contain half a character, which protobuf cannot. It can also be nested too deeply."""
 
 _LIMITS: Final[Mapping[int, tuple[int, int]]] = {
-    **dict.fromkeys((FieldDescriptor.CPPTYPE_INT32, FieldDescriptor.CPPTYPE_ENUM), (-(1 << 31), (1 << 31) - 1)),
+    **dict.fromkeys(
+        (FieldDescriptor.CPPTYPE_INT32, FieldDescriptor.CPPTYPE_ENUM), (-(1 << 31), (1 << 31) - 1)
+    ),
     FieldDescriptor.CPPTYPE_UINT32: (0, (1 << 32) - 1),
     FieldDescriptor.CPPTYPE_INT64: (-(1 << 63), (1 << 63) - 1),
     FieldDescriptor.CPPTYPE_UINT64: (0, (1 << 64) - 1),
-}  # fmt: skip
+}
 
 
 class Source:
@@ -163,7 +170,7 @@ class Source:
 
 
 def _is_sparse(field: FieldDescriptor) -> bool:
-    """Return whether a field is an enum whose values are not small numbers, such as the state of a task."""
+    """Return whether a field is an enum with large values, such as the task state."""
     return field.enum_type is not None and field.enum_type.values[-1].number >= 192
 
 
@@ -176,7 +183,7 @@ def _places(parent: Any) -> Iterator[tuple[Any, Any]]:
 
 
 def encode(message: Message) -> bytes:
-    """Return bytes from which :meth:`Source.fill` builds a message, for examples; it must not have maps."""
+    """Encode a message without maps as example input for :meth:`Source.fill`."""
     fields, found = message.DESCRIPTOR.fields, b""
     for field, value in message.ListFields():
         choice = fields.index(field) or len(fields)

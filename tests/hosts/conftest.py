@@ -1,7 +1,7 @@
-"""One build of the packages for all tests: that of the container image, whose first stage builds them on a bare system.
+"""Builds the packages once for all tests, in the bare first stage of the container image.
 
-The tests that need them are in the xdist group ``package``. ``OVERSWARM_PACKAGE`` names a .deb that is already built, with
-the other formats beside it.
+The tests that need them are in the xdist group ``package``. ``OVERSWARM_PACKAGE`` names a .deb that
+is already built, with the other formats beside it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""``swarm migrate`` on a swarm of one host with systemd, the package and the distribution's Docker."""
+"""``swarm migrate`` on a one-host swarm with systemd, the package and the distribution's Docker."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ pytestmark = [
 DEPLOY = "docker stack deploy --resolve-image never -c stack.yml shop"
 SERVER = f"--stop-timeout 1 {IMAGE} httpd -f -p 8080 -h /www"
 KEPT = (
-    "docker inspect -f '{{.Id}} {{.State.StartedAt}} {{.NetworkSettings.Networks.shop_blue.IPAddress}}'"
+    "docker inspect -f '{{.Id}} {{.State.StartedAt}} "
+    "{{.NetworkSettings.Networks.shop_blue.IPAddress}}'"
     " $(docker ps -q -f name=shop_web -f name=shop_db -f name=guest) | sort"
 )
 MACS = (
@@ -61,7 +62,8 @@ def test_one_host_is_migrated_reboots_and_goes_back(host, controller):
     host.run(f"docker swarm init --advertise-addr {host.address}; {DEPLOY}")
     host.until("docker exec $(docker ps -qf name=shop_db) sh -c 'echo precious > /data/rows'")
     host.run(
-        f"docker run -d --restart always --name guest --network shop_blue --network-alias visitor {SERVER}"
+        f"docker run -d --restart always --name guest --network shop_blue "
+        f"--network-alias visitor {SERVER}"
     )
     host.run(f"docker run -d --restart always --name unrelated -p 8000:8080 {SERVER}")
     await_working(host)

@@ -1,4 +1,4 @@
-"""The container image on a bare system, and the life of each package on a host that has neither Python nor Docker."""
+"""Tests the image on a bare system, and each package's lifecycle without Python or Docker."""
 
 from __future__ import annotations
 

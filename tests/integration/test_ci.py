@@ -1,4 +1,7 @@
-"""CI passes only if every test ran: ``.ci/run``, ``.ci/tests`` and the plugin ``support.harness.ci``, on a small project."""
+"""CI passes only if every test ran.
+
+Tests ``.ci/run``, ``.ci/tests`` and the plugin ``support.harness.ci``, on a small project.
+"""
 
 import os
 import shutil

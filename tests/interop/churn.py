@@ -1,8 +1,11 @@
-"""Ten minutes of coming and going in a mixed cluster: ``python tests/interop/churn.py [SECONDS] [SEED] [PAUSE]``.
+"""Ten minutes of container churn in a mixed cluster.
 
-Containers come and go on engines and on our hosts, names are asked and pinged all the time, and a manager,
-an agent and an engine are restarted in turn. It ends with equal tables on every host; a name or ping that
-fails while both ends are meant to be there is counted and printed, and makes the exit status 1.
+Usage: ``python tests/interop/churn.py [SECONDS] [SEED] [PAUSE]``.
+
+Containers come and go on engines and on our hosts, names are asked and pinged all the time, and a
+manager, an agent and an engine are restarted in turn. It ends with equal tables on every host; a
+name or ping that fails while both ends are meant to be there is counted and printed, and makes the
+exit status 1.
 """
 
 from __future__ import annotations

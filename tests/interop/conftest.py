@@ -1,4 +1,7 @@
-"""Two clusters with real Docker engines: theirs in ours (m1, w1 and d1, d2), and ours in theirs (d1 and w1, w2)."""
+"""Two mixed clusters with real Docker engines.
+
+In one, the engines d1 and d2 join our m1 and w1. In the other, our w1 and w2 join the engine d1.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ def network(mixed: Mixed, request: pytest.FixtureRequest) -> Iterator[str]:
 
 @pytest.fixture(scope="session")
 def guests(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mixed]:
-    """An engine d1 that made a swarm of its own, and our daemons w1 and w2 that joined it as workers."""
+    """A swarm managed by the Docker engine d1, with our daemons w1 and w2 as workers."""
     with engine_lab("guest") as lab:
         lab.build(["w1", "w2"])
         with engines_in(lab, ("d1",), tmp_path_factory.mktemp("guests")) as engines:

@@ -1,7 +1,7 @@
 """What people know from ``docker``: the same columns, keys and words from ``swarm``.
 
-The engine's swarm (with our daemons in it) is looked at with the real client, our cluster (with engines in
-it) with ours; shapes are compared, not values.
+The engine's swarm (with our daemons in it) is looked at with the real client, our cluster (with
+engines in it) with ours; shapes are compared, not values.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ def test_network_ls(mixed: Mixed, guests: Mixed) -> None:
 
 
 def test_network_inspect(mixed: Mixed, guests: Mixed, network: str) -> None:
-    """A network with one container has the same keys, except for what only one side has on purpose."""
+    """A network with one container has the same keys, except for intentional differences."""
     boss = guests["d1"]
     boss.docker("network", "create", "-d", "overlay", "--attachable", "--label", "a=b", "habit")
     try:
@@ -157,7 +157,7 @@ def test_init_join_and_leave_sentences(mixed: Mixed, guests: Mixed) -> None:
 
 
 def test_errors_about_networks_and_nodes(mixed: Mixed, guests: Mixed, network: str) -> None:
-    """Unknown and taken names are told in Docker's words; the daemon is not named as the speaker."""
+    """Errors for unknown and duplicate names match Docker's, without the daemon prefix."""
     boss, cluster = guests["d1"], mixed.cluster
     boss.docker("network", "create", "-d", "overlay", network)
     try:
@@ -180,7 +180,7 @@ def test_errors_about_networks_and_nodes(mixed: Mixed, guests: Mixed, network: s
 
 
 def test_an_overlap_is_told_at_once(mixed: Mixed, guests: Mixed) -> None:
-    """On purpose: the engine takes an overlapping subnet and then never allocates it; we refuse it, with the reason."""
+    """We intentionally reject an overlapping subnet, which Docker accepts but never allocates."""
     query = ("network", "create", "-d", "overlay", "--subnet", "10.0.0.0/24", "lapping")
     guests["d1"].docker(*query)
     guests["d1"].docker("network", "rm", "lapping")
@@ -188,7 +188,7 @@ def test_an_overlap_is_told_at_once(mixed: Mixed, guests: Mixed) -> None:
 
 
 def test_filters_choose_what_docker_chooses(mixed: Mixed, guests: Mixed, network: str) -> None:
-    """Prefixes of ids and names, labels, roles, types, unused networks: the same rows by the same words."""
+    """Filters by id or name prefix, label, role, type and usage select the same rows."""
     boss, cluster = guests["d1"], mixed.cluster
     flags = ("--attachable", "--label", "team=red")
     boss.docker("network", "create", "-d", "overlay", *flags, "habits")
@@ -198,7 +198,8 @@ def test_filters_choose_what_docker_chooses(mixed: Mixed, guests: Mixed, network
         (theirs,) = json.loads(boss.docker("network", "inspect", "habits"))
         (ours,) = json.loads(cluster.swarm("m1", "network", "inspect", "habits"))
         for wanted in (
-            "name=habits", "name=nothing", "label=team", "label=team=red", "label=team=blue", "driver=overlay",
+            "name=habits", "name=nothing", "label=team", "label=team=red",
+            "label=team=blue", "driver=overlay",
             "scope=swarm", "scope=local", "type=custom", "type=builtin",
             f"id={theirs['Id'][:5]}",
         ):  # fmt: skip
@@ -224,7 +225,7 @@ def test_filters_choose_what_docker_chooses(mixed: Mixed, guests: Mixed, network
 
 
 def test_prune_leaves_what_is_used(mixed: Mixed, guests: Mixed, network: str) -> None:
-    """``network prune``: docker's question and words; a network with a container on an engine stays."""
+    """``network prune`` matches Docker's output, and keeps a network in use on an engine."""
     boss, cluster = guests["d1"], mixed.cluster
     mixed.idle("d1", "keeper", network)
     boss.docker("network", "create", "-d", "overlay", "prunable")
@@ -265,16 +266,19 @@ def test_a_shell_completes_names(mixed: Mixed, network: str) -> None:
     "command",
     [
         ("network", "create"), ("network", "ls"), ("network", "inspect"), ("network", "rm"),
-        ("network", "connect"), ("network", "disconnect"), ("network", "prune"), ("network", "list"),
-        ("node", "ls"), ("node", "ps"), ("node", "inspect"), ("node", "update"), ("node", "rm"), ("node", "promote"),
-        ("swarm", "init"), ("swarm", "join"), ("swarm", "leave"), ("swarm", "join-token"), ("swarm", "ca"),
+        ("network", "connect"), ("network", "disconnect"), ("network", "prune"),
+        ("network", "list"),
+        ("node", "ls"), ("node", "ps"), ("node", "inspect"), ("node", "update"),
+        ("node", "rm"), ("node", "promote"),
+        ("swarm", "init"), ("swarm", "join"), ("swarm", "leave"),
+        ("swarm", "join-token"), ("swarm", "ca"),
     ],
     ids=" ".join,
 )  # fmt: skip
 def test_every_flag_of_docker_is_known_or_left_out_on_purpose(
     mixed: Mixed, command: tuple[str, ...]
 ) -> None:
-    """Each long flag of the real client exists in ours, unless it is listed here with its reason."""
+    """Each long flag of Docker's CLI exists in ours, unless it is listed here with its reason."""
     left_out = {
         "--external-ca": "no external certificate authorities",
         "--config-from": "networks of one host only",

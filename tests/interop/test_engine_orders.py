@@ -38,7 +38,7 @@ def rejoin(mixed: Mixed) -> None:
 
 
 def test_no_container_is_attached_on_a_closed_node(mixed: Mixed, network: str) -> None:
-    """On a drained or paused engine a new attachment is refused; the present one goes on; active opens it again."""
+    """A drained or paused engine keeps its attachments, but gets no new ones until active."""
     mixed.serve("d1", "before", network)
     mixed.idle("w1", "looker", network)
     mixed.eventually_pings("w1", "looker", "before")
@@ -58,7 +58,7 @@ def test_no_container_is_attached_on_a_closed_node(mixed: Mixed, network: str) -
 
 
 def test_labels_are_kept_and_shown(mixed: Mixed) -> None:
-    """A label set on an engine's node is listed by filter and gone when removed; the engine stays Ready."""
+    """A label on an engine's node can be set, filtered and removed while the node stays Ready."""
     cluster = mixed.cluster
     cluster.swarm("m1", "node", "update", "--label-add", "rack=r7", "d1")
     listed = cluster.swarm("m1", "node", "ls", "-q", "--filter", "node.label=rack=r7").split()
@@ -69,7 +69,7 @@ def test_labels_are_kept_and_shown(mixed: Mixed) -> None:
 
 
 def test_an_engine_is_never_made_a_manager(mixed: Mixed) -> None:
-    """An engine would speak etcd's raft to us: neither a promotion nor a manager token makes it a manager."""
+    """An engine uses etcd's Raft protocol, so no promotion or token may make it a manager."""
     error = mixed.cluster.refused("m1", "node", "promote", "d1")
     assert "d1" in error or mixed.nodes()["d1"].id in error
     node = mixed.nodes()["d1"]
@@ -78,7 +78,7 @@ def test_an_engine_is_never_made_a_manager(mixed: Mixed) -> None:
 
 
 def test_leave_rotate_rejoin(spare: Mixed) -> None:
-    """``docker swarm leave`` is noticed; the old token is refused with the reason; the new one lets it in."""
+    """After ``docker swarm leave``, the old token is rejected and the new one is accepted."""
     engine, cluster = spare["d2"], spare.cluster
     node = spare.nodes()["d2"].id
     old = cluster.lab.tokens("m1")["worker"]
@@ -109,7 +109,7 @@ def test_leave_rotate_rejoin(spare: Mixed) -> None:
 
 
 def test_a_removed_engine_stays_out(spare: Mixed, network: str) -> None:
-    """``swarm node rm`` wants --force for a Ready engine; then its certificate opens nothing, its addresses are free."""
+    """Removing a Ready engine needs --force, revokes its certificate and frees its addresses."""
     address = spare.idle("d2", "doomed", network)
     node = spare.nodes()["d2"].id
     error = spare.cluster.refused("m1", "node", "rm", "d2")

@@ -1,7 +1,7 @@
 """Tasks that a scheduler places on engines: containers there, one address for all from our side.
 
-An engine leads its own clients to a virtual address with IPVS, which the kernel of these tests may lack; that
-half is shown in ``tests/kernel``.
+An engine leads its own clients to a virtual address with IPVS, which the kernel of these tests may
+lack; that half is shown in ``tests/kernel``.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def pages(mixed: Mixed, host: str, name: str, url: str, count: int) -> set[str]:
 def test_tasks_run_as_containers_and_answer_under_one_address(
     mixed: Mixed, network: str, services: list[Service]
 ) -> None:
-    """Placed on two engines: RUNNING, with names and addresses as allocated; both answer at the VIP."""
+    """Tasks on two engines run with their allocated names and addresses, and serve the VIP."""
     service = make(mixed.cluster, "shop", network, task=container())
     services.append(service)
     one, two = service.place("d1", "d2")
@@ -114,7 +114,7 @@ def test_tasks_run_as_containers_and_answer_under_one_address(
 def test_a_task_of_ours_is_reached_from_an_engine_by_the_names_of_its_tasks(
     mixed: Mixed, network: str, services: list[Service]
 ) -> None:
-    """A process of a service on our host, asked for on an engine: ``tasks.NAME`` and the task's own name."""
+    """An engine resolves ``tasks.NAME`` and the task name of a service process on our host."""
     service = make(mixed.cluster, "bakery", network)
     services.append(service)
     (task,) = service.place("w1")
@@ -131,7 +131,7 @@ def test_a_task_of_ours_is_reached_from_an_engine_by_the_names_of_its_tasks(
 def test_a_task_that_goes_leads_nobody_astray(
     mixed: Mixed, network: str, services: list[Service]
 ) -> None:
-    """Of two tasks on engines one is shut down: it is reported, and the VIP leads to the other alone."""
+    """When one of two tasks shuts down, its state is reported and the VIP uses only the other."""
     service = make(mixed.cluster, "pair", network, task=container())
     services.append(service)
     one, two = service.place("d1", "d2")
@@ -204,7 +204,7 @@ def test_a_published_port_of_tasks_on_engines_answers_on_our_nodes(
 def test_tasks_follow_their_engine_through_a_restart(
     mixed: Mixed, network: str, services: list[Service]
 ) -> None:
-    """An engine stopped and started takes its task up again, or reports its end; nothing else happens to it."""
+    """A restarted engine either resumes its task or reports that it has ended."""
     service = make(mixed.cluster, "tough", network, task=container())
     services.append(service)
     (task,) = service.place("d2")

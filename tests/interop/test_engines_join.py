@@ -71,7 +71,7 @@ def test_a_container_on_an_engine_gets_its_address_from_our_allocator(
 
 
 def test_an_engine_shows_our_network_as_it_is(mixed: Mixed, network: str) -> None:
-    """``docker network inspect`` on the engine agrees with ours: id, subnet, gateway, VNI, flags, peers."""
+    """Both sides report the same network id, subnet, gateway, VNI, flags and peers."""
     mixed.idle("d1", "see-a", network)
     mixed.idle("w1", "see-b", network)
     mixed.eventually_pings("d1", "see-a", "see-b")
@@ -162,7 +162,7 @@ def test_an_engine_asks_datagrams_of_an_engine_and_of_us(mixed: Mixed, network: 
 
 
 def test_a_megabyte_arrives_whole_on_an_engine(mixed: Mixed, network: str) -> None:
-    """A bulk transfer from our container to an engine's network arrives byte for byte, in full segments."""
+    """A bulk transfer from our container to an engine arrives intact, in full segments."""
     mixed.idle("d2", "sink", network)
     mixed.run(
         "w1", "source", network, *PROGRAM, "send", "9000", "--seconds", "0.5", "--rate", "20000000"
@@ -180,7 +180,7 @@ def test_a_megabyte_arrives_whole_on_an_engine(mixed: Mixed, network: str) -> No
 
 
 def test_a_requested_address_is_given_once(mixed: Mixed) -> None:
-    """``docker run --ip`` gets that address; a second one for it, or one outside, is refused with the reason."""
+    """``docker run --ip`` works; a duplicate or out-of-range address is refused with a reason."""
     mixed.cluster.network("fixednet", "--subnet", "172.31.7.0/24")
     try:
         assert mixed.idle("d1", "fixed", "fixednet", flags=("--ip", "172.31.7.77")) == "172.31.7.77"
@@ -201,7 +201,7 @@ def test_a_requested_address_is_given_once(mixed: Mixed) -> None:
 
 
 def test_refusals_in_docker_words(mixed: Mixed) -> None:
-    """An unknown network and one that is not attachable are refused at once, in the words Docker's users know."""
+    """Unknown and non-attachable networks are refused immediately, with Docker's messages."""
     mixed.cluster.swarm("m1", "network", "create", "closednet")
     try:
         refused = mixed["d1"].attempt("run", "--rm", "--network", "nosuchnet", IMAGE, "sleep", "1")
@@ -216,7 +216,7 @@ def test_refusals_in_docker_words(mixed: Mixed) -> None:
 
 
 def test_connect_and_disconnect_while_running(mixed: Mixed, network: str) -> None:
-    """``docker network connect`` adds an alias that we resolve; after disconnect nobody does, and the task is gone."""
+    """``docker network connect`` adds an alias; disconnecting removes the alias and the task."""
     engine = mixed["d1"]
     mixed.made.append(("d1", "late"))
     engine.docker("run", "-d", "--stop-timeout", "1", "--name", "late", IMAGE, "sleep", "1000")
@@ -233,7 +233,7 @@ def test_connect_and_disconnect_while_running(mixed: Mixed, network: str) -> Non
 
 
 def test_a_network_in_use_on_an_engine_stays(mixed: Mixed, network: str) -> None:
-    """``swarm network rm`` is refused, in Docker's words, while a container on an engine uses the network."""
+    """``swarm network rm`` fails with Docker's message while an engine uses the network."""
     mixed.idle("d1", "user", network)
     error = mixed.cluster.refused("m1", "network", "rm", network)
     assert "in use by task" in error
@@ -241,10 +241,10 @@ def test_a_network_in_use_on_an_engine_stays(mixed: Mixed, network: str) -> None
 
 
 def test_many_at_once(mixed: Mixed, network: str) -> None:
-    """Twelve containers on two engines and our host, at the same time: twelve addresses, one session each."""
+    """Twelve concurrent attachments on three hosts get distinct addresses, in stable sessions."""
 
     def broken_sessions() -> tuple[object, ...]:
-        """Our agent also registers again when its description changes, so its log is asked instead."""
+        """Our agent also registers again when its description changes, so use its log."""
         nodes, lines = mixed.nodes(), mixed.cluster.lab.state.log("w1").read_text().splitlines()
         lost = [line for line in lines if '"session.lost"' in line]
         return mixed.sessions(nodes["d1"].id), mixed.sessions(nodes["d2"].id), lost

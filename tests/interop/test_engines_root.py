@@ -41,7 +41,7 @@ def await_end(mixed: Mixed, old: str) -> str:
 
 
 def test_engines_follow_our_root(mixed: Mixed, network: str) -> None:
-    """Renewed through the cross-signed root, then told the new one; no ping is lost, work goes on after."""
+    """Engines renew through the cross-signed root and adopt the new one without losing a ping."""
     target = mixed.serve("w1", "before", network)
     mixed.idle("d1", "watch", network)
     mixed.eventually_pings("d1", "watch", "before")

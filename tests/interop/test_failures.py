@@ -1,4 +1,4 @@
-"""Managers, agents and engines die and come back: traffic goes on, everybody finds each other again."""
+"""Traffic continues and nodes reconnect when managers, agents and engines crash and restart."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.interop, pytest.mark.long]
 
 
 def test_manager_killed_and_back(mixed: Mixed, network: str) -> None:
-    """SIGKILL to our only manager: no ping is lost, engines are Ready again by themselves, addresses stay unique."""
+    """Killing our only manager loses no ping; engines reconnect, and addresses stay unique."""
     target = mixed.serve("w1", "base", network)
     first = mixed.idle("d1", "rover", network)
     mixed.eventually_pings("d1", "rover", "base")
@@ -35,7 +35,7 @@ def test_manager_killed_and_back(mixed: Mixed, network: str) -> None:
 
 
 def test_manager_frozen_for_longer_than_the_heartbeats(mixed: Mixed, network: str) -> None:
-    """A manager stopped in its tracks and released: engines take up their work with it without a restart."""
+    """After a manager is suspended and resumed, engines work with it again without a restart."""
     mixed.idle("d1", "sleeper", network)
     logs = {engine.log: len(engine.log.read_text()) for engine in mixed.engines.values()}
     mixed.cluster.lab.pause("m1")
@@ -54,7 +54,7 @@ def test_manager_frozen_for_longer_than_the_heartbeats(mixed: Mixed, network: st
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "stopped"])
 def test_engine_restarted(mixed: Mixed, network: str, number: signal.Signals) -> None:
-    """An engine restarted: its containers attach anew, names lead to the new addresses, nothing leaks."""
+    """After an engine restart, containers reattach, names are updated, and nothing leaks."""
     mixed.serve("d1", "phoenix", network, flags=("--restart", "always"))
     mixed.idle("w1", "watch", network)
     mixed.idle("d2", "other", network)
@@ -86,14 +86,15 @@ def test_engine_restarted(mixed: Mixed, network: str, number: signal.Signals) ->
 
 
 def test_our_agent_restarted(mixed: Mixed, network: str) -> None:
-    """SIGKILL to our agent and a new start: an engine's pings to its container all arrive, the name stays true."""
+    """Killing and restarting our agent disturbs neither an engine's pings nor name resolution."""
     target = mixed.serve("w1", "rock", network)
     mixed.idle("d1", "wave", network)
     lab = mixed.cluster.lab
     mixed.eventually_pings("d1", "wave", "rock")
     with mixed.lossless_ping("d1", "wave", target):
-        # An engine removes its routes to a node that is silent for about 5 s. So that the speed of this machine does
-        # not decide the outcome, the other nodes' failure detectors stand still while Python starts.
+        # An engine removes its routes to a node that is silent for about 5 s. So that the speed of
+        # this machine does not decide the outcome, the other nodes' failure detectors stand still
+        # while Python starts.
         with mixed["d1"].paused(), mixed["d2"].paused():
             lab.pause("m1")
             try:
@@ -113,7 +114,7 @@ def test_our_agent_restarted(mixed: Mixed, network: str) -> None:
 def test_certificate_renewal_and_what_comes_after(
     mixed: Mixed, network: str, tmp_path: Path
 ) -> None:
-    """An engine whose certificate runs out renews it with us; later it offers no ALPN, and is served all the same."""
+    """An engine renews its expiring certificate with us, and is then served without ALPN."""
     engine, lab = mixed["d1"], mixed.cluster.lab
     cluster, nodes = stored(lab, "m1", tmp_path)
     node = nodes[mixed.nodes()["d1"].id]

@@ -1,7 +1,7 @@
 """Our nodes and stock engines have equal gossip tables, whatever happens to either side.
 
-The engines' tables are read from their diagnostic server, ours through the local API. All entries are compared with
-their owners, addresses and tunnel addresses.
+The engines' tables are read from their diagnostic server, ours through the local API. All entries
+are compared with their owners, addresses and tunnel addresses.
 """
 
 from __future__ import annotations

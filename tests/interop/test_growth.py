@@ -14,8 +14,9 @@ pytestmark = [pytest.mark.interop, pytest.mark.long]
 def forward_between_subnets(mixed: Mixed, host: str, network: str) -> None:
     """Do what the kernel does on a real host, where the engine has the first network namespace.
 
-    There the engine turns forwarding on, and the kernel copies the setting into each new namespace. A lab's host is
-    not the first namespace, so the engine's own namespace for the network does not get it.
+    There the engine turns forwarding on, and the kernel copies the setting into each new namespace.
+    A lab's host is not the first namespace, so the engine's own namespace for the network does not
+    get it.
     """
     engine = mixed[host]
     identifier = engine.docker("network", "inspect", "--format", "{{.Id}}", network)
@@ -26,7 +27,7 @@ def forward_between_subnets(mixed: Mixed, host: str, network: str) -> None:
 
 
 def test_an_engine_that_joins_later_knows_all_subnets(mixed: Mixed) -> None:
-    """An engine that was there before keeps its connections, but does not learn of the new subnet."""
+    """An already attached engine keeps its connections, but does not learn of the new subnet."""
     mixed.cluster.network("grown", "--subnet", "0.0.0.0/29")
     try:
         mixed.idle("d1", "early", "grown")

@@ -20,7 +20,8 @@ pytestmark = [pytest.mark.interop, pytest.mark.long]
 
 WHO = (
     "busybox mkdir -p /tmp/cgi-bin && cd /tmp && "
-    "printf '#!/bin/sh\\necho\\necho $(hostname) $REMOTE_ADDR\\n' >cgi-bin/who && busybox chmod +x cgi-bin/who && "
+    "printf '#!/bin/sh\\necho\\necho $(hostname) $REMOTE_ADDR\\n' >cgi-bin/who && "
+    "busybox chmod +x cgi-bin/who && "
     "exec httpd -f -p 8080"
 )
 """A web server whose page /cgi-bin/who names the container and its client."""

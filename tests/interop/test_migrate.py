@@ -170,7 +170,8 @@ def test_a_swarm_of_one_host_keeps_its_containers(tmp_path: Path) -> None:
         assert "daemon.json has live-restore" in check
         assert "get a new container on this host: shop_proxy." in check
 
-        # The daemon cannot start its manager, which interrupts the takeover after Docker's has stopped.
+        # The daemon cannot start its manager, which interrupts the takeover after Docker's has
+        # stopped.
         obstacle = cluster.lab.state.state_dir("m1") / "obstacle"
         obstacle.touch()
         assert "run 'swarm migrate' again" in swarm.migrate("m1", status=1)
@@ -269,7 +270,9 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
         (finding,) = report["Findings"]
         assert finding["Advice"].endswith("swarm network update --policy enforce shop_back")
         assert "take the swarm over on m1" in swarm.migrate("m2", "check", status=2)
-        assert "--unlock-key-file" in mixed.cluster.refused("m1", "migrate", "check", "--docker-dir", str(swarm["m1"].folder / "data/swarm"))  # fmt: skip
+        assert "--unlock-key-file" in mixed.cluster.refused(
+            "m1", "migrate", "check", "--docker-dir", str(swarm["m1"].folder / "data/swarm")
+        )
         before, containers = identity(docker), swarm.containers()
         macs = mac_addresses(swarm, "left", "right", "pair.")
         assert all(macs.values())
@@ -354,7 +357,11 @@ def test_a_drained_worker_keeps_its_services_reachable() -> None:
         assert set(pages) == {PAGE}
         swarm.mixed.eventually_pings("w1", "app", "backend")
         node = json.loads(swarm.ours("node", "inspect", "w1"))[0]
-        assert node["Spec"] == {"Labels": {"zone": "east"}, "Role": "worker", "Availability": "active"}  # fmt: skip
+        assert node["Spec"] == {
+            "Labels": {"zone": "east"},
+            "Role": "worker",
+            "Availability": "active",
+        }
         assert "overswarm.version" in node["Description"]["Engine"]["Labels"]
         swarm.mixed.eventually_pings("m1", "left", "visitor")
 
@@ -410,7 +417,8 @@ def test_the_swarm_goes_back_to_docker() -> None:
         )
         logged = len(swarm["m2"].log.read_text())
         assert "restart docker" in swarm.migrate("m1", "undo", "--yes", status=3)
-        # Docker's manager will know no other node. m2 calls a failed node every second, but not one that has left.
+        # Docker's manager will know no other node. m2 calls a failed node every second, but not one
+        # that has left.
         wait_until(
             lambda: "added to failed nodes list" in swarm["m2"].log.read_text()[logged:],
             seconds=SECONDS,

@@ -1,4 +1,4 @@
-"""The gossip tables of engines and of our agents, side by side: the same rows, through whatever happens."""
+"""The gossip tables of Docker engines and our agents stay equal through changes and failures."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def fill(mixed: Mixed, network: str) -> set[str]:
 
 
 def test_tables_are_equal_and_lose_what_goes(mixed: Mixed, network: str) -> None:
-    """Key, name, address, MAC, tunnel and owner agree on all hosts, after adding and after removing."""
+    """Key, name, address, MAC, tunnel and owner agree on all hosts after adding and removing."""
     names = fill(mixed, network)
     identifier = network_id(mixed, network)
     # One balancer address for each engine's part of the network; ours needs none.
@@ -68,7 +68,7 @@ def test_everybody_knows_every_member(mixed: Mixed) -> None:
 
 
 def test_rows_of_a_killed_engine_go(mixed: Mixed, network: str) -> None:
-    """An engine killed without a word: its names go everywhere; back again, the tables are equal."""
+    """A killed engine's names disappear everywhere; the tables converge after it returns."""
     names = fill(mixed, network) | {"row-m1"}
     mixed.idle("m1", "row-m1", network)
     identifier = network_id(mixed, network)
@@ -96,7 +96,7 @@ def test_rows_of_a_killed_engine_go(mixed: Mixed, network: str) -> None:
 
 
 def test_rows_of_our_killed_agent_go_and_come_back(mixed: Mixed, network: str) -> None:
-    """Our agent killed: engines drop its names like any dead node's, and have them again once it is back."""
+    """Engines drop the names of our killed agent, and restore them when it returns."""
     names = fill(mixed, network)
     identifier = network_id(mixed, network)
     mixed.await_equal_tables(identifier, EVERY, names)
@@ -115,7 +115,7 @@ def test_rows_of_our_killed_agent_go_and_come_back(mixed: Mixed, network: str) -
 
 
 def test_keys_rotate_under_traffic(mixed: Mixed, network: str) -> None:
-    """Two rotations, each a generation: engines and agents follow, nothing is undecipherable, new rows cross at once.
+    """Engines and agents follow two key rotations without decryption errors or delayed rows.
 
     The period is longer than anybody's longest pause between two sessions: an engine that misses a
     generation is mute until the next.
@@ -133,7 +133,8 @@ def test_keys_rotate_under_traffic(mixed: Mixed, network: str) -> None:
     try:
         lab.await_ready("m1", 4)
         for number in range(2):
-            # Until its new session, w1 may miss a generation. Its first change is the starting point.
+            # Until its new session, w1 may miss a generation. Its first change is the starting
+            # point.
             wait_until(
                 lambda count=earlier + number + 2: len(generations(mixed, "w1")) >= count,
                 seconds=60,
@@ -162,7 +163,7 @@ def test_keys_rotate_under_traffic(mixed: Mixed, network: str) -> None:
 
 
 def generations(mixed: Mixed, host: str) -> list[list[str]]:
-    """The key sets a daemon of ours has had since its last start, in order, as it says in its log."""
+    """Return the key sets that our daemon has logged since its last start, in order."""
     lines = mixed.cluster.lab.state.log(host).read_text().splitlines()
     told = [json.loads(line) for line in lines if '"gossip.' in line]
     last = max(i for i, each in enumerate(told) if each["event"] == "gossip.started")

@@ -1,6 +1,7 @@
 """Docker's managers make new keys every twelve hours: our workers follow.
 
-Nobody waits so long: the engines here are this machine's with that one number changed in a copy of the program.
+Nobody waits so long: the engines here are this machine's with that one number changed in a copy of
+the program.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ def hurried(folder: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def restless(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mixed]:
-    """The engine d1 with a swarm that changes its keys all the time, the engine d2 and our w1 in it."""
+    """A swarm with rapid key rotation: the manager d1, the engine d2 and our w1."""
     with engine_lab("keys") as lab:
         lab.build(["w1"])
         folder = tmp_path_factory.mktemp("keys")
@@ -59,7 +60,7 @@ def fingerprints(mixed: Mixed) -> list[str]:
 
 
 def test_our_worker_follows_the_keys_of_an_engines_swarm(restless: Mixed) -> None:
-    """Four generations, so that no key of the first is left: each time new rows cross, and all tables are equal."""
+    """The tables converge in each of four key generations, which replace all the initial keys."""
     boss = restless["d1"]
     boss.docker("network", "create", "-d", "overlay", "--attachable", "moving")
     (shown,) = json.loads(boss.docker("network", "inspect", "moving"))

@@ -1,4 +1,4 @@
-"""Stock engines with three managers of ours: they know them all, and a leader that dies costs them nothing."""
+"""Stock engines learn all three of our managers, and are unaffected by the loss of the leader."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def addresses(mixed: Mixed) -> set[str]:
 
 
 def test_engines_know_every_manager(trio: Mixed) -> None:
-    """Whichever door it came in by, an engine has the whole list, also on disk for its next start."""
+    """An engine learns and stores the full manager list, whichever manager it joined through."""
     expected = addresses(trio)
     for host in ENGINES:
         wait_until(
@@ -94,9 +94,10 @@ def test_engines_know_every_manager(trio: Mixed) -> None:
 
 
 def test_the_leader_dies_and_engines_go_on(trio: Mixed, overlay: str) -> None:
-    """SIGKILL to the leader's host processes: engines are Ready at the next one by themselves, no ping is lost.
+    """When the leader is killed, engines reconnect to the next one without losing a ping.
 
-    While the old leader is still away: orders reach the engines, they attach, and their names resolve.
+    While the old leader is still away: orders reach the engines, they attach, and their names
+    resolve.
     """
     lab = trio.cluster.lab
     target = trio.idle("d1", "still", overlay)

@@ -57,7 +57,7 @@ def await_ready(theirs: Mixed) -> None:
 
 
 def test_our_nodes_are_ready_with_a_truthful_description(theirs: Mixed) -> None:
-    """``docker node ls`` and ``inspect`` show our daemons: Ready, our version, this machine, the overlay plugin."""
+    """Docker shows our nodes as Ready, with their version, platform and overlay plugin."""
     rows = node_rows(theirs)
     own = subprocess.run(["uname", "-m"], capture_output=True, text=True, check=True).stdout.strip()
     total = json.loads(theirs["d1"].docker("info", "--format", "{{json .}}"))["MemTotal"]
@@ -78,7 +78,7 @@ def test_our_nodes_are_ready_with_a_truthful_description(theirs: Mixed) -> None:
 
 
 def test_names_pages_and_tables_across(theirs: Mixed, overlay: str) -> None:
-    """Containers of both kinds on Docker's network find and reach each other; all tables are equal."""
+    """Containers of both kinds on Docker's network reach each other; all tables are equal."""
     given = [theirs.serve(host, f"on-{host}", overlay) for host in HOSTS]
     assert len(set(given)) == 3
     for host in HOSTS:
@@ -96,7 +96,7 @@ def test_names_pages_and_tables_across(theirs: Mixed, overlay: str) -> None:
 
 
 def test_a_plain_namespace_on_dockers_network(theirs: Mixed, overlay: str) -> None:
-    """``swarm attach`` puts a namespace made by somebody else on the engine's network, by name; ``detach`` ends it."""
+    """``swarm attach`` and ``detach`` connect an existing namespace to Docker's network."""
     theirs.idle("d1", "host", overlay)
     lab = theirs.cluster.lab
     argv, environment = lab.argv("w1", ("unshare", "--net", "sleep", "1000"))
@@ -124,9 +124,10 @@ def test_a_plain_namespace_on_dockers_network(theirs: Mixed, overlay: str) -> No
 
 
 def test_what_a_worker_may_not_do(theirs: Mixed) -> None:
-    """Orders to the cluster are refused on our worker in the words of a real worker; a closed network as well."""
+    """Our worker refuses cluster commands and non-attachable networks with Docker's messages."""
     words = (
-        "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. "
+        "This node is not a swarm manager. Worker nodes can't be used to view or modify "
+        "cluster state. "
         "Please run this command on a manager node or promote the current node to a manager."
     )
     for command in (("node", "ls"), ("join-token", "worker"), ("node", "rm", "w2")):
@@ -145,7 +146,7 @@ def test_what_a_worker_may_not_do(theirs: Mixed) -> None:
 
 
 def test_the_engine_restarts_and_we_follow(theirs: Mixed, overlay: str) -> None:
-    """Docker's only manager goes and comes: our containers keep their traffic, our nodes are Ready by themselves."""
+    """When Docker's only manager restarts, our traffic continues and our nodes reconnect."""
     target = theirs.idle("w1", "left", overlay)
     theirs.idle("w2", "right", overlay)
     theirs.eventually_pings("w2", "right", "left")
@@ -160,7 +161,7 @@ def test_the_engine_restarts_and_we_follow(theirs: Mixed, overlay: str) -> None:
 
 
 def test_the_root_is_replaced_and_we_follow(theirs: Mixed, overlay: str) -> None:
-    """``docker swarm ca --rotate``: our workers renew under the new root, which ends the rotation; work goes on."""
+    """``docker swarm ca --rotate`` completes once our workers renew under the new root."""
     theirs.idle("w1", "old-guard", overlay)
     # The engine calls a node "pending" again after any update; that must not keep it from renewing.
     theirs["d1"].docker("node", "update", "--label-add", "seen=yes", "w1")
@@ -173,7 +174,8 @@ def test_the_root_is_replaced_and_we_follow(theirs: Mixed, overlay: str) -> None
         lambda: theirs["d1"].docker("swarm", "ca") != previous,
         seconds=30,
         what=lambda: (
-            f"the rotation does not end: {node_rows(theirs)}\n{_log(theirs, 'w1')}\n{_log(theirs, 'w2')}"
+            f"the rotation does not end: {node_rows(theirs)}\n{_log(theirs, 'w1')}\n"
+            f"{_log(theirs, 'w2')}"
         ),
     )
     root = theirs["d1"].docker("swarm", "ca")
@@ -225,7 +227,7 @@ def test_drain_and_labels_of_our_node(theirs: Mixed, overlay: str) -> None:
 
 
 def test_leave_and_come_again(theirs: Mixed, overlay: str) -> None:
-    """``swarm leave`` is seen by the engine as Down; the node can be removed, and joins anew under another id."""
+    """After ``swarm leave``, the node is Down, can be removed, and rejoins with a new id."""
     boss = theirs["d1"]
     old = node_rows(theirs)["w2"]["ID"]
     theirs.idle("w1", "stays", overlay)

@@ -169,7 +169,7 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
 
 
 def pytest_collection_finish() -> None:
-    """Spare the garbage collector all that was imported. In a fork, its passes would copy every page."""
+    """Exclude imported objects from garbage collection, which would copy every page of a fork."""
     if INSIDE:
         gc.freeze()
         ForkingLab.forks_daemons = True

@@ -1,4 +1,4 @@
-"""``python -m kernel.demo``: the encrypted demo under Debian's stock kernel, in an emulated machine."""
+"""``python -m kernel.demo``: the encrypted demo under Debian's stock kernel, in an emulator."""
 
 from __future__ import annotations
 

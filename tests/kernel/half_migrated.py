@@ -1,4 +1,7 @@
-"""A half-migrated swarm under a kernel with IPVS and ESP. It takes too long for CI: ``make test-migration-kernel``."""
+"""A half-migrated swarm under a kernel with IPVS and ESP.
+
+It takes too long for CI: ``make test-migration-kernel``.
+"""
 
 from __future__ import annotations
 
@@ -38,8 +41,10 @@ def test_addresses_the_mesh_and_encryption_work_across_both_kinds_of_nodes(monke
         Wiretap(lab.state.underlay_netns).forbid_subnet("10.0.9.0")
         for host in HOSTS:
             swarm.service(
-                f"on-{host}", "--endpoint-mode", "vip", "--network", "safe", "--hostname", f"page-{host}",
-                "--constraint", f"node.hostname=={host}", "-p", f"{PORTS[host]}:8080", command=["sh", "-c", PAGE],
+                f"on-{host}", "--endpoint-mode", "vip", "--network", "safe",
+                "--hostname", f"page-{host}",
+                "--constraint", f"node.hostname=={host}", "-p", f"{PORTS[host]}:8080",
+                command=["sh", "-c", PAGE],
             )  # fmt: skip
         swarm.await_running(**{"on-m1": 1, "on-w1": 1})
         tasks = dict(swarm.running("on-"))

@@ -27,17 +27,21 @@ PREPARE_SECONDS = 300
 MEMORY = 2048
 """MiB."""
 PATIENCE, REAL_TIME_PATIENCE = 8, 15
-"""How many times slower than usual things may be in the guest, by a slow clock and by the real one."""
+"""Slowdown allowed in the guest, as measured by a slow clock and by the real one."""
 
 SLOW_CLOCK = ("tsc_early_khz=12000000", "pmtmr=0", "nohpet", "noapictimer")
-"""Kernel options that overstate the processor's frequency about five times, and hide the timers that would correct it."""
+"""Kernel options that overstate the processor's frequency about five times.
+
+They also hide the timers that would correct it.
+"""
 
 KERNEL_OPTIONS = (
     *("console=ttyS0", "loglevel=5", "panic=-1"),
     # Hardening and self-tests only cost time here.
     *("mitigations=off", "init_on_alloc=0", "hardened_usercopy=off", "randomize_kstack_offset=off"),
     *("cryptomgr.notests", "nowatchdog", "audit=0", "psi=0", "transparent_hugepage=never"),
-    "cgroup_disable=memory,io",  # no test here sets such limits, and every page fault would be accounted
+    # No test here sets such limits, and every page fault would be accounted.
+    "cgroup_disable=memory,io",
     # Otherwise the kernel takes an emulator on a busy host for broken hardware.
     *("no_timer_check", "tsc=reliable"),
     # The emulator translates a program again whenever it is loaded at another address.
@@ -68,7 +72,8 @@ $b mount -t devtmpfs dev /dev
 for m in {modules}; do [ ! -e /$m.ko ] || $b insmod /$m.ko || echo "no module $m"; done
 opts=trans=virtio,version=9p2000.L,msize=512000
 $b mount -t 9p -o ro,cache=loose,$opts root /host || $b poweroff -f
-# Unlike 9p, an overlay remembers directories and missing files. Without an upper layer, it needs two lower ones.
+# Unlike 9p, an overlay remembers directories and missing files. Without an upper layer, it needs
+# two lower ones.
 $b mount -t overlay -o lowerdir=/host:/empty root /new || $b poweroff -f
 for d in /tmp /run /var/lib; do $b mount -t tmpfs tmpfs /new$d; done
 $b mkdir -p /new/run/out /new/run/netns
@@ -177,8 +182,10 @@ def run(
         share: an empty directory; the guest sees it as /run/out and may write to it.
         environment: further variables for the command.
         timeout: seconds without output; then the emulator is killed.
-        cores: more than one only on an idle host. On a busy one, each waits for the others in a busy loop.
-        slow_clock: only with one core. In real time, the timers of a few idle daemons can take nearly all of it.
+        cores: more than one only on an idle host. On a busy one, each waits for the others in a
+            busy loop.
+        slow_clock: only with one core. In real time, the timers of a few idle daemons can take
+            nearly all of it.
         say: called with what the command prints, while it does.
     """
     for package in PACKAGES:  # the guest cannot write them, and compiles slowly
@@ -220,10 +227,12 @@ def run(
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=subprocess.STDOUT,
-            start_new_session=True,  # Linux shares the CPU between sessions, and each lab daemon has one
+            # Linux shares the CPU between sessions, and each lab daemon has one.
+            start_new_session=True,
         ) as process,
     ):
-        # An equal share would starve the machine beside a dozen daemons. Not every kernel has this file.
+        # An equal share would starve the machine beside a dozen daemons. Not every kernel has this
+        # file.
         with contextlib.suppress(OSError):
             Path(f"/proc/{process.pid}/autogroup").write_text("-12", encoding="ascii")
         try:

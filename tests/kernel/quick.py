@@ -1,6 +1,7 @@
-"""The encrypted demo for the guest, where starting Python takes seconds and the demo types some forty commands.
+"""The encrypted demo, adapted to the guest, where each of its forty commands would take seconds.
 
-They and the daemons run as forks of one process, with the same arguments, namespaces and environment.
+They and the daemons run as forks of one process, with the same arguments, namespaces and
+environment.
 """
 
 from __future__ import annotations

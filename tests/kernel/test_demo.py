@@ -11,7 +11,7 @@ from kernel.quick import run_demo
 @pytest.mark.release
 @pytest.mark.timeout(1200)
 def test_the_encrypted_demo_shows_esp_and_nothing_else(capsys: pytest.CaptureFixture[str]) -> None:
-    """Real daemons, keys from the managers, a capture, forged frames, three rotations, a dead agent."""
+    """Covers managers' keys, a capture, forged frames, three rotations and a dead agent."""
     status = run_demo()
     output, errors = capsys.readouterr()
     print(output)  # noqa: T201  # for the guest's report

@@ -149,12 +149,13 @@ def test_keys_rotate_under_traffic_without_loss(world, network, in_udp, record_p
         record_property("IPsec errors", errors)
     assert site.one.plane.check().drift == 0
     # In Docker's format:
-    # Inbound: three live and three withdrawn keys, two forms of the SPI each. Outbound: the current and three former ones.
+    # Inbound: three live and three withdrawn keys, two forms of the SPI each. Outbound: the current
+    # and three former ones.
     eventually(lambda: site.one.call(dataplanes.encryption).associations, 2 if in_udp else 16)
 
 
 def test_without_common_keys_nothing_passes(world: World, network: Any) -> None:
-    """Nor with other or withdrawn keys, and nothing in clear text; with common keys it works at once."""
+    """Wrong or withdrawn keys pass no traffic and leak no plaintext; shared keys work at once."""
     site = Site(world, network, keys=None)
     world.gossip()
     site.capture()

@@ -1,8 +1,8 @@
-"""A stock Docker engine and our daemons under a kernel with ESP and IPVS: what the ordinary kernel cannot show.
+"""Tests a stock Docker engine with our daemons, for features that need ESP or IPVS.
 
-Our manager m1 has the engine d1 as its worker; in the end d1 makes a swarm and m1 becomes its worker. Python starts
-slowly under emulation: besides the daemons hardly anything here runs it, our containers hold busybox like the
-engine's.
+Our manager m1 has the engine d1 as its worker; in the end d1 makes a swarm and m1 becomes its
+worker. Python starts slowly under emulation: besides the daemons hardly anything here runs it, our
+containers hold busybox like the engine's.
 """
 
 from __future__ import annotations
@@ -136,9 +136,9 @@ def lab() -> Iterator[Lab]:
 def prepare_kernel() -> None:
     """Make this machine what an engine makes of a machine that it has for itself.
 
-    It loads IPVS with a modprobe that looks where nothing is here. And it forwards in its own namespace, which is
-    the first one elsewhere: the kernel hands that one's setting to every namespace made later, to the sandboxes of
-    virtual addresses, too, whose replies are forwarded.
+    It loads IPVS with a modprobe that looks where nothing is here. And it forwards in its own
+    namespace, which is the first one elsewhere: the kernel hands that one's setting to every
+    namespace made later, to the sandboxes of virtual addresses, too, whose replies are forwarded.
     """
     if not (CGROUPS / "cgroup.controllers").exists():
         subprocess.run(["mount", "-t", "cgroup2", "cgroup2", str(CGROUPS)], check=True)
@@ -187,9 +187,10 @@ def network(lab: Lab, name: str, **options: str) -> None:
 def hold(lab: Lab, host: str, name: str) -> None:
     """Let an engine make its side of a network for a service's task, which may take its time.
 
-    `docker run` gives an attachment 20 s. An engine that does not have the network yet makes it within them, with a
-    sandbox for virtual addresses and some forty calls of iptables: 20 to 30 s here, of which our managers take 0.2.
-    When the 20 s are over it takes all of it away, so a second try starts from nothing.
+    `docker run` gives an attachment 20 s. An engine that does not have the network yet makes it
+    within them, with a sandbox for virtual addresses and some forty calls of iptables: 20 to 30 s
+    here, of which our managers take 0.2. When the 20 s are over it takes all of it away, so a
+    second try starts from nothing.
     """
     service = make(Cluster(lab), f"hold{name}", name, task=image("sleep 10000"))
     (task,) = place(lab, ((service, node_ids(lab)[host]),))
@@ -213,7 +214,7 @@ def node_ids(lab: Lab) -> dict[str, str]:
 
 
 def both_ways(sides: Sides, us: str, them: str, name: str) -> None:
-    """Pages and pings by name between a host of ours and an engine; nothing but ESP on the cable."""
+    """Check HTTP and ping by name between our host and an engine, with only ESP on the wire."""
     pairs = ((us, "we", "they"), (them, "they", "we"))
     wiretap = Wiretap(sides.lab.state.underlay_netns)
     wiretap.forbid(b"User-Agent: Wget")
@@ -238,7 +239,7 @@ def both_ways(sides: Sides, us: str, them: str, name: str) -> None:
 
 
 def test_encrypted_with_an_engine_in_our_cluster(ours: Sides) -> None:
-    """Our keys, Docker's key derivation: names, pages and full packets both ways inside ESP; keys rotate."""
+    """With our keys and Docker's derivation, ESP carries traffic both ways across rotations."""
     network(ours.lab, "secret", encrypted="")
     hold(ours.lab, "d1", "secret")
     both_ways(ours, "m1", "d1", "secret")
@@ -267,7 +268,7 @@ def test_encrypted_with_an_engine_in_our_cluster(ours: Sides) -> None:
 
 
 def test_virtual_addresses_and_published_ports_on_an_engine(ours: Sides) -> None:
-    """Docker's IPVS leads its containers and outside clients to our task, and ours lead to its task."""
+    """Docker's IPVS routes internal and external clients to our task, and we route to Docker's."""
     lab = ours.lab
     network(lab, "mall")
     port = types_pb2.PortConfig(target_port=8080, published_port=PUBLISHED)
@@ -363,7 +364,8 @@ def test_encrypted_on_an_engines_network(theirs: Sides) -> None:
     )
     # For the reason that hold() gives.
     boss.docker(
-        "service", "create", "--detach", "--no-resolve-image", "--name", "hold", "--network", "theirsecret",
+        "service", "create", "--detach", "--no-resolve-image", "--name", "hold",
+        "--network", "theirsecret",
         "--constraint", "node.hostname==d1", IMAGE, "sleep", "10000",
     )  # fmt: skip
     wait_until(

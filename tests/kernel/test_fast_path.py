@@ -1,4 +1,7 @@
-"""The fast path under a distribution's kernel. With ``OVERSWARM_KERNEL=bullseye`` that is Linux 5.10, which lacks it."""
+"""The fast path under a distribution's kernel.
+
+With ``OVERSWARM_KERNEL=bullseye`` that is Linux 5.10, which lacks it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Published ports under a distribution's kernel. With ``OVERSWARM_KERNEL=bullseye`` it is Linux 5.10."""
+"""Published ports under a distribution's kernel.
+
+With ``OVERSWARM_KERNEL=bullseye`` it is Linux 5.10.
+"""
 
 from __future__ import annotations
 

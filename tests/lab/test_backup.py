@@ -55,7 +55,10 @@ def test_a_restored_swarm_gets_its_workers_back(tmp_path: Path) -> None:
 
 @pytest.mark.interop
 def test_a_restore_on_the_same_host_replaces_its_old_tasks(tmp_path: Path) -> None:
-    """Only the state directory is lost. The host becomes a new node, and the old one's manager and containers still run."""
+    """Only the state directory is lost.
+
+    The host becomes a new node, and the old one's manager and containers still run.
+    """
     backup, passphrase = tmp_path / "swarm.backup", tmp_path / "passphrase"
     passphrase.write_text("correct horse battery\n")
     secret = (str(backup), "--passphrase-file", str(passphrase))

@@ -91,7 +91,7 @@ def lines(path: Path) -> list[tuple[int, bool, list[str]]]:
 def test_batches_through_lost_leaders_and_a_killed_scheduler_take_effect_once(
     tmp_path: Path,
 ) -> None:
-    """The leader is killed in the middle of batches, twice; so is the scheduler, which begins again."""
+    """The leader is killed twice in mid-batch, and the scheduler is killed and restarted too."""
     with clean_lab("batch") as lab:
         lab.build([*MANAGERS, "w1"])
         lab.form([*MANAGERS, "w1"])

@@ -44,7 +44,8 @@ def test_the_page_line_by_line() -> None:
         refusal = hosts.refusal("m1", "run", "--network", "nothing", "busybox", "sh")
         assert re.search("Error response from daemon: (.*: )?network nothing not found", refusal)
 
-        # "Containers are discoverable by doing a DNS lookup using the container name", across hosts.
+        # "Containers are discoverable by doing a DNS lookup using the container name", across
+        # hosts.
         network = ("--network", "my-attachable-overlay")
         hosts.docker(
             "w1", "run", "-d", "--name", "web", *network, "busybox", "httpd", "-f", "-h", "/www"

@@ -126,7 +126,7 @@ def test_docker_py_and_the_polling_of_traefik(hosts: DockerLab) -> None:
 
 
 def test_events_of_the_swarm(hosts: DockerLab, tmp_path: Path) -> None:
-    """Networks are made until the first event has arrived, because nobody says when the client is ready."""
+    """Creates networks until an event arrives, because the client does not signal readiness."""
     script = f"""
         docker events --filter scope=swarm --filter type=network \\
             --format '{{{{.Action}}}} {{{{.Actor.Attributes.name}}}}' >{tmp_path}/events &

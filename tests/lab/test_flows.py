@@ -1,4 +1,4 @@
-"""Audit, suggest and enforce, on a stack of three tiers that the stock ``docker`` command deploys."""
+"""Audit, suggest and enforce, on a three-tier stack that the stock ``docker`` command deploys."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ def audit(shop: Shop) -> dict[str, int]:
 
 
 def restart_and_reuse(shop: Shop, expected: dict[str, int]) -> dict[str, int]:
-    """Counts survive an agent's restart, its crash and new tasks, and stay with the owner that an address had then."""
+    """Counts survive agent restarts, crashes and new tasks, and keep their original owner."""
     for number in (signal.SIGTERM, signal.SIGKILL):
         shop.stop("w1", number)
         shop.lab.start("w1")

@@ -1,6 +1,7 @@
 """Gossip of real daemons: names and traffic are correct again soon after every fault.
 
-``OVERSWARM_PARTITION_SECONDS=60 OVERSWARM_CHURN_CONTAINERS=200`` measures what ``docs/reference/measurements.md`` reports.
+``OVERSWARM_PARTITION_SECONDS=60 OVERSWARM_CHURN_CONTAINERS=200`` measures what
+``docs/reference/measurements.md`` reports.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.long]
 PARTITION_SECONDS = float(os.environ.get("OVERSWARM_PARTITION_SECONDS", "12"))
 CHURN_CONTAINERS = int(os.environ.get("OVERSWARM_CHURN_CONTAINERS", "40"))
 DETECTION_SECONDS = 35.0
-"""With five nodes: 5 s until the probe, a suspicion timeout of 4 to 24 s, and 5 s in case the node returns."""
+"""With five nodes: 5 s to probe, 4 to 24 s of suspicion, and 5 s in case the node returns."""
 
 
 @pytest.fixture(scope="module")

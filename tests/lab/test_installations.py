@@ -27,7 +27,10 @@ def run(*argv, cwd):
 
 
 def test_the_demo_runs_from_another_directory(tmp_path):
-    """These are the two steps of ``pip install git+URL``. Generated files in the checkout cannot help."""
+    """These are the two steps of ``pip install git+URL``.
+
+    Generated files in the checkout cannot help.
+    """
     venv, elsewhere = tmp_path / "venv", tmp_path / "elsewhere"
     run(sys.executable, "-m", "venv", "--without-pip", venv, cwd=tmp_path)
     pip = (sys.executable, "-m", "pip", "--python", venv / "bin/python", "--quiet")

@@ -1,4 +1,4 @@
-"""Published ports and outbound access on IPv6-only hosts, with the defaults and ordinary servers."""
+"""Published ports and outbound access on IPv6-only hosts, with defaults and ordinary servers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ family, kind, _, _, address = socket.getaddrinfo(sys.argv[1], 5300, type=socket.
 sock = socket.socket(family, kind); sock.settimeout(2); sock.connect(address); sock.send(b"echo")
 assert sock.recv(9) == b"echo"
 """
-HTTP_CLIENT = "import http.client, sys; c = http.client.HTTPConnection(sys.argv[1], 8080, timeout=2); c.request('GET', '/'); c.getresponse()"
+HTTP_CLIENT = (
+    "import http.client, sys; c = http.client.HTTPConnection(sys.argv[1], 8080, timeout=2); "
+    "c.request('GET', '/'); c.getresponse()"
+)
 
 
 def test_ports_and_outbound_access() -> None:

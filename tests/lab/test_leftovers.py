@@ -17,7 +17,7 @@ pytestmark = pytest.mark.lab
 
 @pytest.mark.long
 def test_running_containers_go_with_the_lab() -> None:
-    """Their monitors have namespaces and an environment of their own, and are found all the same."""
+    """Their monitors are found despite having their own namespaces and environment."""
     with clean_lab("left") as lab:
         lab.up(managers=1, workers=0)
         cluster = Cluster(lab)

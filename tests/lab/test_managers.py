@@ -1,4 +1,4 @@
-"""Managers on real processes: killed, paused, cut off, more and fewer, with a writer running all the time.
+"""Kills, pauses, partitions, adds and removes real managers under a continuous write load.
 
 One lab for all: five hosts for managers, of which three manage between the tests, and a worker.
 """
@@ -109,7 +109,8 @@ def test_one_to_three_to_five_to_three_managers_under_load(managers: Cluster) ->
     await_managers(lab, answering, 3)
     check(lab, "m1", ledger)
     assert len(ledger.times) > 20
-    # Only who asks one that does not manage (yet, any more) hears of it; nobody else meets an error.
+    # Only who asks one that does not manage (yet, any more) hears of it; nobody else meets an
+    # error.
     demoted = ("not a swarm manager", "is not answering")
     assert all(any(word in each for word in demoted) for each in ledger.failures), ledger.failures
 
@@ -156,7 +157,7 @@ def test_kill_nine_of_all_managers_loses_nothing(managers: Cluster) -> None:
 
 
 def test_a_paused_leader_is_replaced_and_follows_when_it_wakes(managers: Cluster) -> None:
-    """SIGSTOP for longer than an election: nothing it says afterwards undoes what the others did."""
+    """A leader that is suspended through an election cannot undo the others' writes."""
     lab = managers.lab
     leader = leader_of(lab, "m1")
     rest = others(leader)
@@ -173,7 +174,7 @@ def test_a_paused_leader_is_replaced_and_follows_when_it_wakes(managers: Cluster
 
 
 def test_a_leader_in_the_minority_stops_acknowledging(managers: Cluster) -> None:
-    """Cut off in both directions: it says that there is no leader; the others go on; nothing forks."""
+    """An isolated manager reports no leader, the others continue, and the log does not fork."""
     lab = managers.lab
     leader = leader_of(lab, "m1")
     rest = others(leader)

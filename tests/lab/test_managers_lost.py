@@ -1,4 +1,4 @@
-"""Managers that lost something: their disk, their state, their key, their majority; and a lab by hand."""
+"""Tests managers that lose their disk, state, key or quorum, and manual use of a lab."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def managers(hosts: Lab) -> Cluster:
 
 
 def test_the_command_line_kills_a_manager_under_a_writer() -> None:
-    """``swarm lab up --managers 3 --workers 1`` and ``swarm lab kill m1``, exactly as a person would."""
+    """Runs ``swarm lab up --managers 3 --workers 1`` and ``swarm lab kill m1`` like a user."""
     with clean_lab("mcli") as lab:
 
         def command(*words: str) -> None:
@@ -86,7 +86,10 @@ def info_error(managers: Cluster, host: str) -> str:
 
 
 def test_a_manager_with_a_full_disk_says_so_and_recovers(managers: Cluster) -> None:
-    """The others go on; the one without room ends with a clear word, and is back once there is room."""
+    """Only the manager with the full disk exits, with a clear error.
+
+    It returns once space is freed.
+    """
     lab = managers.lab
     host = SPARE[0]
     directory = lab.state.state_dir(host)
@@ -130,7 +133,8 @@ def test_a_manager_with_a_full_disk_says_so_and_recovers(managers: Cluster) -> N
 def test_a_manager_restored_from_an_old_copy_is_refused(managers: Cluster, tmp_path: Path) -> None:
     """It would break what it confirmed: it is told, says so, and stays refused over restarts.
 
-    The copy is as many starts old as the one that replaced it, so only what is missing gives it away.
+    The copy is as many starts old as the one that replaced it, so only what is missing gives it
+    away.
     """
     lab = managers.lab
     host = SPARE[1]

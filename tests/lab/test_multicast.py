@@ -1,4 +1,4 @@
-"""Multicast, floating addresses and gateways with ordinary programs, from a stack file and from flags."""
+"""Multicast, floating addresses and gateways with ordinary programs, via stacks and flags."""
 
 from __future__ import annotations
 

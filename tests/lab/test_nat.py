@@ -1,4 +1,4 @@
-"""Hosts behind NAT. The manager is behind 1:1 NAT that does not lead back to it, as in some clouds."""
+"""Hosts behind NAT. The manager is behind 1:1 NAT without hairpinning, as in some clouds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every option of ``network create`` and of attaching has the effect that it promises, end to end."""
+"""Every option of ``network create`` and of attaching has its documented effect, end to end."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def local(found: list[dict[str, Any]], family: str = "inet") -> str:
 
 
 def test_several_subnets_are_one_network(net: Net) -> None:
-    """Each has its VNI; containers of both reach each other on two hosts, through either gateway."""
+    """Each subnet has a VNI; their containers connect across hosts through either gateway."""
     shown = net.create(
         "--subnet", "10.71.0.0/24", "--subnet", "10.72.0.0/24", "--gateway", "10.72.0.9"
     )
@@ -104,7 +104,10 @@ def test_several_subnets_are_one_network(net: Net) -> None:
 
 
 def test_a_full_network_gets_more_addresses(net: Net) -> None:
-    """By itself if the subnet was chosen automatically, and on command. Older containers reach the new ones."""
+    """A network grows on request, or automatically if its subnet was chosen automatically.
+
+    Older containers reach the new ones.
+    """
     net.create("--subnet", "0.0.0.0/29")
     places = {"a": "w1", "b": "w2", "c": "w1", "d": "w2", "e": "w1"}
     subnets = [
@@ -205,7 +208,7 @@ def test_a_vni_may_be_chosen_once(net: Net) -> None:
 
 
 def test_encrypted_is_a_value_and_not_a_presence(net: Net) -> None:
-    """``encrypted=false`` is not encrypted; on a kernel without ESP the true one is refused to the letter."""
+    """``encrypted=false`` disables encryption; enabling it without kernel ESP is refused."""
     shown = net.create("--opt", "encrypted=false")
     assert "encrypted" not in shown["Options"]
     net.run("w1", "a")
@@ -222,7 +225,7 @@ def test_dsr_is_taken_and_explained(net: Net) -> None:
 
 
 def test_addresses_and_aliases_on_attach(net: Net) -> None:
-    """On run and on connect; a taken address names its holder, a foreign one the network's subnets."""
+    """On run and connect, errors name a taken address's owner, or else the valid subnets."""
     net.create("--subnet", "10.77.0.0/24")
     assert (
         local(net.run("w1", "a", "--ip", "10.77.0.50", "--network-alias", "front")) == "10.77.0.50"

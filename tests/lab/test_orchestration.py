@@ -200,7 +200,10 @@ def test_a_drain_fails_no_request_and_a_rebalance_refills_the_node(
 
     answers, stop = tmp_path / "answers", tmp_path / "stop"
     answers.touch()
-    client = f"until [ -e {stop} ]; do wget -T20 -t1 -qO- {url} || echo failed; sleep 0.05; done >{answers}"
+    client = (
+        f"until [ -e {stop} ]; do wget -T20 -t1 -qO- {url} || echo failed; sleep 0.05; "
+        f"done >{answers}"
+    )
     with ThreadPoolExecutor(1) as pool:
         load = pool.submit(hosts.lab.run, "m1", "sh", "-c", client, timeout=300)
         try:

@@ -43,7 +43,7 @@ for host in sys.argv[1:]:
 
 @contextlib.contextmanager
 def outside(lab):
-    """Provide the address of a name server, whose names are aliases of hosts that accept connections on port 443."""
+    """Provide a name server whose names are aliases of hosts that listen on port 443."""
     lab.add_bare("site")
     address, done = lab.state.require("site").address, threading.Event()
     for host, *words in (

@@ -241,13 +241,27 @@ def test_a_killed_agent_interrupts_nothing(run: Podman) -> None:
 
 
 def test_restart_policies_work_once_a_manager_is_back(run: Podman) -> None:
-    """As after a reboot, where podman-restart.service tries once; the agent restarts in between, too."""
+    """As after a reboot, where podman-restart.service tries once.
+
+    The agent restarts in between, too.
+    """
     lab, idle = run.cluster.lab, (IMAGE, "sleep", "1000")
     run("run", "-d", "--name", "always", "--restart", "always", "--network", "blue", *idle)
     run("run", "-d", "--name", "once", "--network", "blue", *idle)
     run("create", "--name", "never-ran", "--restart", "always", "--network", "blue", *idle)
     run("run", "-d", "--name", "unanswered", "--restart", "always", "--network", "blue", *idle)
-    run("pod", "create", "--name", "pod", "--network", "blue", "--infra-image", IMAGE, "--infra-command", "sleep 1000")  # fmt: skip
+    run(
+        "pod",
+        "create",
+        "--name",
+        "pod",
+        "--network",
+        "blue",
+        "--infra-image",
+        IMAGE,
+        "--infra-command",
+        "sleep 1000",
+    )
     run("run", "-d", "--name", "member", "--restart", "always", "--pod", "pod", *idle)
     run("stop", "--all", "-t0")
 
@@ -324,7 +338,8 @@ def test_a_task_is_given_up_in_a_long_outage_and_stopped_afterwards(run: Podman,
 
     image = "sha256:" + run("image", "inspect", "--format", "{{.Id}}", IMAGE)
     run.cluster.swarm(
-        "m1", "service", "create", "-d", "--name", "db", "--network", "blue", "--stop-signal", "KILL",
+        "m1", "service", "create", "-d", "--name", "db", "--network", "blue",
+        "--stop-signal", "KILL",
         "--image", image, "--", "httpd", "-f", "-p", "8080", "-h", "/www",
     )  # fmt: skip
     wait_until(lambda: tasks().startswith("Running"), seconds=60, what=tasks)

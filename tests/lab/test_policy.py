@@ -1,4 +1,4 @@
-"""Network policies on real daemons, as users of ``swarm`` and of the stock ``docker`` command set them."""
+"""Network policies on real daemons, set through ``swarm`` and the stock ``docker`` command."""
 
 from __future__ import annotations
 
@@ -215,7 +215,18 @@ def test_a_stack_file_and_docker_run(tmp_path):
         node = hosts.lab.state.require("m1").address
         outside, file = f"http://{node}:8099/", tmp_path / "stack.yml"
         page = "echo outside > /index.html; exec httpd -f -h /"
-        hosts.docker("m1", "run", "-d", "--init", "--network", "host", "busybox", "sh", "-c", f"{page} -p 8099")  # fmt: skip
+        hosts.docker(
+            "m1",
+            "run",
+            "-d",
+            "--init",
+            "--network",
+            "host",
+            "busybox",
+            "sh",
+            "-c",
+            f"{page} -p 8099",
+        )
 
         def deploy(client, labels="{}"):
             file.write_text(STACK.format(client=client, labels=labels, outside=outside))
@@ -238,8 +249,12 @@ def test_a_stack_file_and_docker_run(tmp_path):
         run = ("run", "--rm", "--network", "shop_net", "--label")
         assert fetch(*run, "role=tool", "busybox", "http://db/") == "data"
         assert fetch(*run, "role=other", "busybox", "http://db/") == "reset"
-        assert "is not a port" in hosts.refusal("w1", *run, "overswarm.allow=x from y", "busybox", "echo")  # fmt: skip
-        assert "cannot limit" in hosts.refusal("w1", *run, "overswarm.outbound=none", "busybox", "echo")  # fmt: skip
+        assert "is not a port" in hosts.refusal(
+            "w1", *run, "overswarm.allow=x from y", "busybox", "echo"
+        )
+        assert "cannot limit" in hosts.refusal(
+            "w1", *run, "overswarm.outbound=none", "busybox", "echo"
+        )
         hosts.docker(
             "m1", "run", "-d", "--init", "--name", "cache", "--network", "shop_net",
             "--label", "overswarm.allow=80 from shop_api", "busybox", "sh", "-c", page,

@@ -20,7 +20,7 @@ def token(cluster: Cluster) -> str:
 
 
 def join(cluster: Cluster, token: str, *words: str) -> str:
-    """Let w3, which belongs to nobody, try to join; the refusal. It must belong to nobody afterwards."""
+    """Try to join with w3, check that it stays outside any cluster, and return the error."""
     try:
         error = cluster.refused("w3", "join", "--token", token, *words)
         assert cluster.swarm("w3", "info", "--format", "{{.Swarm}}").strip() == "inactive"
@@ -78,7 +78,7 @@ def test_unreachable_manager(cluster: Cluster, token: str) -> None:
 
 
 def test_address_of_another_host(cluster: Cluster, token: str) -> None:
-    """A listen address that this host does not have is named, and so is an advertise address without NAT."""
+    """The error names a non-local listen address, or such an advertise address without NAT."""
     for flag in ("--advertise-addr", "--listen-addr"):
         assert "198.51.100.7" in join(cluster, token, flag, "198.51.100.7", "192.0.2.1")
 
@@ -99,7 +99,10 @@ def test_init_or_join_twice(cluster: Cluster, token: str) -> None:
 
 def test_port_in_use(cluster: Cluster) -> None:
     """Init names the port that somebody else holds, and leaves the node as it was."""
-    holder = "import socket,sys; s=socket.create_server(('192.0.2.4',2377)); print('up',flush=True); sys.stdin.read()"
+    holder = (
+        "import socket,sys; s=socket.create_server(('192.0.2.4',2377)); print('up',flush=True); "
+        "sys.stdin.read()"
+    )
     argv, environment = cluster.lab.argv("w3", (sys.executable, "-c", holder))
     with subprocess.Popen(
         argv, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -137,7 +140,7 @@ def test_network_refusals(cluster: Cluster) -> None:
 
 
 def test_exhausted_subnet(cluster: Cluster) -> None:
-    """The container that finds no address left is refused at once, and an address given back serves again."""
+    """A full subnet refuses a container immediately, and a released address is reused."""
     cluster.network("tiny", "--subnet", "172.31.4.0/29")
     started = []
     error = ""

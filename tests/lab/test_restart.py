@@ -1,4 +1,4 @@
-"""Queries while no daemon runs, and calls that arrive while a restarted one is still taking over its networks."""
+"""Tests queries while the daemon is down, and calls while it is still restoring its networks."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 
 def test_a_rotation_under_work() -> None:
-    """Asked of a follower: progress is shown, no write fails, containers reach each other, old tokens are worthless."""
+    """A rotation through a follower shows progress and revokes old tokens, without an outage."""
     with clean_lab("root") as hosts:
         hosts.build([*MANAGERS, "w1", "w2"])
         hosts.form([*MANAGERS, "w1"])

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 
 def test_one_that_is_away_and_a_leader_that_dies(tmp_path: Path) -> None:
-    """The worker holds the rotation open and gets in at last; whoever leads meanwhile goes on with it."""
+    """The rotation waits for the worker to return, and continues across leader changes."""
     with clean_lab("lost") as hosts:
         hosts.build([*MANAGERS, "w1"])
         hosts.form([*MANAGERS, "w1"])

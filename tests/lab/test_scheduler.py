@@ -1,4 +1,4 @@
-"""The example scheduler on a host of its own, over TLS, keeping a service alive through the loss of a node."""
+"""The example scheduler, connected remotely over TLS, keeps a service alive when a node dies."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def containers(cluster: Cluster, host: str) -> int:
 
 
 def test_six_replicas_live_on_through_the_loss_of_a_worker(fleet: Cluster, tmp_path: Path) -> None:
-    """Two on each of three; a worker dies: three on each of two; it returns, and holds none of the old."""
+    """Six tasks move from three nodes to two when one dies; it returns without its old tasks."""
     certificate = tmp_path / "robot"
     fleet.network("blue")
     fleet.swarm("m1", "client-cert", "create", "robot", "--out", str(certificate))
@@ -114,7 +114,10 @@ def test_six_replicas_live_on_through_the_loss_of_a_worker(fleet: Cluster, tmp_p
 def test_a_dead_host_costs_a_foreign_client_nothing_once_it_is_known(
     fleet: Cluster, tmp_path: Path
 ) -> None:
-    """Any node answers for all six, who see the client itself; a host dies; after its detection no request fails."""
+    """Every node serves all six tasks and preserves the client address.
+
+    No request fails once a dead host has been detected.
+    """
     certificate, log = tmp_path / "robot", tmp_path / "asked"
     robot = fleet.lab.state.hosts["robot"].address
     fleet.network("green")

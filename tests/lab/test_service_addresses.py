@@ -1,4 +1,4 @@
-"""Ports on some addresses, fixed addresses and task names, from a stack file and with ``swarm`` flags."""
+"""Ports on some addresses, fixed addresses and task names, via stack files and flags."""
 
 from __future__ import annotations
 
@@ -231,7 +231,8 @@ def test_flags(hosts):
     # Neither has a network. The engine would publish the second port, were it not restricted.
     cluster.swarm("m1", *create, "--name", "web", "-p", "8080:8080", *on_m1, *WEB)
     cluster.swarm(
-        "m1", *create, "--name", "solo", "-p", "mode=host,published=9001,target=80,address=127.0.0.1",
+        "m1", *create, "--name", "solo", "-p",
+        "mode=host,published=9001,target=80,address=127.0.0.1",
         *on_m1, "--stop-signal", "KILL", "--image", "busybox", "--", "httpd", "-f", "-h", "/www",
     )  # fmt: skip
     await_open(lab, "m1", "127.0.0.1:9001", f"{public}:8080")
@@ -351,7 +352,10 @@ def test_a_worker_that_lacks_the_features(tmp_path):
         public = [f"{host.address}:8080" for host in lab.state.hosts.values()]
         with never_open(lab, "m1", public, tmp_path / "probes"):
             downgrade(lab, "w1", release)
-            reason = "w1 runs Overswarm 0.1.0, which does not support label overswarm.publish.8080/tcp of service web"
+            reason = (
+                "w1 runs Overswarm 0.1.0, which does not support label "
+                "overswarm.publish.8080/tcp of service web"
+            )
             eventually(lambda: reason in nodes(), True)
             await_open(lab, "m1", "127.0.0.1:8080")
             with contextlib.suppress(SwarmError):  # its daemon may give up at once

@@ -48,12 +48,12 @@ def fetch_on(cluster: Cluster, host: str, target: str, count: int = 1) -> str:
 
 
 def await_answer(cluster: Cluster, host: str, target: str, word: str) -> str:
-    """Wait for a page or an error with this word: the kernel's rules follow a container's start and end."""
+    """Wait for a page or error with this word, since kernel rules lag behind containers."""
     return eventually(lambda: fetch_on(cluster, host, target), lambda text: word in text)
 
 
 def await_tasks(cluster: Cluster, target: str, tasks: list[str]) -> set[str]:
-    """Wait until each request of w3 is answered, and by all of these tasks; return the client addresses they saw."""
+    """Wait until these tasks all serve w3 without errors; return the client addresses seen."""
     answers = eventually(
         lambda: [line.split() for line in fetch_on(cluster, "w3", target, 12).splitlines()],
         lambda lines: (
@@ -102,7 +102,7 @@ def test_a_service_answers_under_one_address_with_all_its_tasks(cluster: Cluster
 
 
 def test_labels_decide_how_flows_are_spread(cluster: Cluster) -> None:
-    """A sticky service keeps a client's backend, one that prefers the local one uses it while it serves."""
+    """A sticky service keeps a client's backend; a local-first one uses a live local backend."""
     cluster.network("svc-l")
     sticky = make(cluster, "sticky-l", "svc-l", labels={"overswarm.affinity": "client"})
     local = make(cluster, "local-l", "svc-l", labels={"overswarm.prefer": "local"})
@@ -256,7 +256,7 @@ def test_a_published_port_answers_on_every_node_and_tasks_see_the_client(cluster
 def test_the_example_scheduler_empties_a_node_and_no_request_fails(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    """Six tasks on three nodes behind a port of every node; a foreign host asks all the time; a node is drained."""
+    """Drains one of three nodes while an external client keeps requesting the published port."""
     certificate, log = tmp_path / "robot", tmp_path / "asked"
     hosts = cluster.lab.state.hosts
     cluster.network("svc-k")
@@ -345,7 +345,7 @@ def test_a_port_is_published_in_both_ip_versions(cluster: Cluster) -> None:
 
 
 def test_a_port_bound_to_loopback_answers_the_host_alone(cluster: Cluster) -> None:
-    """A process on the host reaches it; a foreign host does not; another container may have the number elsewhere."""
+    """Only local processes reach the port, and its number can be reused on another address."""
     cluster.network("svc-i")
     address = cluster.lab.state.hosts["w1"].address
     for name, publish in (("lo-i", "127.0.0.1:30098:8080"), ("out-i", f"{address}:30098:8080")):
@@ -367,7 +367,7 @@ def test_a_port_bound_to_loopback_answers_the_host_alone(cluster: Cluster) -> No
 
 
 def test_the_ingress_network_is_made_anew_and_publishes_ipv6_too(cluster: Cluster) -> None:
-    """A foreign client reaches every node by it and is seen as itself; so it does while an agent dies and returns."""
+    """An external client reaches every node with its own address, even across an agent crash."""
     hosts = cluster.lab.state.hosts
     cluster.remove_network("ingress")
     for host in ("m1", "w1", "w2"):

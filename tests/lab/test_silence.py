@@ -1,4 +1,4 @@
-"""A host whose agent stays dead for longer than others wait for it: its containers run, and so does their traffic."""
+"""Containers and their traffic survive an agent outage that outlasts the failure timeout."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SECONDS = 110
 
 
 def test_traffic_goes_on_while_an_agent_is_dead(cluster: Cluster) -> None:
-    """Datagrams to its container and to a virtual address: each is answered; nobody lists them meanwhile."""
+    """The unlisted container still answers every datagram, directly and by virtual address."""
     lab = cluster.lab
     cluster.network("silence")
     cluster.swarm(

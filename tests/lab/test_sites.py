@@ -1,4 +1,4 @@
-"""The diagnostic commands on hosts with only IPv6 or behind NAT, and docs/networking/wireguard.md."""
+"""Tests diagnostics on IPv6-only hosts and behind NAT, and docs/networking/wireguard.md."""
 
 from __future__ import annotations
 
@@ -93,7 +93,8 @@ def test_the_page_about_wireguard(tmp_path):
             config = tmp_path / host / "wg0.conf"
             config.parent.mkdir()
             config.write_text(text)
-            # Without the kernel module, wg-quick starts wireguard-go, whose socket in /run is named after the interface.
+            # Without the kernel module, wg-quick starts wireguard-go, whose socket in /run is named
+            # after the interface.
             up = shlex.quote(f"mount -t tmpfs none /run && wg-quick up {config}")
             run(
                 host,

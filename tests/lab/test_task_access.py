@@ -1,4 +1,4 @@
-"""``swarm service exec`` from a manager that does not lead, and tasks with devices and privileges."""
+"""``swarm service exec`` from a follower, and tasks with devices and privileges."""
 
 from __future__ import annotations
 
@@ -134,7 +134,8 @@ def swarm() -> Iterator[Swarm]:
             swarm.docker("swarm", "update", "--dispatcher-heartbeat=60s")  # no restart is an outage
             swarm.docker("stack", "deploy", "--resolve-image=never", "-c", "-", "shop", stdin=STACK)
             created = lab.run(
-                "m1", "swarm", "service", "create", "--name=plain", "--constraint=node.hostname==w1",
+                "m1", "swarm", "service", "create", "--name=plain",
+                "--constraint=node.hostname==w1",
                 "--", "sleep", "10000",
             )  # fmt: skip
             assert created.returncode == 0, created.stderr

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.lab
 
 
 def test_a_path_is_followed_to_the_listening_process(cluster: Cluster) -> None:
-    """By name and by address; a port without a listener, and a worker that can only see its own part."""
+    """Covers names, addresses, a port without a listener, and a worker's partial view."""
     cluster.network("tr-a")
     address = cluster.serve("w1", "tr-web", "tr-a")
     cluster.swarm("w2", "run", "-d", "--name", "tr-client", "--network", "tr-a", "sleep", "100")
@@ -47,7 +47,7 @@ def first_fault(cluster: Cluster, host: str, target: str, port: int = 0) -> str:
 
 @pytest.mark.long
 def test_names_and_networks_that_do_not_fit(cluster: Cluster) -> None:
-    """Two containers with one name; a container on another network, and on one that nobody can join."""
+    """Covers duplicate names, and containers on another network or a non-attachable one."""
     for name in ("tr-b", "tr-c"):
         cluster.network(name)
     cluster.swarm("m1", "network", "create", "tr-closed")

@@ -154,7 +154,7 @@ def test_a_stale_neighbour_entry(site: Cluster) -> None:
 
 
 def test_a_dead_agent(site: Cluster) -> None:
-    """While other nodes still know the container by its address, and when they have forgotten it."""
+    """Traces both before and after the other nodes forget the container's address."""
     address = site.address("w1", "web")
     site.lab.kill("w1")
     try:
@@ -170,7 +170,7 @@ def test_a_dead_agent(site: Cluster) -> None:
 
 
 def test_a_network_card_with_wrong_checksums(site: Cluster) -> None:
-    """A rule on the device of w1 plays the broken hardware: it replaces the checksums it has to complete."""
+    """A rule on w1's device simulates broken hardware by corrupting offloaded checksums."""
     lab = site.lab
     ends = [lab.state.require(host).address for host in ("w1", "w2")]
     partial = partial_checksum(108, *ends)

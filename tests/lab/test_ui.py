@@ -33,7 +33,10 @@ def _cut_paths(state: dict[str, Any]) -> list[Any]:
 def _cut(lab: Lab, host: str, address: str, *, on: bool) -> None:
     """Block the VXLAN packets of another host, as a firewall may."""
     table = "table inet blocked"
-    rules = f"{table} {{ chain input {{ type filter hook prerouting priority -400; ip saddr {address} udp dport 4789 drop; }}; }}"
+    rules = (
+        f"{table} {{ chain input {{ type filter hook prerouting priority -400; "
+        f"ip saddr {address} udp dport 4789 drop; }}; }}"
+    )
     lab.run(host, "nft", rules if on else f"delete {table}")
 
 

@@ -14,15 +14,19 @@ from swarmctl.lab.cluster import Lab
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 FOREIGN = (
-    "nft add table inet firewall; nft 'add chain inet firewall in { type filter hook input priority 0; }'; "
+    "nft add table inet firewall; nft 'add chain inet firewall in { type filter hook input "
+    "priority 0; }'; "
     "nft add rule inet firewall in udp dport 9 drop; nft add table ip overs; "
     "ip link add vxlan42 type vxlan id 42 dstport 4790 local 192.0.2.2 remote 192.0.2.9; "
-    "ip link set vxlan42 up; ip addr add 10.250.0.1/24 dev vxlan42; ip link add epfoo type veth peer name gwfoo; "
+    "ip link set vxlan42 up; ip addr add 10.250.0.1/24 dev vxlan42; "
+    "ip link add epfoo type veth peer name gwfoo; "
     "ip route add 10.251.0.0/16 dev vxlan42 proto 84; ip rule add pref 77 lookup main"
 )
 INVENTORY = (
-    "ip -o link | sed 's/^[0-9]*: //; s/@.*//; s/:.*//' | sort; ip -o addr | sed 's/^[0-9]*: //' | sort; "
-    "ip route | sort; ip -6 route | sort; ip rule; nft -s list ruleset; cat /proc/sys/net/ipv4/ip_forward; "
+    "ip -o link | sed 's/^[0-9]*: //; s/@.*//; s/:.*//' | sort; "
+    "ip -o addr | sed 's/^[0-9]*: //' | sort; "
+    "ip route | sort; ip -6 route | sort; ip rule; nft -s list ruleset; "
+    "cat /proc/sys/net/ipv4/ip_forward; "
     "grep -H . /proc/sys/net/ipv6/conf/*/forwarding /proc/sys/net/ipv6/conf/*/accept_ra; "
     "ss -Hlnu | awk '{print $4}' | sort"
 )

@@ -1,4 +1,4 @@
-"""Network namespaces for the tests of these folders: no process holds them, nothing is left behind."""
+"""Network namespace fixtures that need no holder process and leave nothing behind."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NewNetns = Callable[[], str]
 ONLY_FAST = frozenset(
     {"test_fast_path", "test_fast_mesh", "test_crash", "test_repair", "test_scale"}
 )
-"""Files that run only with the fast path: they are about it, or take long and send hardly any packets."""
+"""Files that run only with the fast path, because they test it, or are slow and send little."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -28,7 +28,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Run the tests of the data plane and the balancer with the fast path, and in ``make test-all`` also without."""
+    """Run data plane and balancer tests with the fast path; in ``make test-all``, also without."""
     if "fast_path" in metafunc.fixturenames and metafunc.definition.path.stem not in ONLY_FAST:
         ordinary = pytest.param(False, id="ordinary", marks=pytest.mark.long)
         metafunc.parametrize("fast_path", [pytest.param(True, id="fast"), ordinary])

@@ -1,4 +1,8 @@
-"""The ways in which tests wait: ``until`` in a coroutine, and the lab's ``wait_until`` elsewhere, which ``eventually`` extends."""
+"""Polling helpers for tests.
+
+Use ``until`` in a coroutine. Elsewhere, use the lab's ``wait_until``, or ``eventually``, which
+extends it.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ __all__ = ["eventually", "until", "wait_until"]
 
 T = TypeVar("T")
 _ITERATIONS = 200
-"""Iterations of the event loop before ``until`` lets time pass: more than work without I/O needs."""
+"""Event loop iterations before ``until`` lets time pass. Enough to finish work without I/O."""
 
 
 async def until(
@@ -24,7 +28,8 @@ async def until(
 ) -> T:
     """Wait until a condition is true, and return its result.
 
-    It is checked each time that ``after`` returns, so that it cannot miss a brief state. By default it is polled.
+    It is checked each time that ``after`` returns, so that it cannot miss a brief state. By default
+    it is polled.
     """
     pauses = itertools.chain(itertools.repeat(0, _ITERATIONS), itertools.repeat(0.005))
     async with asyncio.timeout(seconds):
@@ -34,7 +39,7 @@ async def until(
 
 
 def eventually(read: Callable[[], T], wanted: Any, *, seconds: float = 90) -> T:
-    """Wait until ``read`` returns ``wanted``, or a value for which the function ``wanted`` is true; return that value."""
+    """Wait until ``read`` returns a value that equals or satisfies ``wanted``, and return it."""
     is_wanted = wanted if callable(wanted) else lambda value: value == wanted
     seen: list[T] = []
 

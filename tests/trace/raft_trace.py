@@ -1,8 +1,8 @@
 """Interprets recorded scenarios of Raft members.
 
-A trace is a text file. ``#`` starts a comment and ``> `` a command, followed by its indented output. The
-first comment says what the trace shows. Nothing happens unless a command says so, but disks sync at once
-by default.
+A trace is a text file. ``#`` starts a comment and ``> `` a command, followed by its indented
+output. The first comment says what the trace shows. Nothing happens unless a command says so, but
+disks sync at once by default.
 
 ============================================  =====================================================
 command                                       does

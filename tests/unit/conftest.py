@@ -8,7 +8,7 @@ import pytest
 
 @pytest.fixture
 async def steady_clock() -> None:
-    """The event loop's time passes only while it waits, so a busy machine cannot make a short timeout expire early."""
+    """Advance the loop's clock only while it waits, so that load cannot trigger timeouts."""
     loop = asyncio.get_running_loop()
     now, select = loop.time(), loop._selector.select
 

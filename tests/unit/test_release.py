@@ -32,6 +32,6 @@ def test_this_release_works_with_itself() -> None:
 
 
 def test_this_release_accepts_every_earlier_one() -> None:
-    """A manager checks the release that wrote its log, so a refusal would keep stored data from opening."""
+    """A manager checks which release wrote its log, so a refusal would lock out stored data."""
     for theirs in ("0.1.0", "0.2.0", "0.3.0", "0.4.0"):
         require_compatible("m1", theirs)

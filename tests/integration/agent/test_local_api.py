@@ -34,7 +34,7 @@ from swarm.errors import HostError, PreconditionError
 
 @pytest.fixture(autouse=True)
 def _no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    """These tests run in this machine's network namespace, so a request that is wrongly accepted must not get far."""
+    """Stop wrongly accepted requests early: these tests use the machine's network namespace."""
 
     def refuse(*_: object) -> None:
         raise HostError("the request was accepted")

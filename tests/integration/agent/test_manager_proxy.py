@@ -16,7 +16,7 @@ SERVICE, METHOD = "docker.swarmkit.v1.Control", "ListNodes"
 
 
 async def test_a_manager_that_has_just_started_is_reached_at_once(tmp_path):
-    """``swarm init --force-new-cluster`` restarts it, and asks for the join token right afterwards."""
+    """``swarm init --force-new-cluster`` restarts it, then requests the join token at once."""
 
     async def echo(request, _):
         return request

@@ -173,7 +173,10 @@ SLOW = {"click", "dataclasses", "inspect", "pathlib"}
 def test_simple_commands_import_little() -> None:
     """Otherwise ``swarm node ls`` would take much longer than ``docker node ls``."""
     host = {"SWARM_HOST": "unix:///nowhere/swarm.sock"}
-    code = "import sys; from swarmctl.cli.main import invoke; print(invoke(sys.argv[1:]), *sys.modules)"
+    code = (
+        "import sys; from swarmctl.cli.main import invoke; "
+        "print(invoke(sys.argv[1:]), *sys.modules)"
+    )
     for words in (("node", "ls"), ("service", "ps", "web"), ("network", "inspect", "blue")):
         shown = subprocess.run(
             [sys.executable, "-c", code, *words],
@@ -212,7 +215,7 @@ def test_commands_for_the_cluster_start_without_large_libraries(module: str) -> 
 
 
 def test_a_command_ends_although_a_thread_of_grpc_has_a_lock(no_daemon: str) -> None:
-    """Python stops threads wherever they are when it exits, and the finalizer of a stream needs their lock."""
+    """Python stops threads abruptly on exit, and a stream's finalizer needs their lock."""
     program = """
 import threading, grpc
 from swarmctl.cli.main import main

@@ -22,7 +22,7 @@ NETAVARK = files.NETAVARK_NETWORKS
 
 @pytest.fixture
 def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The root directory of a host with Podman 4 and containerd, on which the daemon is the only one."""
+    """The root directory of a host with Podman 4 and containerd, and a single daemon."""
     for path in (NET_D, *CNI_PLUGINS[::2]):
         (tmp_path / path).mkdir(parents=True)
     monkeypatch.setattr(files, "ROOT", tmp_path)

@@ -39,7 +39,7 @@ def entry(text: bytes, *before: pb.KeyValue) -> pb.KeyValue:
 
 
 class RestoredEtcd:
-    """Was restored from a backup, and has another second entry since. The watch still brings the old one."""
+    """An etcd whose second entry changed after a restore, while its watch returns the old one."""
 
     def __init__(self) -> None:
         one = entry(b"one")

@@ -191,7 +191,11 @@ async def test_every_rpc_accepts_exactly_the_callers_of_the_protocol(swarm: Any)
 async def test_a_demoted_manager_can_neither_read_the_unlock_key_nor_write_to_the_log(
     swarm: Any,
 ) -> None:
-    """It keeps its certificate. For the log, one that is newer than the store's state counts: the store may lag behind."""
+    """The node keeps its certificate.
+
+    The log accepts a certificate that is newer than the store's state, because the store may lag
+    behind.
+    """
     engine = await swarm.worker()
     key = ca_pb2.DESCRIPTOR.services_by_name["CA"].methods_by_name["GetUnlockKey"]
     messages = raft_pb2.DESCRIPTOR.services_by_name["Raft"].methods_by_name["Messages"]

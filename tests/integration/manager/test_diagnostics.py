@@ -43,7 +43,10 @@ async def ask(swarm: Any, **request: Any) -> dict[str, Any]:
 
 
 async def test_answers_come_from_the_nodes(swarm: Any) -> None:
-    """Also from an agent that listens only after the question; the manager itself has no agent here."""
+    """Also from an agent that listens only after the question.
+
+    The manager itself has no agent here.
+    """
     async with agent(swarm) as node:
         asked = asyncio.create_task(ask(swarm, node_ids=[node.node_id, "unknown"]))
         await answer_one(node)

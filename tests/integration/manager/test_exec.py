@@ -1,4 +1,4 @@
-"""Commands in tasks: a running manager between a client and the agent's side, which runs programs of this host."""
+"""Tests exec through a real manager, between a client and an agent that runs local programs."""
 
 from __future__ import annotations
 

@@ -230,7 +230,7 @@ async def test_scaling_updating_and_removing_reach_the_nodes(
     web = await create(swarm, replicas=3)
 
     async def update(**fields: int) -> None:
-        """Update the service as clients do: again, if the scheduler has written it in the meantime."""
+        """Update the service, retrying as clients do if the scheduler has changed it meanwhile."""
         while True:
             try:
                 return await update_once(**fields)

@@ -82,10 +82,11 @@ class OverError(SwarmError):
 async def test_rotations_are_twelve_hours_apart_across_leaders_and_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    """Whoever leads and for how long, and whoever was down meanwhile: one generation every 12 hours.
+    """Keys advance by one generation every 12 hours, regardless of leader changes and outages.
 
-    A leader that was down at the last rotation knows of it from the cluster object, which nothing else
-    changes here. Clocks differ by up to 30 seconds, and a new leader can only look when it begins.
+    A leader that was down at the last rotation knows of it from the cluster object, which nothing
+    else changes here. Clocks differ by up to 30 seconds, and a new leader can only look when it
+    begins.
     """
     rng, period, skew = random.Random(seed), ROTATION_PERIOD.total_seconds(), 30
     walls = [Wall() for _ in range(3)]

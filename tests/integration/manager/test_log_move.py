@@ -64,7 +64,7 @@ async def start_again(manager: Any, moved: BaseException) -> None:
 
 
 async def write_on(group: Group, acknowledged: set[str]) -> None:
-    """Create networks through all managers in turn; a request is repeated until it has an answer."""
+    """Create networks through all managers in turn, retrying each request until answered."""
     for number in range(10**6):
         name = f"n{number}"
         while True:

@@ -187,7 +187,8 @@ async def test_a_repeated_request_is_carried_out_once(three: Group) -> None:
     made = set()
     for manager in three.running:
         answer = await manager.control.CreateNetwork(request, metadata=((REQUEST_ID_KEY, "one"),))
-        # Each manager's root is a caller of its own; the first one's request, however it is retried:
+        # Each manager's root is a caller of its own; the first one's request, however it is
+        # retried:
         made.add(answer.network.id)
         again = await manager.control.CreateNetwork(request, metadata=((REQUEST_ID_KEY, "one"),))
         assert again.network.id == answer.network.id
@@ -204,7 +205,10 @@ async def test_a_repeated_request_is_carried_out_once(three: Group) -> None:
 
 @pytest.fixture
 def old_certificates(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Raft accepts a demoted manager only while its certificate is new, which it rarely is outside of tests."""
+    """Raft accepts a demoted manager only while its certificate is new.
+
+    That is rare outside of tests.
+    """
     monkeypatch.setattr("manager.rpc.access.CLOCK_SKEW", 0)
 
 
@@ -390,7 +394,7 @@ class TestMembership:
 @only_raft
 @pytest.mark.parametrize("role", ["manager", "worker", "stranger"])
 async def test_only_managers_reach_raft(group: Group, role: str) -> None:
-    """Raft closes a stream with a malformed message silently; gRPC servers send their settings first."""
+    """Raft closes a malformed stream silently; gRPC servers send their settings first."""
     first = group.managers[0]
     engine = first.engine("other", ours=True)
     tokens = first.cluster.root_ca.join_tokens

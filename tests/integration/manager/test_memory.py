@@ -1,4 +1,4 @@
-"""What a manager keeps of removed services is limited, however many there were and however large."""
+"""A manager's memory for removed services is bounded, regardless of their number and size."""
 
 from __future__ import annotations
 

@@ -75,7 +75,8 @@ async def test_a_node_that_is_down_is_named_with_a_remedy_that_works(swarm, stop
         (lambda: create(swarm, "10.79.0.0/24"), "VNI 5000"),
     ):
         assert (await code_of(call()))[1] == (
-            f"{what} belongs to the removed network back until its last tasks have stopped, and node"
+            f"{what} belongs to the removed network back until its last tasks have "
+            f"stopped, and node"
             " w1 is down: start it, or run 'docker node rm w1' if it will not return"
         )
     await swarm.control.RemoveNode(control_pb2.RemoveNodeRequest(node_id=node_id))

@@ -1,4 +1,4 @@
-"""A request that is repeated after a change of leader, when another client has already removed what it created."""
+"""Tests a create request retried after a leader change, when the object is already removed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A request about one object does no more work in a large cluster, in the Docker API and the manager together."""
+"""The cost of a single-object request in the Docker API and manager is independent of scale."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def log_settings() -> dict[str, str]:
 
 @pytest.fixture
 async def http(swarm: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
-    """A client of Docker's API beside the manager's socket. There is no daemon, so nobody else says that this is a manager."""
+    """A Docker API client that relies on the manager's socket alone, without a daemon."""
 
     async def info(_: Daemon) -> local_pb2.InfoResponse:
         return local_pb2.InfoResponse(node_id="m1", manager=True)

@@ -22,7 +22,7 @@ DEADLINE = 20.0
 
 
 class Member:
-    """A node's agent: reports its certificate, renews when asked, and trusts the root it is sent."""
+    """An agent that reports its certificate, renews when asked, and trusts the root it is sent."""
 
     def __init__(self, engine: Any, store: KeyStore | None = None) -> None:
         self.engine = engine

@@ -45,7 +45,10 @@ def stub(swarm: Any) -> Any:
 
 
 async def service(swarm: Any, name: str, *networks: str, **ports: int) -> Any:
-    """Create a service; ``p80=8080`` publishes target 80 on every node, ``h80=8080`` on its host."""
+    """Create a service.
+
+    ``p80=8080`` publishes target 80 on every node, ``h80=8080`` on its host.
+    """
     made = specs_pb2.ServiceSpec(annotations=types_pb2.Annotations(name=name, labels={"a": "b"}))
     made.task.container.image = "nginx:1"
     made.task.networks.extend(types_pb2.NetworkAttachmentConfig(target=each) for each in networks)
@@ -511,7 +514,7 @@ class TestLife:
     async def test_the_history_of_a_slot_is_bounded(
         self, stopped_swarm: Any, limit: int, kept: int
     ) -> None:
-        """The last ended task always stays, because the next one is started some time after its end."""
+        """The last ended task is kept, because the restart delay counts from its end."""
         swarm = stopped_swarm
         swarm.settings["task_history_limit"] = limit
         await swarm.start()

@@ -62,7 +62,10 @@ async def test_only_labels_can_be_changed(swarm: Any) -> None:
     code, text = await refused(swarm.control.UpdateSecret(request))
     assert (code, text) == (
         "INVALID_ARGUMENT",
-        "only updates to Labels are allowed, unless the secret has the label overswarm.updatable=true",
+        (
+            "only updates to Labels are allowed, unless the secret has the label "
+            "overswarm.updatable=true"
+        ),
     )
 
 

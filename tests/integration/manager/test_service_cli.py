@@ -1,4 +1,4 @@
-"""``swarm service`` and the settings of the swarm with a real manager: Docker's messages, columns and JSON."""
+"""Compares ``swarm service`` and swarm settings with Docker's output, using a real manager."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def swarm(stopped_swarm: Any) -> Any:
 
 @pytest.fixture
 async def api(swarm: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
-    """Docker's API beside the manager's socket. There is no daemon, so nobody else can say that this is a manager."""
+    """A Docker API server that relies on the manager's socket alone, without a daemon."""
 
     async def info(_: Daemon) -> local_pb2.InfoResponse:
         return local_pb2.InfoResponse(node_id="m1", manager=True)

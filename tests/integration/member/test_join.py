@@ -1,4 +1,4 @@
-"""Joining and renewing over real TLS connections, against a certificate authority that can misbehave."""
+"""Joining and renewing over real TLS connections, against a CA that can misbehave."""
 
 from __future__ import annotations
 
@@ -308,7 +308,7 @@ class TestRenewal:
     async def test_pending_membership_is_ignored(
         self, authority: Authority, tmp_path: Path
     ) -> None:
-        """Docker engines report it after every ``docker node update``, and issue certificates all the same."""
+        """Engines report it after every ``docker node update``, but still issue certificates."""
         authority.node_id = new_id()
         authority.membership = types_pb2.NODE_MEMBERSHIP_PENDING
         async with self._renewing(authority, tmp_path, authority.node_id) as renewing:

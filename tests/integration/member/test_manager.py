@@ -92,7 +92,10 @@ async def test_process_that_ignores_sigterm_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(processes, "STOP_TIMEOUT", 0.1)
-    body = "import signal\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\nsay('READY=1')\ntime.sleep(60)\n"
+    body = (
+        "import signal\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\nsay('READY=1')\n"
+        "time.sleep(60)\n"
+    )
     manager = _make(tmp_path, body)
     async with _running(manager):
         await manager.ready(10)

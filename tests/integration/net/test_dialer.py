@@ -338,7 +338,7 @@ async def test_a_closed_channel_stops_connecting_although_its_error_is_still_hel
 async def test_a_closed_channel_disconnects_although_its_calls_are_still_held(
     serve: Serve, dial: Dial, manager: Credentials, worker: Credentials
 ) -> None:
-    """Tracebacks hold calls until the next full garbage collection, and gRPC keeps their connection."""
+    """Tracebacks hold calls until the next full collection, and gRPC keeps their connection."""
     async with serve(manager) as served, dial(worker) as dialer:
         async with dialer.channel(served.target) as other:
             assert await who(other) == WORKER

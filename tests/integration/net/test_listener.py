@@ -86,7 +86,7 @@ async def connect(served: Served, context: ssl.SSLContext | None) -> AsyncIterat
 
 
 def plain_context(credentials: Credentials | None = None) -> ssl.SSLContext:
-    """Create a context that verifies nothing and does not offer ALPN, like Docker engines after a renewal."""
+    """Create a context without verification or ALPN, like a Docker engine's after a renewal."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

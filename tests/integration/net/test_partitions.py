@@ -1,4 +1,7 @@
-"""Connections do not wait for TCP's backoff after a partition. A socket filter drops the packets."""
+"""Connections do not wait for TCP's backoff after a partition.
+
+A socket filter drops the packets.
+"""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ MIB = 1 << 20
 
 
 class Pairs:
-    """Two socket pairs; the relay connects the inner ones: ``left`` - ``inner[0]`` - ``inner[1]`` - ``right``."""
+    """Two socket pairs joined by the relay: ``left``, ``inner[0]``, ``inner[1]``, ``right``."""
 
     def __init__(self) -> None:
         self.left, first = socket.socketpair()
@@ -166,7 +166,10 @@ def connected(connection: RelayConnection) -> Transport:
 
 
 class TlsPair:
-    """A client and a server with their transports; ``exchange`` delivers data in pieces of ``size``."""
+    """A client and a server with their transports.
+
+    ``exchange`` delivers data in pieces of ``size``.
+    """
 
     def __init__(self, client: ssl.SSLContext, server: ssl.SSLContext, size: int = 10_000) -> None:
         self.client = TlsConnection(client, server_side=False, server_name="swarm-manager")
@@ -277,7 +280,7 @@ async def test_failed_handshakes(cluster: Cluster) -> None:
 
 
 async def test_closed_connections_are_freed_at_once(pairs: Pairs) -> None:
-    """The garbage collector may not look at an old connection for days, and each has the buffers of TLS."""
+    """The garbage collector may take days to reach an old connection and its TLS buffers."""
     one, other = await pairs.connections()
     one.on_data = one.on_closed = one.abort
     references = weakref.ref(one), weakref.ref(other)

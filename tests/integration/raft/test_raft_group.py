@@ -174,7 +174,7 @@ def _leader(managers: list[_Manager]) -> _Manager | None:
 
 
 async def test_a_group_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
-    """No acknowledged write is lost, reads are linearisable on every member, and the old leader returns."""
+    """No acknowledged write is lost, reads are linearisable, and the old leader returns."""
     async with _group(tmp_path) as managers:
         first, second, third = managers
         await first.node.propose(b"one")
@@ -236,7 +236,10 @@ async def test_without_a_majority_calls_fail(tmp_path: Path) -> None:
 
 
 async def test_a_removed_manager_stops(tmp_path: Path) -> None:
-    """It was down when it was removed. It was a voter, or it would wait for a leader that does not know it."""
+    """The member was down when it was removed.
+
+    It must be a voter, or it would wait for a leader that does not know it.
+    """
     async with _group(tmp_path) as managers:
         await until(
             lambda: not managers[2].node.status.members[3].learner,
@@ -375,7 +378,7 @@ async def test_the_first_message_after_a_restart_arrives(
 
 
 async def test_the_stream_to_a_removed_member_stays_until_the_next_change(tmp_path: Path) -> None:
-    """The next change could come before a new stream is open, and the member would not hear of its removal."""
+    """The member would miss its removal if the next change came before a new stream was open."""
     heard, opened = asyncio.Queue[RaftMessage](), list[RelayConnection]()
     ignore, addr = _Reports().ignore, f"unix:{tmp_path}/there.sock"
     here = RaftTransport(raft_id=1, addr="unix:none", connect=partial(_dial, opened=opened))
@@ -402,7 +405,10 @@ async def test_the_stream_to_a_removed_member_stays_until_the_next_change(tmp_pa
 async def test_a_dead_leader_is_replaced_within_an_election_timeout(
     tmp_path: Path,
 ) -> None:
-    """The followers notice that its streams end. The votes are not timed, because they wait for the disk."""
+    """The followers notice that its streams end.
+
+    The votes are not timed, because they wait for the disk.
+    """
     async with _group(tmp_path) as managers:
         rest = managers[1:]
         core = rest[0].node._running()

@@ -158,7 +158,7 @@ class _Heartbeats:
 
 
 async def test_heartbeats_do_not_wait_for_other_work_of_nodes(directory: Path) -> None:
-    """A node ends its session if it gets no answer for 5 seconds, and connecting again takes much longer."""
+    """A node ends its session after 5 seconds without a reply; reconnecting takes much longer."""
     identity = Identity(node_id="n1", cluster_id="c1", role=Role.WORKER)
     peer = PeerIdentity(address="192.0.2.1:1", identity=identity)
     server = RpcServer(

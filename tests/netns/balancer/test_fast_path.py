@@ -1,4 +1,7 @@
-"""Connections through a virtual address on the fast path. tests/kernel runs some of these tests, too."""
+"""Connections through a virtual address on the fast path.
+
+tests/kernel runs some of these tests, too.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ VIP, VIP6, BACKEND, BACKEND6 = "10.0.1.100", "fd00:1::100", "10.0.1.3", "fd00:1:
 
 
 def _service(nodes: Nodes) -> tuple[str, str, list[str]]:
-    """Return the namespaces of a client, of a service's backend on the other node, and of both routers."""
+    """Return the namespaces of a client, of a remote backend, and of both routers."""
     client = nodes.box(nodes.one, "10.0.1.2/24", "fd00:1::2/64")
     server = nodes.box(nodes.two, f"{BACKEND}/24", f"{BACKEND6}/64")
     nodes.service(VIP, BACKEND)
@@ -108,11 +111,15 @@ def _timeouts(router: str) -> list[int]:
     """Return the seconds for which a router keeps each open TCP connection."""
     with in_netns(router), NetlinkSocket(NETLINK_NETFILTER) as netlink:
         bodies = netlink.dump(Message(conntrack._GET, 0, bytes(4)))
-    return [int.from_bytes(attributes(each, 4)[7], "big") for each in bodies if conntrack.parse(each).open]  # fmt: skip
+    return [
+        int.from_bytes(attributes(each, 4)[7], "big")
+        for each in bodies
+        if conntrack.parse(each).open
+    ]
 
 
 def test_connection_tracking_copes_with_the_packets_that_it_misses(nodes: Nodes) -> None:
-    """It keeps an idle connection, sees its end, and translates a reset whose sequence number it does not expect."""
+    """Conntrack keeps an idle connection, sees its end, and translates an out-of-window reset."""
     client, server, routers = _service(nodes)
     with Conversation(client, server, VIP) as talk:
         assert talk.bypasses(routers, 30_000)
@@ -198,7 +205,7 @@ def test_unanswered_data_shortens_an_entrys_life_as_it_would_without_the_cache(
 
 
 def test_the_kernels_timeouts_return_when_it_is_turned_off(nodes: Nodes) -> None:
-    """An open connection must not suffer from the acknowledgements that connection tracking has missed."""
+    """An open connection must not suffer from the acknowledgements that conntrack has missed."""
     client, server, routers = _service(nodes)
     one = nodes.one
     with Conversation(client, server, VIP) as talk:

@@ -272,7 +272,7 @@ def test_only_published_ports_of_tasks_can_be_reached(ingress: Ingress) -> None:
 
 @pytest.mark.long
 def test_rules_of_the_user_apply_to_published_ports(ingress: Ingress) -> None:
-    """They match the addresses and ports that the client used, and survive a restart of the agent."""
+    """They match the addresses and ports that the client used, and survive an agent restart."""
     ingress.task(ingress.pair.two, "10.0.1.12", "b")
     ingress.record(ingress.pair.two, "10.0.1.12")
     one = ingress.pair.one

@@ -54,7 +54,10 @@ def test_rules_in_docker_user(netns, rules, effect, remedy):
     [
         (f"ip6tables-nft -A FORWARD {DROP_TARGET}", "-j DROP' in chain FORWARD of ip6tables-nft"),
         (
-            "nft 'table inet t { chain c { type filter hook forward priority 0; tcp dport 80 drop; }; }'",
+            (
+                "nft 'table inet t { chain c { type filter hook forward priority 0; "
+                "tcp dport 80 drop; }; }'"
+            ),
             "'tcp dport 80 drop' in chain c of table inet t",
         ),
     ],

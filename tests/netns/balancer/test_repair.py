@@ -126,8 +126,10 @@ IN_CONTAINER = (
     f"ip neigh replace fe80::1 dev gw0 lladdr {WRONG_MAC}",
 )
 LISTINGS = (
-    "set +e; ip -o link | cut -d' ' -f2,3,5 | sed 's/@if[0-9]*//'; ip -o addr | grep -v 'fe80::.*ff:fe' | cut -d: -f2-; "
-    "ip route show table all | grep -v 'fe80::.*ff:fe'; ip rule; ip -6 rule; ip neigh show nud permanent; "
+    "set +e; ip -o link | cut -d' ' -f2,3,5 | sed 's/@if[0-9]*//'; "
+    "ip -o addr | grep -v 'fe80::.*ff:fe' | cut -d: -f2-; "
+    "ip route show table all | grep -v 'fe80::.*ff:fe'; ip rule; ip -6 rule; "
+    "ip neigh show nud permanent; "
     "ip -4 neigh show nud noarp | grep 169; bridge fdb | grep dst; nft -s list ruleset; "
     "cd /proc/sys/net; grep . ipv4/conf/[gov]*/forwarding ipv6/conf/all/forwarding; true"
 )
@@ -249,7 +251,13 @@ def test_rules_in_iptables_return(nodes: Nodes, program: str) -> None:
 
     # As iptables-services and some cloud images load it.
     table = "*filter\n-A FORWARD -s 192.0.2.99 -j DROP\n-A FORWARD -j REJECT\nCOMMIT\n"
-    for change in (f"printf '{table}' | {program}-restore", f"{program} -w -D FORWARD -j REJECT; {program} -w -I FORWARD 2 -j DROP -m comment --comment 'the rest'"):  # fmt: skip
+    for change in (
+        f"printf '{table}' | {program}-restore",
+        (
+            f"{program} -w -D FORWARD -j REJECT; {program} -w -I FORWARD 2 -j DROP -m comment "
+            f"--comment 'the rest'"
+        ),
+    ):
         one.sh(change)
         wait_until(
             lambda: (

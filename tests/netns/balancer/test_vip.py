@@ -61,7 +61,10 @@ def test_connections_are_distributed_evenly_and_keep_the_clients_address(
 @pytest.mark.long
 @pytest.mark.parametrize(("vip", "base"), [(VIP, "10.0.1."), (VIP6, "fd00:1::")])
 def test_a_client_of_a_sticky_service_keeps_its_backend(nodes: Nodes, vip: str, base: str) -> None:
-    """By TCP and UDP, on both nodes. When its backend is removed, most other clients keep theirs."""
+    """By TCP and UDP, on both nodes.
+
+    When its backend is removed, most other clients keep theirs.
+    """
     three(nodes)
     clients = [
         nodes.box(node, f"10.0.1.{last}/24", f"fd00:1::{last}/64")

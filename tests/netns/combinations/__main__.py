@@ -1,6 +1,9 @@
-"""Compares packets, ``swarm trace`` and ``swarm flows`` with a model, in random clusters: ``make combinations``.
+"""Compares packets, ``swarm trace`` and ``swarm flows`` with a model, in random clusters.
 
-Twenty consecutive seeds share a cluster, because building one costs most. Each seed draws its own policy, protocols and trace.
+Run it with ``make combinations``.
+
+Twenty consecutive seeds share a cluster, because building one costs most. Each seed draws its own
+policy, protocols and trace.
 
 - ``model``: the clusters and policies, and what must happen in them. Add a feature here first.
 - ``hosts`` builds a cluster, and ``traffic`` sends the packets.
@@ -51,7 +54,7 @@ class Comparison:
         self._cluster, self._collector = site.cluster, Collector()
 
     def wait_until_connected(self) -> Iterator[str]:
-        """Wait until routes, virtual addresses and published ports have spread, without a policy."""
+        """Wait until routes, VIPs and published ports have propagated, without a policy."""
         open_, deadline = Model(self._cluster, Policy()), time.monotonic() + PATIENCE
         for client in (*self._cluster.boxes, None):
             paths = [path for path in open_.paths(client, "udp", 80) if path.receivers]
@@ -148,7 +151,7 @@ class Comparison:
     def _choose_trace(
         self, rng: random.Random, expected: Model
     ) -> Iterator[tuple[model.Path, str]]:
-        """Yield a path on which a trace need not wait for a timeout, if there is one, with the target's address or name."""
+        """Yield a path that can be traced without a timeout, with its target address or name."""
         kinds: dict[str, list[model.Path]] = {}
         for box in self._cluster.boxes:
             for path in expected.paths(box, "tcp", TRACED):
@@ -199,7 +202,7 @@ def _outcome(path: model.Path) -> str:
 
 
 def compare(number: int, seeds: list[int], seen: Counter[str]) -> tuple[int, list[str]] | None:
-    """Build a cluster and try some seeds in it; return the first that fails, with the differences."""
+    """Try seeds in a new cluster; return the first failing seed and its differences."""
     cluster = Cluster(random.Random(f"cluster {number}"))
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="combinations")))

@@ -1,6 +1,9 @@
-"""Builds a model's cluster from the agent's real parts. The test takes the place of the managers and of gossip.
+"""Builds a model's cluster from the agent's real parts.
 
-A host is a network namespace and a thread with an event loop, and a container is only a namespace, so nothing needs a process.
+The test takes the place of the managers and of gossip.
+
+A host is a network namespace and a thread with an event loop, and a container is only a namespace,
+so nothing needs a process.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ PATIENCE = 60.0
 
 
 def serialize_nftables() -> None:
-    """Let hosts take turns in libnftables, whose buffers for the names of protocols and interfaces are global."""
+    """Serialise calls to libnftables, whose protocol and interface name buffers are global."""
     library, lock = nftables._load(), threading.Lock()
 
     def locked(function, *args):
@@ -95,7 +98,11 @@ def _ip(netns: str, *commands: str) -> None:
 
 
 class Host:
-    """A node. It is also its own gossip member, which passes entries straight to the others on the same network."""
+    """A node.
+
+    It is also its own gossip member, which passes entries straight to the others on the same
+    network.
+    """
 
     _board = threading.Lock()
 
@@ -245,10 +252,13 @@ def _limits(app: App, policy: Policy) -> dict[str, str]:
 
 
 class Site:
-    """A running cluster. It is also the client of a manager, for ``swarm trace`` and ``swarm flows``.
+    """A running cluster.
+
+    It is also the client of a manager, for ``swarm trace`` and ``swarm flows``.
 
     Attributes:
-        netns: of each container by its name, and of the host ``outside``, which is also the switch and the default router.
+        netns: of each container by its name, and of the host ``outside``, which is also the switch
+            and the default router.
     """
 
     def __init__(self, cluster: Cluster, directory: Path, stack: contextlib.ExitStack) -> None:
@@ -284,7 +294,10 @@ class Site:
             "link add br0 up type bridge mcast_snooping 0",
             *(f"address add {each} dev br0" for each in _with_length(OUTSIDE)),
             *(
-                f"link add p{host.number} {mtu} up master br0 type veth peer eth0 {mtu} netns {host.netns}"
+                (
+                    f"link add p{host.number} {mtu} up master br0 type veth peer eth0 {mtu} "
+                    f"netns {host.netns}"
+                )
                 for host in self.hosts
             ),
         )

@@ -1,4 +1,7 @@
-"""Random clusters and policies, and what the documentation promises about them. Shares no code with the product."""
+"""Random clusters and policies, and what the documentation promises about them.
+
+Shares no code with the product.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,10 @@ Rules = list[tuple[list[str], list[str]]]
 
 @dataclass(frozen=True)
 class Net:
-    """A network. Number 0 is the ingress network; ``gateway`` names the service behind which ``prefix`` is."""
+    """A network.
+
+    Number 0 is the ingress network; ``gateway`` names the service behind which ``prefix`` is.
+    """
 
     number: int
     ipv6: bool = False
@@ -61,7 +67,10 @@ class Net:
 
 @dataclass(frozen=True)
 class App:
-    """A service or a standalone container; ``limited`` if it has outbound rules, ``publish`` is the mode of its ports."""
+    """A service or a standalone container.
+
+    It is ``limited`` if it has outbound rules. ``publish`` is the mode of its ports.
+    """
 
     number: int
     is_service: bool
@@ -107,7 +116,10 @@ class Box(NamedTuple):
 
 
 class Cluster:
-    """What cannot change without replacing containers. ``fast_path`` has the hosts, by their number."""
+    """Settings that cannot change without replacing containers.
+
+    ``fast_path`` lists the hosts that use the fast path, by number.
+    """
 
     def __init__(self, rng: random.Random) -> None:
         self.fast_path = {number: rng.random() < 0.7 for number in range(1, rng.choice((3, 3, 4)))}
@@ -153,7 +165,8 @@ class Cluster:
 class Policy:
     """What changes while containers run. The default allows everything.
 
-    ``allow`` is by the name of an app or by a gateway's prefix, and ``outbound`` by the name of a service.
+    ``allow`` is by the name of an app or by a gateway's prefix, and ``outbound`` by the name of a
+    service.
     """
 
     modes: dict[Net, str] = field(default_factory=dict)
@@ -208,7 +221,8 @@ class Path(NamedTuple):
     Attributes:
         kind: of the destination.
         client: None for the host outside.
-        receivers: who may get the packets; a multicast packet must reach all of them. Empty if nobody may.
+        receivers: who may get the packets; a multicast packet must reach all of them. Empty if
+            nobody may.
         refused: a rule refuses it, so a TCP client gets a reset.
         flows: what it adds to ``swarm flows``.
         possible: what it may add, depending on the kernel's choice of a source address.
@@ -290,7 +304,8 @@ class Model:
                 and app.limited
                 and any(n.ipv6 and not n.number for n in app.nets)
             ):
-                # Without a route, IPv6 may choose the ingress address, and then take the route for replies.
+                # Without a route, IPv6 may choose the ingress address, and then take the route for
+                # replies.
                 return path._replace(possible=path.ends("refused", "ingress", path.address).flows)
             return path
         if not app.limited:
@@ -341,7 +356,10 @@ class Model:
         )
 
     def names(self, client: Box) -> dict[str, list[set[str]]]:
-        """Return the IPv4 answers that a container may get for each name. A name server outside answers with its address."""
+        """Return the IPv4 answers that a container may get for each name.
+
+        A name server outside answers with its address.
+        """
         found = {"www.example.org": [{client.app.name_server} if client.app.exit else set()]}
         for app in self.cluster.apps:
             boxes = [box for box in self.cluster.boxes if box.app == app]

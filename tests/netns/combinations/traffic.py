@@ -1,4 +1,4 @@
-"""Servers and clients in the namespaces of a site, all in one thread, with many connections in flight."""
+"""Runs a site's servers and clients in one thread, with many concurrent connections."""
 
 from __future__ import annotations
 
@@ -138,7 +138,10 @@ class Traffic:
     # Clients
 
     def attempt(self, results: Sequence[Result], seconds: float) -> None:
-        """Try the paths of one client at once, and wait for what must happen. What must not is noted later, too."""
+        """Try a client's paths concurrently, and wait for the expected results.
+
+        Unexpected traffic is recorded even if it arrives later.
+        """
         client = results[0].path.client
         with in_netns(self._netns[client.name if client else "outside"]):
             sockets = [self._open(result) for result in results]
@@ -148,7 +151,7 @@ class Traffic:
         self.hang_up()
 
     def hang_up(self) -> None:
-        """Reset all connections to the servers, or their next packets would be judged under a later policy."""
+        """Reset all server connections, so that a later policy does not see their packets."""
         self._run(lambda: True, 0)
         while self._accepted:
             self._close(self._accepted.pop())

@@ -19,7 +19,10 @@ def world(tmp_path: Path, fast_path: bool) -> Iterator[World]:
 
 @pytest.fixture
 def watching(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nodes that are created afterwards act on the kernel's notifications. Their next periodic check is an hour away."""
+    """Nodes that are created afterwards act on the kernel's notifications.
+
+    Their next periodic check is an hour away.
+    """
     monkeypatch.setattr(Node, "repair_delay", 0.02)
 
 

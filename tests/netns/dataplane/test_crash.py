@@ -1,4 +1,4 @@
-"""The agent is killed before every operation of every call; the next agent leaves no trace of that."""
+"""Kills the agent before each operation of each call, and checks that the next agent recovers."""
 
 from __future__ import annotations
 

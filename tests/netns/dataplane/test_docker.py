@@ -105,7 +105,7 @@ def test_packets_pass_in_both_directions_and_during_a_restart(world: World, netw
 
 
 def test_docker_routes_between_subnets_at_the_sender(world: World, network: Any) -> None:
-    """So a packet from one subnet arrives with the other's VNI; a strict reverse path filter would drop it."""
+    """A packet arrives with the other subnet's VNI, which strict reverse path filters drop."""
     net = network(1, "10.0.1.0/24", "10.0.2.0/24")
     ours, engine = with_engine(world, net)
     a = world.attach(ours, net, "10.0.1.2/24")

@@ -1,4 +1,4 @@
-"""Protection of encrypted networks, as far as a kernel without ESP can show it; the rest is in tests/kernel."""
+"""Tests the protection of encrypted networks without kernel ESP. See tests/kernel for the rest."""
 
 from __future__ import annotations
 
@@ -90,7 +90,10 @@ DAMAGE = (
     "nft delete table netdev overswarm-ipsec",
     "nft flush chain inet overswarm-ipsec input",
     "nft 'insert rule inet overswarm-ipsec input accept'",
-    "nft replace rule inet overswarm-ipsec output handle $(nft -a list chain inet overswarm-ipsec output | grep -o 'drop # handle .*' | cut -d' ' -f4) accept",
+    (
+        "nft replace rule inet overswarm-ipsec output handle $(nft -a list chain inet "
+        "overswarm-ipsec output | grep -o 'drop # handle .*' | cut -d' ' -f4) accept"
+    ),
     "nft delete element inet overswarm-ipsec vnis '{ 0x1010 }'",
     "nft flush set netdev overswarm-ipsec vnis",
     "ip link add x0 type veth peer name x1; ip link del eth0; ip link set x0 name eth0",
@@ -114,7 +117,10 @@ def test_damaged_rules_are_repaired(world: World) -> None:
 
 @pytest.mark.parametrize("port", [4789, pytest.param(4790, marks=pytest.mark.long)])
 def test_the_rules_drop_packets_in_both_directions(world: World, network: Any, port: int) -> None:
-    """Those of one VNI, and count them. A plain network stands for an encrypted one without associations."""
+    """The rules match and count the packets of one VNI.
+
+    A plain network stands for an encrypted one without associations.
+    """
     _, (one, two) = world.switched(network(1), network(2), port=port)
     a = world.attach(one, network(1), "10.0.1.2/24")
     b = world.attach(two, network(1), "10.0.1.3/24")
@@ -148,7 +154,8 @@ def test_a_container_cannot_use_the_tunnel_address(world: World) -> None:
     one.sh(
         f"ip link add t0 type veth peer name t0 netns {container.process.pid}; ip link set t0 up; "
         "ip addr add 198.51.100.1/24 dev t0; echo 1 > /proc/sys/net/ipv4/ip_forward; "
-        "nft add table ip nat; nft 'add chain ip nat p { type nat hook postrouting priority 100; }'; "
+        "nft add table ip nat; nft 'add chain ip nat p { type nat hook "
+        "postrouting priority 100; }'; "
         "nft add rule ip nat p masquerade"
     )
     container.sh(
@@ -168,7 +175,8 @@ def test_the_policy_needs_no_nftables(world: World) -> None:
     """It drops everything from the source ports of encrypted networks, and nothing else."""
     one, two = world.pair(planes=0)
     one.sh(
-        f"ip link add secret type vxlan id {VNI} dstport 4789 local {one.vtep} srcport 61440 65535; "
+        f"ip link add secret type vxlan id {VNI} dstport 4789 local {one.vtep} "
+        f"srcport 61440 65535; "
         f"ip link add plain type vxlan id 99 dstport 4789 local {one.vtep} srcport 32768 60999; "
         "for d in secret plain; do ip link set $d up; "
         f"bridge fdb append 02:00:00:00:00:01 dev $d dst {two.vtep}; done; "

@@ -1,6 +1,7 @@
 """The fast path carries established connections, and only what the ordinary path would carry.
 
-A packet has taken it if it has arrived although no router has forwarded it. tests/kernel runs some of these tests, too.
+A packet has taken it if it has arrived although no router has forwarded it. tests/kernel runs some
+of these tests, too.
 """
 
 from __future__ import annotations
@@ -195,7 +196,7 @@ def test_one_direction_is_not_enough(site: Site) -> None:
 
 
 def _frames(site: Site, talk: Conversation, sender: Any) -> list[bytes]:
-    """Return the datagrams of a connection that a node sends until it is cached, as they cross the underlay."""
+    """Return the underlay datagrams that a node sends for a connection until it is cached."""
     site.one.call(packets.capture_start, "eth0")
     site.one.plane.peers()  # empties the cache
     assert talk.bypasses(site.routers)
@@ -222,7 +223,7 @@ def _changed(frame: bytes, offset: int, value: bytes) -> bytes:
 
 @long
 def test_an_entry_admits_nothing_else(site: Site, network: Any) -> None:
-    """Packets that differ from a cached connection's only in who sends them, or through which network."""
+    """Packets that differ from a cached connection's only in their sender or network."""
     for container in (site.a, site.b):
         container.call(
             shell.set_checksum_offload, "eth0", on=False
@@ -264,7 +265,10 @@ def test_an_entry_admits_nothing_else(site: Site, network: Any) -> None:
 
 @long
 def test_packets_look_like_those_of_the_ordinary_path(site: Site) -> None:
-    """Only the outer IP id and the outer checksums may differ. The TTL is lowered, and ECN is copied."""
+    """Only the outer IP id and the outer checksums may differ.
+
+    The TTL is lowered, and ECN is copied.
+    """
     site.a.call(shell.set_checksum_offload, "eth0", on=False)
     with site.talk(udp=True) as talk:
         talk.client.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, 0xB9)
@@ -296,7 +300,10 @@ def test_what_a_container_forwards_can_be_segmented(site: Site) -> None:
         "ip addr add 172.16.0.1/24 dev in0; ip link set in0 up; sysctl -qw net.ipv4.ip_forward=1; "
         "nft 'table ip t { chain c { type nat hook prerouting priority 0; dnat to 172.16.0.2; }; }'"
     )
-    behind.sh("ip addr add 172.16.0.2/24 dev eth0; ip link set eth0 up; ip route add default via 172.16.0.1")  # fmt: skip
+    behind.sh(
+        "ip addr add 172.16.0.2/24 dev eth0; ip link set eth0 up; "
+        "ip route add default via 172.16.0.1"
+    )
     set_offloads(site.b.netns, "in0", on=False)
     with Conversation(site.a.netns, behind.netns, B) as talk:
         assert talk.bypasses(site.routers)
@@ -335,7 +342,7 @@ def test_the_counters_include_it_and_survive_a_restart(site: Site) -> None:
 
 @long
 def test_no_datagram_is_lost_across_restarts(site: Site) -> None:
-    """Also when the fast path is turned off and on, which leaves the other program's filter alone."""
+    """Turning the fast path off and on also leaves the other program's filter alone."""
     site.one.sh("tc qdisc replace dev eth0 clsact")
     site.one.sh("tc filter add dev eth0 ingress prio 1 u32 match ip dport 1 0xffff classid 1:1")
     with site.cached() as talk, ThreadPoolExecutor(1) as pool:
@@ -367,7 +374,9 @@ def test_no_datagram_is_lost_across_restarts(site: Site) -> None:
     site.one.plane.destroy()
     assert not (site.one.settings.run_dir / "fast-path").exists()
     assert "u32" in site.one.sh("tc filter show dev eth0 ingress")
-    assert "bpf" not in site.one.sh("for way in ingress egress; do tc filter show dev eth0 $way; done")  # fmt: skip
+    assert "bpf" not in site.one.sh(
+        "for way in ingress egress; do tc filter show dev eth0 $way; done"
+    )
 
 
 @long
@@ -478,11 +487,17 @@ def test_the_administrator_can_shape_incoming_traffic(world: World, network: Any
     one, both = site.one, {"from_underlay", "to_underlay"}
     site.restart(one)
     assert _attached(one) == both
-    for qdisc, parent, left in (("handle ffff: ingress", "parent ffff:", {"to_underlay"}), ("clsact", "ingress", set())):  # fmt: skip
+    for qdisc, parent, left in (
+        ("handle ffff: ingress", "parent ffff:", {"to_underlay"}),
+        ("clsact", "ingress", set()),
+    ):
         one.sh(f"tc qdisc add dev eth0 {qdisc}")
         eventually(lambda: _attached(one), left)
         with site.cached() as talk:
-            one.sh(f"tc filter add dev eth0 {parent} protocol ip u32 match ip dport 4789 0xffff classid :1")  # fmt: skip
+            one.sh(
+                f"tc filter add dev eth0 {parent} protocol ip u32 match ip dport 4789 "
+                f"0xffff classid :1"
+            )
             assert not talk.bypasses(site.routers[:1], attempts=3)  # a match ends the search
         one.sh(f"tc qdisc del dev eth0 {qdisc}")
         eventually(lambda: _attached(one), both)
@@ -495,7 +510,10 @@ def test_the_administrator_can_shape_incoming_traffic(world: World, network: Any
 
 @long
 def test_packets_from_a_bridge_are_scrubbed(site: Site) -> None:
-    """A veth does that. Before Linux 6.15, a packet that skips it keeps the host's connection tracking entry."""
+    """A veth does that.
+
+    Before Linux 6.15, a packet that skips it keeps the host's connection tracking entry.
+    """
     one = site.one
     one.sh(
         "ip link add br0 up type bridge; ip addr flush dev eth0; ip link set eth0 master br0;"

@@ -129,13 +129,18 @@ def test_routes_are_repaired_survive_a_restart_and_end_with_their_holder(world, 
 
 
 def test_routes_through_gateways_leave_the_main_table_to_the_container(world, network):
-    """Docker refuses an interface whose address a route there covers. The longest prefix still wins."""
+    """Docker refuses an interface whose address a route there covers.
+
+    The longest prefix still wins.
+    """
     site = Site(world, network)
     node, client = site.nodes[0], site.clients[0]
     assert "proto 85" not in client.sh("ip route show 10.0.0.0/8; ip -6 route")
     client.sh(
-        "ip link add own up type veth peer other; ip link set other up; ip addr add 172.16.0.2/24 dev own;"
-        " ip route add default dev own; ip route add 8.0.0.0/6 dev own; ip route add 10.7.0.0/16 dev own"
+        "ip link add own up type veth peer other; ip link set other up; "
+        "ip addr add 172.16.0.2/24 dev own;"
+        " ip route add default dev own; ip route add 8.0.0.0/6 dev own; "
+        "ip route add 10.7.0.0/16 dev own"
     )
 
     def device(address):
@@ -146,7 +151,8 @@ def test_routes_through_gateways_leave_the_main_table_to_the_container(world, ne
     assert node.plane.check().drift == 0
     for damage in (
         "ip rule del lookup 6484",
-        "ip route flush table 6484; ip route add 10.0.0.0/8 via 10.0.1.1 proto 85",  # as release 0.2.0
+        # As release 0.2.0.
+        "ip route flush table 6484; ip route add 10.0.0.0/8 via 10.0.1.1 proto 85",
     ):
         client.sh(damage)
         assert node.plane.check().drift > 0

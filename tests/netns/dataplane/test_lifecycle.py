@@ -151,7 +151,10 @@ DAMAGE = {
     "VXLAN device": "ip link del vx-001010",
     "nftables tables": "nft flush ruleset",
     "set elements": "nft flush set netdev overswarm macs",
-    "ports": "for l in $(ip -o link | cut -d: -f2 | cut -d@ -f1); do case $l in ep*) ip link del $l;; esac; done",
+    "ports": (
+        "for l in $(ip -o link | cut -d: -f2 | cut -d@ -f1); "
+        "do case $l in ep*) ip link del $l;; esac; done"
+    ),
     "sysctls": "for l in /proc/sys/net/ipv4/conf/*/proxy_arp; do echo 0 > $l; done",
     "addresses": "ip addr flush dev lo",
 }
@@ -306,7 +309,7 @@ def test_the_error_names_the_rejected_remote_endpoint(world: World, network: Any
 
 @pytest.mark.long
 def test_networks_do_not_use_up_the_file_descriptors(world: World, network: Any) -> None:
-    """Libnftables uses select(2), which aborts the process when its socket is number 1024 or above."""
+    """Libnftables uses select(2), which aborts the process on descriptor 1024 or above."""
     one, _ = world.pair(planes=1)
     one.call(shell.open_files, 940)
     for number in range(1, 21):

@@ -154,7 +154,10 @@ def test_each_part_is_restored_without_a_periodic_check(world, network):
             "nft delete table ip overswarm-multicast",
             "nft flush chain ip overswarm-multicast send",
             f"nft 'delete element ip overswarm-multicast next {{ {first} }}'",
-            "nft 'flush map ip overswarm-multicast next; add element ip overswarm-multicast next { 0 : 7 }'",
+            (
+                "nft 'flush map ip overswarm-multicast next; "
+                "add element ip overswarm-multicast next { 0 : 7 }'"
+            ),
             f"bridge fdb del ff:ff:ff:ff:ff:ff dev vx-001010 dst {two.vtep}",
             "ip route del 192.0.0.8",
             "ip neigh del 192.0.0.8 dev vx-001010",
@@ -181,7 +184,7 @@ def test_the_first_of_two_networks_has_the_route_until_it_is_detached(world, net
 
 @pytest.mark.long
 def test_a_packet_that_does_not_reach_all_receivers_is_counted(world, network):
-    """The list gets entries without a container, so that a real one is the last that is served, or the first that is not."""
+    """Pads the list so that a real container is just within the limit, or just beyond it."""
     net, (one, _), (a, b, *_) = site(world, network)
     last = int(ipaddress.ip_address("10.0.1.3"))
     with listeners([b.netns], GROUP) as found:

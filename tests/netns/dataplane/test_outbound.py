@@ -117,7 +117,8 @@ def test_a_firewall_that_is_reloaded_interrupts_nothing_for_long(
     a = site.attach(2)
     site.outside.call(packets.serve, OUTSIDE)
     site.host.sh("nft flush ruleset")
-    # A connection that begins before the rule is back may be tracked without address translation for good.
+    # A connection that begins before the rule is back may be tracked without address translation
+    # for good.
     wait_until(
         lambda: "masquerade" in site.host.sh("nft list ruleset"),
         seconds=10,
@@ -219,7 +220,10 @@ def test_the_ipv6_configuration_of_the_host_stays(site: Site) -> None:
     site.host.sh(
         "for i in $(seq 300); do ip -6 route show default | grep -q . && break; sleep 0.01; done"
     )
-    parts = "cd /proc/sys/net/ipv6/conf; for d in lo eth0 default; do cat $d/forwarding $d/accept_ra; done"
+    parts = (
+        "cd /proc/sys/net/ipv6/conf; for d in lo eth0 default; "
+        "do cat $d/forwarding $d/accept_ra; done"
+    )
     before, clean = site.host.sh(parts), site.host.sh(STATE)
     assert before.split() == ["0", "1"] * 3
     site.start()
@@ -234,7 +238,10 @@ def test_the_ipv6_configuration_of_the_host_stays(site: Site) -> None:
 
 
 def test_outbound_access_survives_a_restart_and_is_repaired(site: Site, network: Any) -> None:
-    """Addresses in use are kept in any order; a container has outbound access through one network."""
+    """Addresses in use are kept in any order.
+
+    A container has outbound access through one network.
+    """
     clean = site.host.sh(STATE)
     site.start()
     containers = [site.attach(number) for number in (2, 3, 4)]
@@ -293,7 +300,10 @@ def test_a_check_before_the_takeover_removes_nothing(site: Site) -> None:
 
 @pytest.mark.long
 def test_a_site_network_around_the_pool_stays_reachable(site: Site) -> None:
-    """Behind the default route, where nothing tells the agent of it. Interfaces with names like ours stay."""
+    """The range is behind the default route, where the agent cannot detect it.
+
+    Interfaces with names like ours are kept.
+    """
     site.outside.sh("ip addr add 172.30.0.1/32 dev lo; ip addr add 172.30.200.5/32 dev lo")
     site.host.sh(f"ip route add default via {OUTSIDE}; ip link add gw-lan type veth peer name lan")
     site.start()

@@ -60,7 +60,7 @@ def peers_of(net: Any, count: int, vtep: str) -> list[RemoteEndpoint]:
 
 @contextmanager
 def raised_limits() -> Iterator[None]:
-    """Raise the host's limits as an agent's preflight does; all namespaces share that of neighbours."""
+    """Raise the host's limits as the agent does. All namespaces share the neighbour limit."""
     files = [ROOT / path for path, _ in preflight.LIMITS]
     before = [(file, file.read_text("ascii")) for file in files if file.exists()]
     try:
@@ -81,7 +81,7 @@ def large_host() -> Iterator[None]:
 def test_fifteen_hundred_containers_on_one_network_and_host(
     world: World, network: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """All reach each other and another node; a restart loses no packet; the last attach is as fast as the first."""
+    """All containers connect, a restart loses no packet, and attaching does not slow down."""
     net = network(1, "10.7.0.0/16")
     one, two = world.pair(net)
     far = world.attach(two, net, "10.7.0.3/16")
@@ -124,7 +124,8 @@ def test_fifteen_hundred_containers_on_one_network_and_host(
         print(  # noqa: T201  # the figures are what this test is for
             f"\n  attach: {early:.1f} ms at {FEW}, {late:.1f} ms at {MANY}; {PEERS} peers: "
             f"{programmed * 1e6 / PEERS:.0f} us each; restart and reconcile: {again:.1f} s, "
-            f"{sent - answered} of {sent} packets lost; check: {checked:.1f} s; destroy: {gone:.1f} s"
+            f"{sent - answered} of {sent} packets lost; check: {checked:.1f} s; "
+            f"destroy: {gone:.1f} s"
         )
     # Generous: the machine may be busy. A quadratic step shows as a factor of a hundred.
     assert late < 5 * early + 20

@@ -46,7 +46,7 @@ def test_containers_reach_each_other_on_one_node_and_across(world: World, networ
 @pytest.mark.long
 @pytest.mark.parametrize("v6", [False, True])
 def test_a_network_with_several_subnets(world: World, network: Any, v6: bool) -> None:
-    """IPv4 and IPv6 ones reach each other over either underlay; an IPv6 one leaves 20 bytes less."""
+    """IPv4 and IPv6 work over either underlay. An IPv6 underlay lowers the MTU by 20 bytes."""
     net = network(1, "10.0.1.0/24", "10.0.2.0/24", "fd00:1::/64")
     one, two = world.pair(net, v6=v6)
     a = world.attach(one, net, "10.0.1.2/24", "fd00:1::2/64")

@@ -108,7 +108,7 @@ async def test_a_container_resolves_names(netns: str, tcp: bool) -> None:
 
 
 async def test_the_same_answers_come_in_place_of_other_servers(netns: str) -> None:
-    """Musl asks all name servers at once and uses the first answer, so all must know the container's networks."""
+    """Musl uses the first reply from any name server, so each must know all attached networks."""
     async with running() as service:
         await service.serve("c1", netns, networks=("n1",), replaces=("127.0.0.53", "127.0.0.54"))
         for address in ("127.0.0.11", "127.0.0.53", "127.0.0.54"):
@@ -117,7 +117,7 @@ async def test_the_same_answers_come_in_place_of_other_servers(netns: str) -> No
 
 
 async def test_sockets_of_containers_have_high_descriptors(new_netns: Callable[[], str]) -> None:
-    """Sockets for thousands of containers leave room for what select(2) must be able to wait for."""
+    """Sockets for thousands of containers leave room for descriptors used with select(2)."""
     if resource.getrlimit(resource.RLIMIT_NOFILE)[0] < 2 * FIRST_HIGH:
         pytest.skip("this process may not open 2048 files")
     async with running() as service:
@@ -332,7 +332,7 @@ async def test_other_names_are_forwarded_from_the_hosts_namespace(netns: str) ->
 async def test_unknown_names_are_for_the_engines_own_server(
     netns: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Docker leads 127.0.0.11:53 to its server in the container, with a chain that comes after ours."""
+    """Docker redirects 127.0.0.11:53 to its own server, in a chain that runs after ours."""
     loop = asyncio.get_running_loop()
 
     def engine_socket() -> socket.socket:

@@ -28,7 +28,7 @@ def build(lab, *, ipv6_only=False):
 
 
 def seen_as(lab, source, target, address, *, seconds=20):
-    """Return the address that ``target`` sees when ``source`` connects to ``address``; None if it cannot."""
+    """Connect from ``source`` to ``address``; return the address ``target`` sees, or None."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     server, client = (
         hosts.run_in_netns(lab.state.netns(host), lambda: socket.socket(family))

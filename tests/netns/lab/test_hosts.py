@@ -24,7 +24,7 @@ assert not lab.underlay_netns.parent.exists()
 
 
 def test_a_lab_can_be_removed_after_the_first_ip_netns_add() -> None:
-    """``ip netns add`` used to hide the lab's namespaces, and ``swarm lab down`` failed with EBUSY."""
+    """If ``ip netns add`` hid the lab's namespaces, ``swarm lab down`` would fail with EBUSY."""
     # A /run of its own, where nobody has used "ip netns" yet.
     script = 'mount -t tmpfs tmpfs /run && exec "$@"'
     command = ["unshare", "--mount", "sh", "-c", script, "sh", sys.executable, "-c", SCRIPT]

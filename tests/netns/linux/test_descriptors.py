@@ -1,4 +1,4 @@
-"""Thousands of open files: low numbers stay free for libnftables, which aborts the process without them."""
+"""Low descriptors stay free with thousands of open files, since libnftables aborts otherwise."""
 
 from __future__ import annotations
 

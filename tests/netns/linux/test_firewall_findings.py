@@ -79,7 +79,8 @@ def test_the_names_are_the_agents():
         iptables("DOCKER-USER -m comment --comment 'x\n-A FORWARD -i eth0 -j DROP'"),
         (
             "nft add table netdev t;"
-            " nft 'chain netdev t c { type filter hook ingress device lo priority 0; policy drop; }'"
+            " nft 'chain netdev t c { type filter hook ingress device lo priority 0; "
+            "policy drop; }'"
         ),
     ],
     ids=lambda rules: str(len(rules)),

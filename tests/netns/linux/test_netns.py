@@ -123,11 +123,12 @@ def test_named_namespaces_outlive_their_maker(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("propagation", "lasting"), [("shared", True), ("private", False)])
 def test_namespaces_outlive_a_container(tmp_path: Path, propagation: str, lasting: bool) -> None:
-    """They do if the container shares its mounts with the host, as with Docker's ``--volume /run:/run:rshared``."""
+    """Namespaces persist if mounts are shared, as with ``--volume /run:/run:rshared``."""
     directory = NetnsDirectory(tmp_path / "netns")
     program = (
         "import sys; from pathlib import Path; from swarm.linux.netns import NetnsDirectory; "
-        "directory = NetnsDirectory(Path(sys.argv[1])); directory.create('a'); print(directory.is_lasting())"
+        "directory = NetnsDirectory(Path(sys.argv[1])); directory.create('a'); "
+        "print(directory.is_lasting())"
     )
     container = ["unshare", "--mount", "--propagation", propagation, sys.executable, "-c", program]
     subprocess.run(["mount", "--bind", tmp_path, tmp_path], check=True)

@@ -1,4 +1,4 @@
-"""Our netlink encoder and decoder against an independent one: pyroute2 reads what we write, and the reverse."""
+"""Checks our netlink encoder and decoder against pyroute2, in both directions."""
 
 from __future__ import annotations
 
@@ -24,15 +24,20 @@ FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 
 
 class Both:
-    """A socket of each library in a new namespace with the VXLAN device ``vx`` and the veth pair ``a``, ``b``."""
+    """A socket of each library in a new namespace.
+
+    The namespace has the VXLAN device ``vx`` and the veth pair ``a``, ``b``.
+    """
 
     def __init__(self, ours: RouteSocket, theirs: Any, netns: int) -> None:
         self.ours, self.theirs = ours, theirs
         ours.request(
             rtnetlink.create_veth("a", peer="b", peer_netns=netns, mtu=1400, peer_mac=MAC, group=7),
             rtnetlink.create_vxlan(
-                "vx", vni=4097, port=4790, local=ip_address("192.0.2.1"), source_ports=(61440, 65535),
-                netns=netns, mtu=1450, mac="6e:00:00:00:00:01", group=8, dont_fragment=True, checksum=False,
+                "vx", vni=4097, port=4790, local=ip_address("192.0.2.1"),
+                source_ports=(61440, 65535),
+                netns=netns, mtu=1450, mac="6e:00:00:00:00:01", group=8,
+                dont_fragment=True, checksum=False,
             ),
         )  # fmt: skip
         self.a, self.b, self.vx = map(ours.index, ("a", "b", "vx"))
@@ -166,7 +171,10 @@ def test_forwarding_entries(both: Both) -> None:
 
 
 def test_the_routes_of_a_host_with_bgp_and_a_vpn(both: Both) -> None:
-    """Several next hops, an IPv6 next hop for IPv4, and another table; half a default route does not count."""
+    """Several next hops, an IPv6 next hop for IPv4, and another table.
+
+    Half a default route does not count.
+    """
     theirs, hops = both.theirs, [{"gateway": "192.0.2.2"}, {"gateway": "192.0.2.3"}]
     theirs.addr("add", index=both.a, address="192.0.2.1", prefixlen=24)
     theirs.route("add", dst="10.1.0.0/16", multipath=hops)

@@ -1,4 +1,4 @@
-"""What a policy promises while records are late, rules change, the agent is down or its table is damaged."""
+"""Policy guarantees under late records, rule changes, agent downtime and a damaged table."""
 
 from __future__ import annotations
 
@@ -197,7 +197,7 @@ def test_damage_is_repaired(routers, shop):
         1,
     ):
         routers.one.in_router(routers.net, f"nft '{damage}'")
-        wait_until(lambda n=count: routers.one.call(balancers.drift) >= n, seconds=30, what=damage)  # fmt: skip
+        wait_until(lambda n=count: routers.one.call(balancers.drift) >= n, seconds=30, what=damage)
         routers.one.call(policing.policy_update)
         assert not web.reaches(api.v4)
 

@@ -1,4 +1,4 @@
-"""Random policies in real routers, compared with a simple model that shares no code with the agent."""
+"""Random policies in real routers, compared with a simple, independent model."""
 
 from __future__ import annotations
 
@@ -39,9 +39,12 @@ class Model:
     def __init__(self, rng, count):
         def rules():
             return [
-                (rng.sample(sorted(RANGES), rng.randint(1, 3)), rng.sample(CLIENTS, rng.randint(1, 2)))
+                (
+                    rng.sample(sorted(RANGES), rng.randint(1, 3)),
+                    rng.sample(CLIENTS, rng.randint(1, 2)),
+                )
                 for _ in range(rng.randint(0, 3))
-            ]  # fmt: skip
+            ]
 
         everyone = [*(("service", n) for n in SERVICES), *(("container", n) for n in CONTAINERS)]
         self.mode = rng.choices(["enforce", "audit", "open"], [10, 1, 1])[0]

@@ -1,4 +1,7 @@
-"""Another program changes a rule in each nftables table of the agent. All periodic checks are an hour away."""
+"""Another program changes a rule in each nftables table of the agent.
+
+All periodic checks are an hour away.
+"""
 
 import re
 from collections import Counter

@@ -1,7 +1,7 @@
 """Our nodes beside nodes that behave like stock engines.
 
-The interop tests run real engines. Here, what engines forget, forge and reject is combined with packet loss and
-partitions.
+The interop tests run real engines. Here, what engines forget, forge and reject is combined with
+packet loss and partitions.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def behave_like_an_engine(host: Host, *, forging: bool) -> None:
 
 
 def tombstone(entry: TableEntry) -> TableEntry:
-    """Return a tombstone with the time of the owner's last event, which only the owner may write."""
+    """Return a tombstone with the owner's last event time, which only the owner may write."""
     return TableEntry(
         owner=entry.owner, time=entry.time, value=entry.value, deleted=True, reap_at=1e9
     )

@@ -59,7 +59,8 @@ def test_clusters_of_restarted_seeds_find_each_other(seed: int) -> None:
 def test_only_seed_leaves_and_returns(seed: int, delay: float) -> None:
     """An engine that is the only manager joins nobody after its restart, so others must join it.
 
-    The session sets the same seeds again when the manager is back, which may be before its gossip is.
+    The session sets the same seeds again when the manager is back, which may be before its gossip
+    is.
     """
     sim = Simulation(seed, timing=LAN)
     first, *others = sim.start_hosts(3, "net", seeds=[SEED])
@@ -100,7 +101,7 @@ def test_seeds_that_are_members_are_not_joined_again(seed: int) -> None:
 
 
 def test_restarted_host_does_not_get_its_former_name(seed: int) -> None:
-    """An engine that is told that its former name is alive waits 30 seconds for a bulk sync with it."""
+    """An engine that hears its former name is alive waits 30 seconds for a bulk sync with it."""
     sim = Simulation(seed, timing=LAN)
     first, killed, third = sim.start_hosts(3, seeds=[SEED])
     sim.converge(10.0)

@@ -24,7 +24,10 @@ FIRST, SECOND_ADDRESS = "192.0.2.1", "192.0.2.2"
 
 
 class Host:
-    """Keeps the session of node ``n``. While ``is_frozen``, it is silent and its stream stays open."""
+    """Keeps the session of node ``n``.
+
+    While ``is_frozen``, it is silent and its stream stays open.
+    """
 
     def __init__(self, leader, address, session_id):
         self.address, self.session_id = address, session_id

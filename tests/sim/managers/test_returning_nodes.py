@@ -1,4 +1,7 @@
-"""Thousands of nodes return to a restarted leader at once: real dispatcher and store, virtual time, a slow disk."""
+"""Thousands of nodes reconnect to a restarted leader at once.
+
+Uses the real dispatcher and store, with virtual time and a slow disk.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,7 @@ class Disk:
 
 
 class Fleet:
-    """Nodes that behave like agents, or like Docker engines, which do not know when to try again."""
+    """Nodes that behave like agents, or like Docker engines, which do not know when to retry."""
 
     def __init__(self, *, seconds: float, engines: bool) -> None:
         self.clock = VirtualClock()

@@ -25,7 +25,8 @@ HOSTS = ("m1", "w1", "w2")
 
 class StackDemo(Demo):
     introduction = (
-        "This demo runs deploy/examples/shop: Traefik, a web application, PostgreSQL and a backup.\n"
+        "This demo runs deploy/examples/shop: Traefik, a web application, "
+        "PostgreSQL and a backup.\n"
         "The hosts m1, w1 and w2 are network namespaces, each with a swarm daemon and Docker.\n"
         "An ordinary user in the group docker runs the commands."
     )

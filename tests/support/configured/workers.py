@@ -13,7 +13,7 @@ from swarmctl.lab.state import Host
 
 _UNITS = "etc/systemd/system"
 _NO_ROUTER = "net.ipv4.ip_forward=0"
-"""A new namespace inherits this setting from the machine, and the daemon lets a router remain one."""
+"""A new namespace inherits this setting, and the daemon leaves existing forwarding enabled."""
 _BOOT_UNIT = """
 [Service]
 Type=oneshot

@@ -47,9 +47,12 @@ def seal(data: bytes, key: bytes | None = DATA_KEY, *, fips: bool = False) -> by
 def key_file(unlock_key: bytes | None = None, *, fips: bool = False, **keys: bytes) -> bytes:
     """Return a key file; ``keys`` are further headers, such as ``raft_dek_pending``."""
     headers = b"".join(
-        name.replace("_", "-").encode() + b": " + base64.b64encode(seal(key, unlock_key, fips=fips)) + b"\n"
+        name.replace("_", "-").encode()
+        + b": "
+        + base64.b64encode(seal(key, unlock_key, fips=fips))
+        + b"\n"
         for name, key in {"raft_dek": DATA_KEY, **keys}.items()
-    )  # fmt: skip
+    )
     return b"-----BEGIN PRIVATE KEY-----\n" + headers + b"\nAAAA\n-----END PRIVATE KEY-----\n"
 
 

@@ -66,7 +66,7 @@ secrets:
 configs:
   motd: {{file: ./motd}}
 """
-"""What people run: a database on a volume, and a proxy on the managers that holds the engine's ``SOCKET``."""
+"""A typical stack: a database on a volume, and a proxy on the managers that mounts ``SOCKET``."""
 
 COMPOSE = f"""
 services:

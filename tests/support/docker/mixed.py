@@ -40,7 +40,10 @@ from swarmctl.lab.engine import (
 )
 
 GOSSIP_SECONDS = 90
-"""If gossip loses a message, the next bulk sync is 30 s away; finding a dead node takes up to 35 s."""
+"""If gossip loses a message, the next bulk sync is 30 s away.
+
+Finding a dead node takes up to 35 s.
+"""
 READY_SECONDS = 60
 PROBE_SECONDS = 10
 
@@ -111,7 +114,8 @@ class Mixed:
         self.made.append((host, name))
         if host in self.engines:
             self.engines[host].docker(
-                "run", "-d", "--stop-timeout", "1", "--name", name, "--network", network, *flags, IMAGE, *argv
+                "run", "-d", "--stop-timeout", "1", "--name", name, "--network",
+                network, *flags, IMAGE, *argv
             )  # fmt: skip
         else:
             self.cluster.swarm(
@@ -153,7 +157,10 @@ class Mixed:
         return self.cluster.attempt(host, "exec", container, *argv)
 
     def program(self, host: str, container: str, *words: str) -> subprocess.CompletedProcess[str]:
-        """Run one of our programs in the network of a container; names do not resolve on engines there."""
+        """Run one of our programs in the network of a container.
+
+        Names do not resolve on engines there.
+        """
         if host in self.engines:
             return self.engines[host].run_in(container, *PROGRAM, *words)
         return self.cluster.attempt(host, "exec", container, *PROGRAM, *words)
@@ -197,7 +204,7 @@ class Mixed:
     def busybox(
         self, host: str, container: str, *argv: str, seconds: float = PROBE_SECONDS
     ) -> subprocess.CompletedProcess[str]:
-        """Run a busybox program with a container's network and name server, at a fraction of the cost of ``exec``."""
+        """Run busybox with a container's network and name server, more cheaply than ``exec``."""
         directory = self.process_directory(host, container)
         enter = ("nsenter", f"--mount={directory}/ns/mnt", f"--net={directory}/ns/net")
         # wget's own option for a timeout crashes it.
@@ -224,7 +231,7 @@ class Mixed:
         )
 
     def eventually_echoes(self, host: str, container: str, target: str, port: str) -> None:
-        """Ask an echo until it answers: its container is on the network before its program listens."""
+        """Poll an echo server until it answers, since it listens only after it is attached."""
         said: list[str] = []
 
         def answered() -> bool:
@@ -236,7 +243,7 @@ class Mixed:
 
     @contextmanager
     def lossless_ping(self, host: str, container: str, address: str) -> Iterator[None]:
-        """Ping ten times a second from before the block until after it; every request must be answered."""
+        """Ping ten times a second throughout the block; every request must be answered."""
         netns = self.process_directory(host, container) / "ns/net"
         ping = ["nsenter", f"--net={netns}", "ping", "-n", "-i", "0.1", address]
         with (
@@ -348,7 +355,8 @@ class Mixed:
             record = names.pop(key, EndpointRecord())
             rows.append(
                 Row(
-                    key=key, name=record.name, address=peer.endpoint_ip.split("/")[0], mac=peer.endpoint_mac,
+                    key=key, name=record.name, address=peer.endpoint_ip.split("/")[0],
+                    mac=peer.endpoint_mac,
                     vtep=peer.tunnel_endpoint_ip, owner=owner,
                 )
             )  # fmt: skip
@@ -362,8 +370,8 @@ class Mixed:
     def our_table(self, host: str, network_id: str) -> list[Row]:
         """A network's endpoints as our daemon on ``host`` has them, own ones included.
 
-        The ways to a node that died without a word are kept for a while, in case only its agent died;
-        they are no part of the gossip tables and left out here.
+        The ways to a node that died without a word are kept for a while, in case only its agent
+        died; they are no part of the gossip tables and left out here.
         """
         with self.cluster.lab.client(host) as client:
             known = client.local.ListEndpoints(local_pb2.ListEndpointsRequest(), timeout=10)
@@ -373,7 +381,8 @@ class Mixed:
         vtep = self.cluster.lab.state.require(host).address
         rows = [
             Row(
-                key=each.endpoint_id, name=each.container_name, address=each.addresses[0].split("/")[0],
+                key=each.endpoint_id, name=each.container_name,
+                address=each.addresses[0].split("/")[0],
                 mac=each.mac, vtep=vtep, owner=own,
             )
             for each in known.local
@@ -381,7 +390,8 @@ class Mixed:
         ]  # fmt: skip
         rows += [
             Row(
-                key=each.endpoint_id, name=each.name, address=each.address.split("/")[0], mac=each.mac,
+                key=each.endpoint_id, name=each.name,
+                address=each.address.split("/")[0], mac=each.mac,
                 vtep=each.vtep, owner=each.gossip_node,
             )
             for each in known.remote
@@ -403,7 +413,7 @@ class Mixed:
         *,
         count: int | None = None,
     ) -> list[Row]:
-        """Wait until all hosts have the same table (with exactly these names and so many rows); that table."""
+        """Wait until all hosts agree on a table with these names and row count; return it."""
         seen: dict[str, list[Row]] = {}
 
         def equal() -> bool:

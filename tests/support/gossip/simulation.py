@@ -1,4 +1,4 @@
-"""A simulated cluster of gossip nodes: virtual time, and a network that loses, delays and reorders packets."""
+"""Simulates gossip nodes in virtual time, on a network that loses, delays and reorders packets."""
 
 from __future__ import annotations
 
@@ -267,7 +267,7 @@ class Simulation:
     # -- time ------------------------------------------------------------------------------
 
     def run(self, seconds: float, *, until: Callable[[], bool] | None = None) -> bool:
-        """Let time pass; return whether ``until`` became true, which is checked every 0.1 seconds."""
+        """Advance time, checking ``until`` every 0.1 seconds; return whether it became true."""
         end = self.now + seconds
         while self.now < end:
             if until is not None and until():
@@ -326,7 +326,7 @@ class Simulation:
         return 0.0002 + self.rng.expovariate(1000.0)
 
     def _stream_delay(self) -> float:
-        """Return how long lost packets delay a stream: connecting by a second or more, data by 0.2 s."""
+        """Return a stream's delay from packet loss: 1 s or more to connect, 0.2 s for data."""
         lost, delay = 1 - (1 - self.loss) ** 2, 0.0
         for timeout in (1.0, 0.2, 0.2):  # connect, request, reply
             while self.rng.random() < lost:

@@ -1,4 +1,7 @@
-"""A pytest plugin for CI: a skipped test has failed unless its reason is listed here, and ``--failures`` lists what to rerun."""
+"""A pytest plugin for CI that fails skipped tests unless their reason is listed here.
+
+``--failures`` lists the tests to rerun.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,8 @@ from pathlib import Path
 import pytest
 
 ALLOWED = (
-    # The test shows the refusal of encrypted networks on a kernel without ESP; most kernels have it.
+    # The test shows the refusal of encrypted networks on a kernel without ESP; most kernels have
+    # it.
     "this kernel has ESP",
 )
 

@@ -1,7 +1,10 @@
-"""A pytest plugin that reports the wall time and CPU time of each test file: ``--costs N`` prints the N largest.
+"""A pytest plugin that reports the wall time and CPU time of each test file.
 
-CPU time is that of the test's process and its descendants, so it includes daemons and engines. It leaves out processes that
-have lost their parent, such as ``conmon`` and its container. A shared lab is charged to the file that starts it.
+``--costs N`` prints the N largest.
+
+CPU time is that of the test's process and its descendants, so it includes daemons and engines. It
+leaves out processes that have lost their parent, such as ``conmon`` and its container. A shared lab
+is charged to the file that starts it.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def cpu_seconds(pid: int) -> float:
-    """Return the CPU time of a process and its descendants, including those that have been waited for."""
+    """Return the CPU time of a process and its descendants, including reaped ones."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         threads = list(Path(f"/proc/{pid}/task").iterdir())

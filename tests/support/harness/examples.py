@@ -1,4 +1,4 @@
-"""How many examples a property test tries: all in ``make test-all``, and a quarter in ``make test``."""
+"""Scales property tests: all examples in ``make test-all``, and a quarter in ``make test``."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Starts the child processes of tests as forks of one process, because imports take most of a child's CPU time.
+"""Forks the tests' child processes from one parent, because imports dominate their CPU time.
 
-pytest itself has threads and must not fork. ``python -m support.harness.forks SCRIPT PACKAGE...`` is the process that does.
+pytest itself has threads and must not fork. ``python -m support.harness.forks SCRIPT PACKAGE...``
+is the process that does.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ PRELOADED = {
     "daemon_command.py": ("agent",),
     "swarm_command.py": ("swarmctl.cli", "swarmctl.diagnose"),
 }
-"""The packages that the children of each script find imported. A lab knows a daemon by ``agent`` in its arguments."""
+"""Packages to preload for each script. A lab recognises a daemon by ``agent`` in its arguments."""
 _MAX_REQUEST = 1 << 17
 _lock = threading.Lock()
 
@@ -146,7 +147,11 @@ def _server(script: Path) -> socket.socket:
 
 
 def _serve(script: str, *packages: str) -> None:
-    """Answer a request with three descriptors with the id of a new child, and the id of a child with its exit status."""
+    """Serve fork and wait requests.
+
+    A request with three descriptors returns the PID of a new child. A request with a PID returns
+    that child's exit status.
+    """
     code = compile(Path(script).read_text(encoding="utf-8"), script, "exec")
     if "agent" in packages:
         footprint.prepare()

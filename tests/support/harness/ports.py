@@ -12,14 +12,15 @@ from collections.abc import Iterator
 
 from swarm.linux.netns import in_new_netns
 
-# Below the ephemeral ports, which the kernel may give to any connection at any time. Each worker has its own.
+# Below the ephemeral ports, which the kernel may give to any connection at any time. Each worker
+# has its own.
 _WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 _PORTS = range(10_000 + _WORKER, 30_000, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
 _candidates = itertools.cycle(random.SystemRandom().sample(_PORTS, len(_PORTS)))
 
 
 def free_port() -> int:
-    """Return a port that is free for TCP and UDP on all addresses, and that no other test is given."""
+    """Return a port that is free for TCP and UDP on all addresses, and unique to this test."""
     for port in itertools.islice(_candidates, len(_PORTS)):
         with contextlib.suppress(OSError):
             for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
@@ -31,7 +32,7 @@ def free_port() -> int:
 
 @contextlib.contextmanager
 def private_ports() -> Iterator[None]:
-    """Give this thread a network namespace of its own, for a test in which the kernel chooses the ports.
+    """Give this thread its own network namespace, for tests with kernel-assigned ports.
 
     Without root, the ports stay shared.
     """

@@ -1,4 +1,7 @@
-"""Seeds for the simulations. They change with the commit, so that every run of CI tries new ones."""
+"""Seeds for the simulations.
+
+They change with the commit, so that every run of CI tries new ones.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ def _first() -> int:
 
 
 def blocks(quick: int, long: int, size: int) -> list[object]:
-    """Return parameters for a test: ranges of ``quick`` seeds for ``make test``, and ``long`` more in blocks of ``size``."""
+    """Return seed ranges as test parameters.
+
+    There are ``quick`` seeds for ``make test``, and ``long`` more in blocks of ``size``.
+    """
     start = _first() + quick
     return [
         pytest.param(range(_first(), start), id="quick"),
@@ -30,7 +36,10 @@ def blocks(quick: int, long: int, size: int) -> list[object]:
 
 
 def run(simulate: Callable[[int], object], seeds: range, *options: str) -> None:
-    """Simulate each seed; an error says how to repeat it, with these ``options`` of ``make soak``."""
+    """Simulate each seed.
+
+    An error says how to repeat it, with these ``options`` of ``make soak``.
+    """
     for seed in seeds:
         try:
             simulate(seed)

@@ -1,7 +1,8 @@
 """Hosts that boot systemd and Docker, as ``systemd-nspawn`` containers on the network of a lab.
 
-Every boot has a new network namespace and an empty ``/run``; the disk is an overlay on a shared image. A power cut
-kills all processes at once, but loses no writes, because the kernel is this machine's.
+Every boot has a new network namespace and an empty ``/run``; the disk is an overlay on a shared
+image. A power cut kills all processes at once, but loses no writes, because the kernel is this
+machine's.
 """
 
 from __future__ import annotations
@@ -180,7 +181,8 @@ class SystemdHost:
 
     def journal(self) -> str:
         return self.attempt(
-            "journalctl -b -o cat -u swarm -u docker | grep -v module=grpc | tail -n 50 | cut -c -300"
+            "journalctl -b -o cat -u swarm -u docker | grep -v module=grpc | tail -n 50 "
+            "| cut -c -300"
         ).stdout
 
     def _init(self) -> int | None:

@@ -16,11 +16,14 @@ from swarmctl.lab.processes import wait_until
 
 PROGRAM = (sys.executable, "-m", "swarmctl.lab.workloads")
 SECONDS = 60
-"""For what takes a moment on a quiet machine. If gossip loses a message, the next bulk sync is 30 s away."""
+"""Timeout for normally quick operations. After lost gossip, the next bulk sync is 30 s away."""
 
 
 def await_listener(process: Path, port: int) -> None:
-    """Wait until a TCP port is open beside ``/proc/PID``: a container is on its network before its program has started."""
+    """Wait until a TCP port is open in the network namespace of ``/proc/PID``.
+
+    A container is attached before its program starts.
+    """
     listening = re.compile(rf":{port:04X} 0+:0000 0A ")
     wait_until(
         lambda: any(
@@ -61,7 +64,7 @@ class Cluster:
         return self.swarm("m1", "network", "create", "--attachable", *flags, name).strip()
 
     def serve(self, host: str, name: str, *networks: str) -> str:
-        """Start a small web server as a container and wait until it listens; its address on the first network."""
+        """Start a web server container, wait until it listens, and return its first address."""
         wishes = [word for network in networks for word in ("--network", network)]
         self.swarm(host, "run", "-d", "--name", name, *wishes, "--", *PROGRAM, "serve", "8080")
         await_listener(self.process_directory(host, name), 8080)
@@ -89,7 +92,10 @@ class Cluster:
         ).stdout
 
     def start_client(self, host: str, name: str, network: str, *targets: str) -> None:
-        """Start an idle container and wait until it reaches the targets; it keeps its node on the network."""
+        """Start an idle container and wait until it reaches the targets.
+
+        It keeps its node on the network.
+        """
         self.swarm(host, "run", "-d", "--name", name, "--network", network, "--", "sleep", "900")
         for target in targets:
             self.eventually_executes(host, name, "ping", "-n", "-c1", "-W1", target)

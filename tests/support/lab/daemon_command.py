@@ -1,4 +1,7 @@
-"""``daemon_command.py NETNS UTS OPTION...`` is the daemon on a host of a lab, for ``support.harness.forks``."""
+"""Runs the daemon on a lab host, for ``support.harness.forks``.
+
+Usage: ``daemon_command.py NETNS UTS OPTION...``.
+"""
 
 import os
 import runpy

@@ -29,7 +29,7 @@ def require_programs() -> None:
 
 
 def keepalived_conf(*addresses: str, interval: float = 1) -> str:
-    """Return a configuration that is the same for all members, with an instance for each address."""
+    """Return a configuration shared by all members, with an instance for each address."""
     return "global_defs {\n vrrp_version 3\n}\n" + "".join(
         f"vrrp_instance v{number} {{\n interface eth0\n virtual_router_id {number}\n"
         f" advert_int {interval}\n virtual_ipaddress {{\n  {address}\n }}\n}}\n"
@@ -46,7 +46,10 @@ def namespace_of(lab, host: str, container: str) -> str:
 
 @contextlib.contextmanager
 def running(netns: str, folder: Path, command: str) -> Iterator[subprocess.Popen]:
-    """Run a command in a network namespace, with a folder as its ``/run``. All its processes end with it."""
+    """Run a command in a network namespace, with a folder as its ``/run``.
+
+    All its processes end with it.
+    """
     script = f"mount --bind {folder} /run && exec {command}"
     isolated = ["unshare", "--mount", "--pid", "--kill-child", "--mount-proc", "sh", "-c", script]
     with (folder / "log").open("a") as log:

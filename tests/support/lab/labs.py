@@ -28,8 +28,9 @@ class ForkingLab(Lab):
     """Runs ``swarm`` commands as forks of one process, which takes a fifth of the CPU time.
 
     Attributes:
-        forks_daemons: the daemons are forks, too, which saves a second each. They share memory and skip their imports, so
-            this is not for measurements. A daemon with another interpreter or ``PYTHONPATH`` is always started anew.
+        forks_daemons: the daemons are forks, too, which saves a second each. They share memory and
+            skip their imports, so this is not for measurements. A daemon with another interpreter
+            or ``PYTHONPATH`` is always started anew.
     """
 
     forks_daemons = False
@@ -76,7 +77,7 @@ class ForkingLab(Lab):
         )
 
     def await_ready(self, manager: str, count: int) -> None:
-        """Also wait for the sessions: after a restart on either side, a node still counts as ready without one."""
+        """Also wait for sessions, since a node counts as ready without one after a restart."""
         super().await_ready(manager, count)
         without: list[str] = []
 

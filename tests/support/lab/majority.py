@@ -68,7 +68,10 @@ def await_managers(lab: Lab, host: str, count: int) -> None:
 
 
 def await_lock(lab: Lab, host: str, *, locked: bool) -> None:
-    """Wait until a manager has applied a change of autolock to its files; its private key is the last of them."""
+    """Wait until a manager has applied a change of autolock to its files.
+
+    The private key is rewritten last.
+    """
 
     def is_locked() -> bool:
         try:

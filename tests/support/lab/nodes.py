@@ -1,4 +1,4 @@
-"""Questions about the nodes of a lab, and containers that show whether its overlay network works."""
+"""Queries about a lab's nodes, and probe containers that test its overlay network."""
 
 from __future__ import annotations
 

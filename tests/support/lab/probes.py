@@ -86,7 +86,7 @@ def status(cluster: Cluster, host: str) -> dict[str, Any]:
 def await_names(
     cluster: Cluster, wanted: dict[str, list[str]], seconds: float, hosts: tuple[str, ...] = HOSTS
 ) -> float:
-    """Wait until all containers resolve names to exactly these addresses; return the seconds it took."""
+    """Wait until all containers resolve names to exactly these addresses; return the duration."""
     seen: dict[str, dict[str, list[str]]] = {}
     start = time.monotonic()
 
@@ -95,10 +95,16 @@ def await_names(
         return all(answers == wanted for answers in seen.values())
 
     def wrong() -> str:
-        return str({
-            host: {name: (got, wanted[name]) for name, got in answers.items() if got != wanted[name]}
-            for host, answers in seen.items()
-        })  # fmt: skip
+        return str(
+            {
+                host: {
+                    name: (got, wanted[name])
+                    for name, got in answers.items()
+                    if got != wanted[name]
+                }
+                for host, answers in seen.items()
+            }
+        )
 
     wait_until(right, seconds=seconds, what=wrong)
     return time.monotonic() - start

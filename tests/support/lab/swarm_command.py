@@ -1,4 +1,7 @@
-"""``swarm_command.py NETNS UTS WORD...`` is ``swarm WORD...`` on a host of a lab, for ``support.harness.forks``."""
+"""Runs ``swarm WORD...`` on a lab host, for ``support.harness.forks``.
+
+Usage: ``swarm_command.py NETNS UTS WORD...``.
+"""
 
 import sys
 

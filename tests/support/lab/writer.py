@@ -25,7 +25,8 @@ class Ledger:
     """What was acknowledged.
 
     Attributes:
-        created: name to id of networks whose creation was acknowledged and whose removal was not asked for.
+        created: name to id of networks whose creation was acknowledged and whose removal was not
+            asked for.
         removed: names whose removal was acknowledged.
         times: when each write was acknowledged (monotonic seconds).
         failures: writes that ended in an error; they may have taken effect or not.

@@ -1,8 +1,8 @@
-"""Clients of the managers. They call any manager, follow redirects, repeat, and remember what they saw.
+"""Simulated clients that call any manager, follow redirects, retry and record their results.
 
-A write has the same request id at all attempts. What clients saw is checked in two ways: against the
-ledger (every acknowledged write is in the log once, with the result that the client got, in an order that
-fits the clock), and object by object, with a search that does not know the ledger.
+A write has the same request id at all attempts. What clients saw is checked in two ways: against
+the ledger (every acknowledged write is in the log once, with the result that the client got, in an
+order that fits the clock), and object by object, with a search that does not know the ledger.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ if TYPE_CHECKING:
     from support.managers.cluster import ClusterWorld, SimulatedManager
 
 LIMIT = 12
-"""Largest number of concurrent writes, and of reads. More would slow down the search in ``histories``."""
+"""Largest number of concurrent writes, and of reads.
+
+More would slow down the search in ``histories``.
+"""
 
 
 class RefusedError(UnavailableError):
@@ -62,7 +65,10 @@ class Write:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Read:
-    """A read and its result. ``position`` is the number of commands that the manager had applied."""
+    """A read and its result.
+
+    ``position`` is the number of commands that the manager had applied.
+    """
 
     start: int
     end: int
@@ -105,7 +111,8 @@ class Clients:
     def write(self, manager: SimulatedManager | None = None) -> None:
         """Start a write, unless too many are in progress.
 
-        Clients of the same manager often want what others have just got. This finds double allocations.
+        Clients of the same manager often want what others have just got. This finds double
+        allocations.
         """
         limit = LIMIT if manager is None else 2 * LIMIT
         if sum(not write.done for write in self.writes[-200:]) >= limit:
@@ -253,7 +260,7 @@ class Clients:
                 self.world.checker.counts["histories left undecided"] += 1
 
     def _check_told(self) -> None:
-        """Check that acknowledged writes are in the log once, with the result that the client got."""
+        """Check that acknowledged writes are in the log once, with the reported result."""
         ledger = self.world.ledger
         for write in self.writes:
             effect = ledger.requests.get(write.id)

@@ -1,7 +1,7 @@
 """Complete managers: the real Raft node, store and address allocation, each on its own event loop.
 
-Only the disk, the network, the disk thread and time are simulated. Clients create and remove networks
-and services, attach and detach, with the functions that the manager's API uses.
+Only the disk, the network, the disk thread and time are simulated. Clients create and remove
+networks and services, attach and detach, with the functions that the manager's API uses.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""All kinds of faults: crashes, power failures, suspended processes, partitions, losses, slow disks."""
+"""Injects crashes, power failures, suspended processes, partitions, losses, slow disks."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
 """Checks whether what clients saw of one object is linearisable.
 
-Each call must add effect at one moment between its start and its end, in an order that the object's
-rules allow. A call without a known end may add effect at any time after its start, or never. The search
-keeps all possible states of the object, with the calls in progress that have already taken effect. Source:
-Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), with the optimisations of Lowe, "Testing
-for linearizability" (2017).
+Each call must take effect at one moment between its start and its end, in an order that the object's
+rules allow. A call without a known end may take effect at any time after its start, or never. The
+search keeps all possible states of the object, with the calls in progress that have already taken
+effect. Source: Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), with the
+optimisations of Lowe, "Testing for linearizability" (2017).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ MAX_CONFIGURATIONS = 200_000
 """Number of possibilities above which the search gives up."""
 
 Step = Callable[[Any], Iterable[Hashable]]
-"""Returns the possible states after a call for the state before it; none if the call is impossible."""
+"""Maps the state before a call to the possible states after it, if the call is possible."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,8 +88,8 @@ class _Explored:
     """The possibilities that were already explored.
 
     Args:
-        optional: calls without a known end. A possibility in which such a call has not taken effect yet
-            includes the one with the same state in which it has.
+        optional: calls without a known end. A possibility in which such a call has not taken effect
+            yet includes the one with the same state in which it has.
     """
 
     def __init__(self, optional: set[int]) -> None:

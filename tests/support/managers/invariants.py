@@ -1,7 +1,7 @@
 """What must be true after every step, whatever happens to network and disks.
 
-The names are from the Raft paper, figure 3: election safety, leader append-only, log matching, leader
-completeness, state machine safety.
+The names are from the Raft paper, figure 3: election safety, leader append-only, log matching,
+leader completeness, state machine safety.
 """
 
 from __future__ import annotations
@@ -115,8 +115,8 @@ class InvariantChecker:
     def _check_leader(self, process: SimulatedProcess, core: RaftCore, term: int) -> None:
         known = self._leaders.setdefault(term, process.id)
         assert known == process.id, f"two leaders in term {term}: {known} and {process.id}"
-        # Leader completeness: its log contains what earlier terms committed. A suspended candidate may
-        # win an old term although a later one has started; this does no harm.
+        # Leader completeness: its log contains what earlier terms committed. A suspended candidate
+        # may win an old term although a later one has started; this does no harm.
         highest = max((i for t, i in self._committed_in.items() if t < term), default=0)
         if highest >= core.log.first_index:
             assert core.log.term_of(highest) == self.committed[highest][0], (

@@ -1,7 +1,7 @@
 """What was committed, and which object has which resource. It shares no code with the store.
 
-The first replica that applies an entry determines its result. All others must have the same result, and
-equal snapshots at the same position.
+The first replica that applies an entry determines its result. All others must have the same result,
+and equal snapshots at the same position.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from swarm.errors import SwarmError
 from swarm.model import Network, NetworkAttachment, Node, Service, Task, TaskState
 
 Key = tuple[str, ...]
-"""An object as clients know it: ("network", name), ("task", id), ("node", id), ("service", name)."""
+"""An object's key: ("network", name), ("task", id), ("node", id), ("service", name)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

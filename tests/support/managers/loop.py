@@ -1,7 +1,7 @@
 """An asyncio event loop in virtual time. Each simulated process has its own; all share one clock.
 
-It supports tasks, futures, timers and executors, which is all that a manager needs. There are no threads
-and no real waits, so equal seeds give equal runs.
+It supports tasks, futures, timers and executors, which is all that a manager needs. There are no
+threads and no real waits, so equal seeds give equal runs.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Worlds that consist of Raft cores only. The state machine is a register.
 
-The driver is the loop from the documentation of ``manager.raft``. It is fast, so it can try many seeds.
+The driver is the loop from the documentation of ``manager.raft``. It is fast, so it can try many
+seeds.
 """
 
 from __future__ import annotations
@@ -284,8 +285,8 @@ class RegisterWorld(World[CoreMember]):
     def check_history(self, writes: list[bytes]) -> None:
         """Check that the results are linearisable in the order of the log.
 
-        A write is at its position in the log, and a read directly after the write that it returned. No call may
-        be before another one that ended before it began.
+        A write is at its position in the log, and a read directly after the write that it returned.
+        No call may be before another one that ended before it began.
         """
         place = {value: number for number, value in enumerate(writes, start=1)}
         assert len(place) == len(writes), "a write was applied twice"

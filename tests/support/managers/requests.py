@@ -1,4 +1,4 @@
-"""The writes of clients. Each class knows what a result says about the state of the objects involved."""
+"""Client writes. Each class derives the possible states of its objects from a result."""
 
 from __future__ import annotations
 

@@ -16,8 +16,8 @@ times the managers would get little done, and the next wave would endanger littl
 def simulate(seed: int, *, duration: int = 12_000) -> ClusterWorld:
     """Run a seed, and raise an AssertionError if anything is wrong.
 
-    In two seeds of ten, the group is resized to 1, 3, 5 and 3 voters under load. In one of ten, a member is
-    restored from an old copy of its disk. In all others, the members change at random.
+    In two seeds of ten, the group is resized to 1, 3, 5 and 3 voters under load. In one of ten, a
+    member is restored from an old copy of its disk. In all others, the members change at random.
     """
     with simulated(seed):
         world = ClusterWorld(seed, voters=(1, 2, 3, 3, 3, 5, 5)[seed % 7], size=7)

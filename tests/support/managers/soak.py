@@ -1,8 +1,8 @@
 """Runs many seeds from the shell: ``make soak SEEDS=1000 FIRST=0``.
 
-Each seed runs whole managers and then the scheduler; ``--cores`` runs only Raft cores, ``--scheduler`` only the
-scheduler. All processors are used. If a seed fails,
-the error and the command to repeat it are printed, and the exit status is 1.
+Each seed runs whole managers and then the scheduler; ``--cores`` runs only Raft cores,
+``--scheduler`` only the scheduler. All processors are used. If a seed fails, the error and the
+command to repeat it are printed, and the exit status is 1.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Managers in virtual time, with a bad network, slow disks and crashes.
 
-All random decisions follow from one seed, so a failure can be repeated. There are two kinds of worlds:
-``register`` (Raft cores only) and ``cluster`` (complete managers).
+All random decisions follow from one seed, so a failure can be repeated. There are two kinds of
+worlds: ``register`` (Raft cores only) and ``cluster`` (complete managers).
 """
 
 from __future__ import annotations

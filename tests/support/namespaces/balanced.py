@@ -57,7 +57,10 @@ class Nodes:
             self.await_connections(node, backend, 0)
 
     def await_connections(self, node: Node, backend: str, count: int) -> None:
-        """Wait until a node has this many connections to a backend; one that was closed takes a moment to end."""
+        """Wait until a node has this many connections to a backend.
+
+        A closed connection takes a moment to end.
+        """
         ips = [ipaddress.ip_address(backend)]
         wait_until(
             lambda: node.balancer.count_connections(self.net.id, ips) == count,

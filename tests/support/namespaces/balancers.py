@@ -136,7 +136,7 @@ def mesh_forget(address: str) -> None:
 
 
 def mesh_add_earlier_route(subnet: str) -> None:
-    """Have the data plane keep the host's route to the ingress network, as the first releases did."""
+    """Keep the host's route to the ingress network, as the first releases did."""
     from agent.dataplane.plan.objects import MESH
     from agent.ports.mesh_links import route_to_router
 

@@ -92,7 +92,7 @@ class Conversation:
                     assert received == chunk
 
     def bypasses(self, routers: Iterable[str], size: int = 64, attempts: int = ATTEMPTS) -> bool:
-        """Talk until several round trips in a row pass none of these routers; return whether that happens.
+        """Exchange data until consecutive round trips bypass these routers; return success.
 
         Entries expire, so any single attempt may fail.
         """
@@ -147,7 +147,8 @@ def forwarded(router: str) -> int:
 def set_offloads(netns: str, device: str, *, on: bool) -> None:
     """Make a veth behave like a network card with or without checksum and segmentation offload.
 
-    Without them, packets have their size on the wire, and the receiver merges them again in software (GRO).
+    Without them, packets have their size on the wire, and the receiver merges them again in
+    software (GRO).
     """
     with in_netns(netns):
         ethtool.set_checksum_offload(device, on=on)

@@ -217,7 +217,7 @@ def destroy_while_probing(after: float) -> str:
 
 
 def cancel_examination(after: float) -> str:
-    """Cancel the examination of the tunnel to a silent node after some seconds; return the firewall afterwards."""
+    """Cancel a tunnel probe to a silent node after some seconds; return the firewall rules."""
     running = planes[-1]
 
     async def cancel() -> None:
@@ -238,7 +238,7 @@ def link_formats(node: Any) -> dict[Any, str]:
 
 
 def encryption() -> Any:
-    """Return the state of IPsec in this namespace, and how many packets were dropped to protect encrypted networks."""
+    """Return this namespace's IPsec state, and the drop count for encrypted networks."""
     from agent.dataplane.drivers import ipsec as driver
     from agent.dataplane.names import IPSEC_TABLE
     from agent.dataplane.plan.objects import IpsecPolicy, SecurityAssociation

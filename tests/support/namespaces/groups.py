@@ -46,7 +46,7 @@ class Listener:
                 option(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, group + bytes(4) + index)
 
     def take(self, expected=0, *, quiet=0.05, seconds=10.0) -> list[Datagram]:
-        """Wait for the expected number of datagrams; return them, and all that follow before it is quiet."""
+        """Wait for the expected number of datagrams; return them and any that soon follow."""
         found: list[Datagram] = []
         poll = select.poll()
         poll.register(self.socket, select.POLLIN)
@@ -67,7 +67,10 @@ def listeners(namespaces, *groups, **options) -> Iterator[list[Listener]]:
 
 
 def send(netns, target, data=b"x", *, source="", ttl=1, count=1, interface="eth0") -> None:
-    """Send datagrams, from any source address. Without an interface, the container's routes choose one."""
+    """Send datagrams, from any source address.
+
+    Without an interface, the container's routes choose one.
+    """
     v6 = ":" in target
     with (
         in_netns(netns),

@@ -64,7 +64,8 @@ class Ingress:
     def task(self, node: Any, address: str, word: str, *, port: int = 8000) -> Any:
         """Run a task on a node, and announce it to both nodes.
 
-        As with ordinary programs, its servers are bound to all addresses, and its default route leads elsewhere.
+        As with ordinary programs, its servers are bound to all addresses, and its default route
+        leads elsewhere.
         """
         box = self.world.attach(
             node, self.net, f"{address}/24", f"{six(address)}/64", out=True, mesh=("tcp", "udp")

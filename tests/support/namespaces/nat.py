@@ -8,7 +8,10 @@ from typing import Any
 
 
 def translate(switch: Any, node: Any, port: str, *, public: str) -> None:
-    """Let the switch translate a stopped node's address, as a cloud does; the node also answers ARP for it."""
+    """Let the switch translate a stopped node's address, as a cloud does.
+
+    The node also answers ARP for it.
+    """
     local = node.vtep
     switch.sh(
         f"nft 'table bridge nat{port} {{ chain c {{ type filter hook forward priority 0; "

@@ -56,7 +56,8 @@ class Pinger:
         if not self.send():
             return 0
         end = time.monotonic() + timeout
-        # An answer that is already there counts, even if this process was stalled until after the end.
+        # An answer that is already there counts, even if this process was stalled until after the
+        # end.
         while select.select([self.socket], [], [], max(end - time.monotonic(), 0))[0]:
             if self.answered():
                 return 1
@@ -302,7 +303,7 @@ def serve(address: str, port: int = 7777) -> None:
 def fetch(
     address: str, size: int = 0, port: int = 7777, timeout: float = PATIENCE
 ) -> tuple[str, int]:
-    """Send ``size`` bytes to a server; return our address as it sees it, and the bytes that came back."""
+    """Send ``size`` bytes to a server; return our address as it sees it, and the reply."""
     with socket.create_connection((address, port), timeout=timeout) as connection:
         seen = receive(connection, 64)
         sender = threading.Thread(target=connection.sendall, args=(b"y" * size,))

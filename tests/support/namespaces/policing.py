@@ -59,7 +59,7 @@ def policy_start(path, network_id, members):
 
 
 def policy_update(message=None, members=None, limited=None):
-    """Apply a message of the managers, changed members and limited containers; return the seconds it took."""
+    """Apply a policy message, member changes and outbound limits; return the duration."""
     from swarm.api.overswarm.v1.policy_pb2 import WatchPoliciesResponse
 
     async def update():
@@ -116,7 +116,7 @@ def dns_start(netns):
 
 
 def assume_esp():
-    """Accept encrypted networks in a kernel without ESP, which they need only once there are keys."""
+    """Accept encrypted networks in a kernel without ESP, as long as there are no keys."""
     from agent.dataplane.drivers import ipsec
 
     ipsec.check_support = lambda _: None

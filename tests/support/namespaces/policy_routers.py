@@ -1,4 +1,7 @@
-"""Two nodes with data plane, balancer and policies; the test takes the part of the managers and of gossip."""
+"""Two nodes with data plane, balancer and policies.
+
+The test takes the part of the managers and of gossip.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +97,10 @@ class Routers:
         targets: Mapping[str, str] | None = None,
         nodes: Any = None,
     ) -> float:
-        """Send the mode, the labels of services by name (also their id) and the targets; return the longest time."""
+        """Send the mode, service labels and targets; return the longest duration.
+
+        Labels are keyed by service name, which is also the service id.
+        """
         spec = NetworkSpec(annotations=Annotations(labels={MODE: mode}))
         network = Network(id=self.net.id, spec=spec)
         described = {

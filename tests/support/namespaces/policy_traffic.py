@@ -61,10 +61,11 @@ _open = {}
 
 
 def connect(targets, expected, *, reuse=False, silent=()):
-    """Try (address, protocol, port) targets; return those that answer, and those that are refused with a reset.
+    """Try (address, protocol, port) targets; return those that answer and those that reset.
 
-    It waits for every TCP target except the ``silent`` ones, and for the ``expected`` answers of other protocols. With
-    ``reuse``, it tries the connections that answered the last time instead of new ones.
+    It waits for every TCP target except the ``silent`` ones, and for the ``expected`` answers of
+    other protocols. With ``reuse``, it tries the connections that answered the last time instead of
+    new ones.
     """
     selector, answered, reset = selectors.DefaultSelector(), set(), set()
     for target in targets:

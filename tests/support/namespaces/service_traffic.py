@@ -133,7 +133,7 @@ def sctp_heard() -> tuple[str, int]:
 def ask_udp(
     address: str, port: int = 8000, source_port: int = 0, timeout: float = PATIENCE, size: int = 1
 ) -> str:
-    """Send a datagram from a connected socket and return the answer, which is as long, or the name of the error."""
+    """Send a datagram on a connected socket; return the equally long reply or the error name."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as sender:
         sender.bind(("", source_port))
@@ -147,7 +147,7 @@ def ask_udp(
 
 
 def refused(address: str, port: int = 8000) -> tuple[str, int]:
-    """Try to connect; return the name of the error, and how often the first packet had to be repeated."""
+    """Try to connect; return the error name and the number of retransmissions."""
     before = _repeated_syns()
     try:
         ask(address, port, timeout=3.0)
@@ -235,7 +235,7 @@ def accept_silently(port: int) -> None:
 
 
 def tracked(state: int) -> list[int]:
-    """Return the remaining seconds of the tracked TCP connections in a state, as pyroute2 reads them."""
+    """Return the remaining seconds of tracked TCP connections in a state, using pyroute2."""
     from pyroute2.netlink.nfnetlink.nfctsocket import NFCTSocket
 
     with NFCTSocket() as netlink:

@@ -20,7 +20,7 @@ from swarm.linux.netns import in_netns, open_netns
 
 
 def timed(name: str, arguments: Iterable[Any]) -> list[float]:
-    """Call a method of the data plane with each argument; return the seconds that each call took."""
+    """Call a data plane method with each argument; return the seconds that each call took."""
     durations = []
     for argument in arguments:
         start = time.perf_counter()
@@ -60,7 +60,7 @@ def timed_peers(net: Any, count: int, vtep: str) -> dict[str, float]:
 
 
 def timed_bare_attaches(paths: list[str]) -> list[float]:
-    """Give each namespace a veth pair and an address, the minimum of any network; return seconds each."""
+    """Give each namespace just a veth pair and an address; return the seconds for each."""
     durations = []
     with rtnetlink.RouteSocket() as netlink:
         for number, path in enumerate(paths):
@@ -92,7 +92,7 @@ _held: list[socket.socket] = []
 
 
 def hold_port(address: str, port: int) -> None:
-    """Receive datagrams but never read them: what does not fit the buffer is dropped as late as possible."""
+    """Receive datagrams without reading them, so that overflow is dropped as late as possible."""
     sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     sock.bind((address, port))
@@ -113,7 +113,8 @@ def enter(netns: str) -> None:
 def timed_datagrams(address: str, port: int, slices: int, each: int = 64) -> float:
     """Send datagrams of 1400 bytes; return the seconds of one, without those that were disturbed.
 
-    Between namespaces of one machine the sender's processor does all the work, up to the receiver's socket.
+    Between namespaces of one machine the sender's processor does all the work, up to the receiver's
+    socket.
     """
     durations = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:

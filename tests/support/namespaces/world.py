@@ -1,4 +1,4 @@
-"""Nodes, containers and networks for tests of the data plane, each in a network namespace of its own."""
+"""Nodes, containers and networks for data plane tests, each in a network namespace of its own."""
 
 from __future__ import annotations
 
@@ -43,7 +43,10 @@ T = TypeVar("T")
 
 
 class Proxy:
-    """Stands for an object in a child process. Methods return their results, even if they are async."""
+    """Proxy for an object in a child process.
+
+    Methods return their results, even if they are async.
+    """
 
     def __init__(self, child: Child, dispatch: Callable[..., Any]) -> None:
         self._call = partial(child.call, dispatch)
@@ -155,10 +158,13 @@ class Node(Child):
     def inventory(self) -> str:
         """Return what the node's network namespaces hold, without names and numbers that change."""
         text = self.sh(
-            f"for n in {self.settings.run_dir}/netns/*; do for c in 'ip -d link' 'ip addr' 'ip route' "
+            f"for n in {self.settings.run_dir}/netns/*; "
+            f"do for c in 'ip -d link' 'ip addr' 'ip route' "
             "'ip -6 route' 'ip neigh show nud permanent' 'bridge fdb' 'nft -s list ruleset'; do "
-            "nsenter --net=$n $c | sed 's/valid_lft.*//; s/^[0-9]*: //; s/ep[0-9a-f]*@if[0-9]*/port/; "
-            "s/link-netns.*//; s/openvswitch.*//'; done; done; ip link; ip route; nft -s list ruleset"
+            "nsenter --net=$n $c | sed 's/valid_lft.*//; s/^[0-9]*: //; "
+            "s/ep[0-9a-f]*@if[0-9]*/port/; "
+            "s/link-netns.*//; s/openvswitch.*//'; done; done; ip link; ip route; "
+            "nft -s list ruleset"
         )
         # An uplink's indexes and MACs vary, and its operational state follows up to a second late.
         uplink = r"(?m)^(?:\d+: )?(fastpath|fp\w+)@if\d+:.*\n +link/ether .*"
@@ -189,7 +195,10 @@ class World:
     def pair(
         self, *networks: OverlayNetwork, v6: bool = False, mtu: int = 1500, planes: int = 2
     ) -> tuple[Node, Node]:
-        """Return two connected nodes; the first ``planes`` of them run a data plane with these networks."""
+        """Return two connected nodes.
+
+        The first ``planes`` of them run a data plane with these networks.
+        """
         one, two = self._node(1, v6=v6), self._node(2, v6=v6)
         one.sh(f"ip link add eth0 mtu {mtu} type veth peer name eth0 netns {two.process.pid}")
         two.sh(f"ip link set eth0 mtu {mtu}")
@@ -204,7 +213,7 @@ class World:
         port: int = 4789,
         planes: int = 2,
     ) -> tuple[Child, list[Node]]:
-        """Return a switch with ports ``p1``, ``p2``, ..., and the nodes that are connected to them."""
+        """Return a switch with ports ``p1``, ``p2``, ..., and the attached nodes."""
         switch = self.container()
         switch.sh("ip link add br0 type bridge; ip link set br0 up")
         nodes = [self._node(number, v6=v6) for number in range(1, count + 1)]

@@ -21,7 +21,10 @@ from swarm.settings.policy import MODE, STACK_LABEL
 def flow(
     text: str, connections: int = 1, *, first: int = 1, last: int = 1, network: str = "blue"
 ) -> FlowFacts:
-    """Return the flow ``CLIENT SERVER PORT/PROTOCOL VERDICT``; ends other than services are ``KIND=NAME``. Times are seconds."""
+    """Return the flow ``CLIENT SERVER PORT/PROTOCOL VERDICT``.
+
+    Ends other than services are ``KIND=NAME``. Times are seconds.
+    """
     client, server, ports, verdict = text.split()
     client_kind, _, client = client.rpartition("=")
     server_kind, _, server = server.rpartition("=")

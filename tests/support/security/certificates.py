@@ -32,7 +32,10 @@ def new_certificate(
     start: datetime,
     end: datetime,
 ) -> bytes:
-    """Create a certificate (PEM) that :mod:`swarm.identity.authority` would not issue; the default is self-signed."""
+    """Create a certificate (PEM) that :mod:`swarm.identity.authority` would not issue.
+
+    The default is self-signed.
+    """
     if isinstance(subject, str):
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, subject)])
     builder = (
@@ -62,7 +65,7 @@ def changed_bytes(pem: bytes) -> Iterator[bytes]:
 
 
 def cross_signed_by_docker(root: SigningCA, signer: SigningCA) -> bytes:
-    """Return a root's certificate signed by another root, which has no authority key id with Docker's managers."""
+    """Cross-sign a root certificate without an authority key id, as Docker's managers do."""
     assert signer.key_pem is not None
     cert = x509.load_pem_x509_certificate(root.cert_pem)
     return new_certificate(
@@ -102,7 +105,10 @@ class Cluster:
         return Credentials(root_pem=self.root.cert_pem, cert_pem=cert, key_pem=key)
 
     def rotating(self, *, by: SigningCA | None = None) -> Cluster:
-        """Return the cluster with a new root that Docker's managers have signed with the current root, or ``by``."""
+        """Return the cluster with a new root, cross-signed as by Docker's managers.
+
+        The signer is ``by``, or else the current root.
+        """
         root = new_root(datetime.now(UTC))
         between = cross_signed_by_docker(root, by or self.root)
         return replace(self, root=replace(root, intermediates_pem=between))

@@ -47,7 +47,7 @@ def stored(lab: Lab, manager: str, scratch: Path) -> tuple[Cluster, dict[str, No
 
 
 def nearly_expired(cluster: Cluster, node: Node) -> bytes:
-    """A certificate for the node's own key, by the cluster's own root, that ends in five minutes."""
+    """A valid certificate for the node's key that expires in five minutes."""
     return signing_ca(cluster).issue(
         node.certificate.csr,
         node_id=node.id,

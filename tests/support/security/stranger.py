@@ -1,6 +1,9 @@
-"""A client without a certificate that attacks a manager: ``python -m support.security.stranger ATTACK ADDRESS COUNT``.
+"""A client without a certificate that attacks a manager.
 
-It prints ``ready`` when the attack is in full force, and keeps it up until standard input is closed.
+Usage: ``python -m support.security.stranger ATTACK ADDRESS COUNT``.
+
+It prints ``ready`` when the attack is in full force, and keeps it up until standard input is
+closed.
 """
 
 from __future__ import annotations

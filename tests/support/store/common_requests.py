@@ -45,7 +45,10 @@ class Requests:
     measure: Callable[[str, Awaitable[Any]], Awaitable[Any]]
 
     async def deploy(self, stack: str, *, replicas: int) -> None:
-        """Create a network, a config, and two services with a secret each. No node can run their tasks."""
+        """Create a network, a config, and two services with a secret each.
+
+        No node can run their tasks.
+        """
         labels = {STACK_LABEL: stack}
         network = {"Name": stack, "Driver": "overlay", "Labels": labels}
         await self._send("POST", "/networks/create", network)
@@ -59,7 +62,7 @@ class Requests:
             await self._send("POST", "/services/create", spec)
 
     async def send_all(self) -> None:
-        """Send each request. What they create, they also remove. :data:`STACK` must have been deployed."""
+        """Send each request, leaving no new objects behind. Requires :data:`STACK`."""
         await self._networks()
         await self._services()
         for kind in ("Secret", "Config"):

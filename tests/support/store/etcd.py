@@ -21,7 +21,7 @@ from swarmctl.lab.cluster import Lab
 START_SECONDS = 30.0
 
 TEST_LEASE_SECONDS = 60
-"""For managers that run inside pytest, whose garbage collector and blocking calls can outlast the usual lease."""
+"""A longer lease for in-process managers, which garbage collection and blocking calls can stall."""
 
 
 Wrap = Callable[[Sequence[str]], tuple[list[str], dict[str, str]]]
@@ -97,7 +97,10 @@ class Etcd:
 def running_etcd(
     count: int = 1, *options: str, durable: bool = False, scheme: str = "http"
 ) -> Iterator[Etcd]:
-    """Run an etcd cluster on loopback while the block runs; it only syncs its writes if it is ``durable``."""
+    """Run an etcd cluster on loopback while the block runs.
+
+    It only syncs its writes if it is ``durable``.
+    """
     with _directory() as directory:
         members = [
             Member(

@@ -1,4 +1,7 @@
-"""Containers and their networks in the local API. Files and hard links stand for namespaces and their paths."""
+"""Containers and their networks in the local API.
+
+Files and hard links stand for namespaces and their paths.
+"""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ async def test_only_processes_of_this_version_are_adopted(
 
 
 async def test_a_process_that_has_ended_is_not_adopted(tmp_path: Path) -> None:
-    """It keeps its id and start time until its parent has collected it, which an init process may do late."""
+    """A zombie keeps its PID and start time until it is reaped, which init may do late."""
     pid_path = tmp_path / "pid"
     left = processes.start(["true"], pid_path)
     await processes.readable(left.fd)

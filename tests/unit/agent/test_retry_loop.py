@@ -15,7 +15,10 @@ from swarm.errors import HostError
 
 @contextlib.asynccontextmanager
 async def running(loop, *outcomes):
-    """Each round raises or returns the next outcome. Yields the errors that the rounds began with."""
+    """Each round raises or returns the next outcome.
+
+    Yields the errors that the rounds began with.
+    """
     errors, left = [], list(outcomes)
 
     async def work():

@@ -36,7 +36,7 @@ async def test_waiting_ends_with_the_condition_or_the_time():
 async def test_polls_end_at_the_next_multiple_of_their_interval(
     monkeypatch: pytest.MonkeyPatch, now: float, interval: float, end: float
 ) -> None:
-    """The last case is a poll that the event loop woke a millisecond early, and that must not run twice."""
+    """The last case is a poll that wakes a millisecond early and must not run twice."""
     slept = []
 
     async def sleep(seconds: float) -> None:

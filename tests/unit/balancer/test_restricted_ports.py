@@ -1,4 +1,4 @@
-"""Ports that are published on some addresses only: from a task's labels to the frontends of a host."""
+"""Ports published on some addresses only: from a task's labels to the frontends of a host."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def records(labels, *addresses, in_spec=PORT):
 
 
 def published(tasks):
-    """Return the addresses of the frontends, and of the relay for all addresses and for single ones."""
+    """Return the frontend addresses, and the relay's wildcard and specific addresses."""
 
     def addresses(_, __, prefixes):
         return select(OWN, prefixes)

@@ -322,7 +322,7 @@ def _signed(leaf: bytes, root: bytes) -> bool:
 def test_every_node_can_always_connect_and_rotations_finish(
     events: list[tuple[str, int]],
 ) -> None:
-    """Renewals, lost certificates, joins, removals, further rotations and cancellations in any order."""
+    """Renewals, lost certificates, joins, removals, rotations and cancellations in any order."""
     world = World()
     for what, number in events:
         getattr(world, what.replace(" ", "_"))(number)

@@ -21,7 +21,7 @@ from swarmctl.cli.tree import swarm
 
 @pytest.fixture
 def run(monkeypatch):
-    """Run ``swarm service ...`` for a service with the given spec; return the spec that it sends."""
+    """Run ``swarm service ...`` on the given spec; return the spec that it sends."""
 
     def run(line, spec=None):
         sent = []
@@ -54,8 +54,10 @@ def container(spec):
 def test_options_become_the_fields_of_a_container(run):
     found = container(
         run(
-            "create --image nginx --health-cmd true --health-interval 5s --stop-grace-period 1m30s --init --entrypoint 'sh -c'"
-            " --host peer:192.0.2.9 --host six=[::1] --ulimit nofile=10:20 --cap-drop all --dns 192.0.2.53"
+            "create --image nginx --health-cmd true --health-interval 5s "
+            "--stop-grace-period 1m30s --init --entrypoint 'sh -c'"
+            " --host peer:192.0.2.9 --host six=[::1] --ulimit nofile=10:20 --cap-drop all "
+            "--dns 192.0.2.53"
             " --secret pw --config src=site,target=/etc/site,uid=7,mode=0400 a"
         )
     )

@@ -112,7 +112,10 @@ def test_a_sample_task_has_the_labels_of_its_service():
 
 
 def test_a_payload_includes_secrets_configs_and_variables_verbatim():
-    data = b'\xfe{{secret "pw"}} {{config "/etc/base"}} {{env "MODE"}}{{env "UNSET"}} {{env "SLOT"}} {{.Task.Slot}}\n'
+    data = (
+        b'\xfe{{secret "pw"}} {{config "/etc/base"}} {{env "MODE"}}{{env "UNSET"}} {{env '
+        b'"SLOT"}} {{.Task.Slot}}\n'
+    )
     assert payload(data) == b"\xfepa\xffss{{ base a=b 2 2\n"
     assert payload(data, driver=None) == data
 

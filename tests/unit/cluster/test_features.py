@@ -44,6 +44,6 @@ def test_the_refusal_names_three_nodes_and_counts_the_rest():
     with pytest.raises(PreconditionError) as refusal:
         require_feature(nodes, Feature.MULTICAST, "multicast")
     assert (
-        "(b runs Overswarm 0.1.0, c runs a Docker engine, d runs a Docker engine, and 2 more): upgrade"
-        in str(refusal.value)
-    )
+        "(b runs Overswarm 0.1.0, c runs a Docker engine, d runs a Docker engine, "
+        "and 2 more): upgrade"
+    ) in str(refusal.value)

@@ -67,7 +67,8 @@ def subnets(replicas: Replicas, network_id: str) -> tuple[list[str], str]:
 def test_the_ingress_network_has_an_address_for_each_of_1200_nodes(replicas: Replicas) -> None:
     """It doubles when it is full. Both replicas, and one restored from a snapshot, agree.
 
-    It can be removed from all nodes in one transaction, although their certificates take more than a log entry.
+    It can be removed from all nodes in one transaction, although their certificates take more than
+    a log entry.
     """
     make(replicas, "ingress", ingress=True)
     make(replicas, "blue")

@@ -131,15 +131,56 @@ BAD: list[tuple[NetworkSpec, type[SwarmError], str]] = [
     (named("web", **{f"l{n}": "" for n in range(MAX_LABELS + 1)}), InvalidArgumentError, "labels"),
     (named("web", big="x" * 70_000), InvalidArgumentError, "labels"),
     (replace(named("i"), ingress=True, attachable=True), InvalidArgumentError, "attachable"),
-    (replace(named("i"), ingress=True, driver_config=Driver(name="bridge")), UnimplementedError, "ingress network driver"),
-    (replace(named("w"), driver_config=Driver(options={"a": "b"})), InvalidArgumentError, "driver name"),
-    (replace(named("w"), driver_config=Driver(name="weave")), InvalidArgumentError, "weave not found"),
-    (replace(named("w"), driver_config=Driver(name="overlay", options={"o": "x" * 70_000})), InvalidArgumentError, "driver options"),
-    (replace(named("w"), driver_config=Driver(name="overlay", options={VXLANS: "12"})), InvalidArgumentError, "VNI 12"),
-    (replace(named("w"), driver_config=Driver(name="overlay", options={VXLANS: "16777216"})), InvalidArgumentError, "VNI"),
-    (replace(named("w"), driver_config=Driver(name="overlay", options={VXLANS: "4100,"})), InvalidArgumentError, "decimal"),
-    (replace(named("w"), driver_config=Driver(name="overlay", options={VXLANS: ",".join(map(str, range(5000, 5300)))})), InvalidArgumentError, "more than"),
-    (replace(named("w"), ipam=IPAMOptions(driver=Driver(name="infoblox"))), InvalidArgumentError, "ipam driver infoblox"),
+    (
+        replace(named("i"), ingress=True, driver_config=Driver(name="bridge")),
+        UnimplementedError,
+        "ingress network driver",
+    ),
+    (
+        replace(named("w"), driver_config=Driver(options={"a": "b"})),
+        InvalidArgumentError,
+        "driver name",
+    ),
+    (
+        replace(named("w"), driver_config=Driver(name="weave")),
+        InvalidArgumentError,
+        "weave not found",
+    ),
+    (
+        replace(named("w"), driver_config=Driver(name="overlay", options={"o": "x" * 70_000})),
+        InvalidArgumentError,
+        "driver options",
+    ),
+    (
+        replace(named("w"), driver_config=Driver(name="overlay", options={VXLANS: "12"})),
+        InvalidArgumentError,
+        "VNI 12",
+    ),
+    (
+        replace(named("w"), driver_config=Driver(name="overlay", options={VXLANS: "16777216"})),
+        InvalidArgumentError,
+        "VNI",
+    ),
+    (
+        replace(named("w"), driver_config=Driver(name="overlay", options={VXLANS: "4100,"})),
+        InvalidArgumentError,
+        "decimal",
+    ),
+    (
+        replace(
+            named("w"),
+            driver_config=Driver(
+                name="overlay", options={VXLANS: ",".join(map(str, range(5000, 5300)))}
+            ),
+        ),
+        InvalidArgumentError,
+        "more than",
+    ),
+    (
+        replace(named("w"), ipam=IPAMOptions(driver=Driver(name="infoblox"))),
+        InvalidArgumentError,
+        "ipam driver infoblox",
+    ),
     (opt(MTU, "-1"), InvalidArgumentError, "-1 is not a valid underlay MTU"),
     (opt(MTU, "big"), InvalidArgumentError, "not a valid underlay MTU"),
     (opt(MTU, "651"), InvalidArgumentError, "652-65535"),
@@ -172,10 +213,21 @@ BAD: list[tuple[NetworkSpec, type[SwarmError], str]] = [
     (sub("10.1.0.0/24", gateway="10.1.0.0"), InvalidArgumentError, "network or broadcast"),
     (sub("10.1.0.0/24", gateway="10.1.0.255"), InvalidArgumentError, "network or broadcast"),
     (sub("10.1.0.0/24", reserved={"r": "10.2.0.1"}), InvalidArgumentError, "reserved address r"),
-    (sub("10.0.0.0/16", reserved={f"r{n}": f"10.0.{n // 200}.{n % 200 + 1}" for n in range(MAX_RESERVED + 1)}), InvalidArgumentError, "reserved addresses"),
-    (ipam(IPAMConfig(subnet="10.1.0.0/24"), IPAMConfig(subnet="10.1.0.128/25")), InvalidArgumentError, "overlap"),
+    (
+        sub(
+            "10.0.0.0/16",
+            reserved={f"r{n}": f"10.0.{n // 200}.{n % 200 + 1}" for n in range(MAX_RESERVED + 1)},
+        ),
+        InvalidArgumentError,
+        "reserved addresses",
+    ),
+    (
+        ipam(IPAMConfig(subnet="10.1.0.0/24"), IPAMConfig(subnet="10.1.0.128/25")),
+        InvalidArgumentError,
+        "overlap",
+    ),
     (ipam(*[IPAMConfig()] * (MAX_SUBNETS + 1)), InvalidArgumentError, "subnets"),
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize(("spec", "error", "text"), BAD)

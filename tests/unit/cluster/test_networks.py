@@ -83,7 +83,11 @@ def test_defaults_are_those_of_swarm(replicas: Replicas) -> None:
     """The ingress network gets VNI 4096 and 10.0.0.0/24, the first other network the next ones."""
     ingress = make(replicas, "ingress", ingress=True)
     web = make(replicas, "web", driver_config=Driver(name="overlay", options={"encrypted": ""}))
-    assert (vnis(ingress), subnets(ingress), gateways(ingress)) == ("4096", ["10.0.0.0/24"], ["10.0.0.1"])  # fmt: skip
+    assert (vnis(ingress), subnets(ingress), gateways(ingress)) == (
+        "4096",
+        ["10.0.0.0/24"],
+        ["10.0.0.1"],
+    )
     assert (vnis(web), subnets(web), gateways(web)) == ("4097", ["10.0.1.0/24"], ["10.0.1.1"])
     assert web.driver_state == Driver(name="overlay", options={"encrypted": "", VXLANS: "4097"})
     assert web.ipam == IPAMOptions(
@@ -122,7 +126,13 @@ def test_a_chosen_vni_does_not_affect_the_next_automatic_one(replicas: Replicas)
     with pytest.raises(ConflictError, match="VNI 5000 is in use by network a"):
         make(replicas, "c", driver_config=given)
     with pytest.raises(InvalidArgumentError, match="1 VNIs for 2 IPv4 subnets"):
-        make(replicas, "c", IPAMConfig(), IPAMConfig(), driver_config=Driver(name="overlay", options={VXLANS: "6000"}))  # fmt: skip
+        make(
+            replicas,
+            "c",
+            IPAMConfig(),
+            IPAMConfig(),
+            driver_config=Driver(name="overlay", options={VXLANS: "6000"}),
+        )
 
 
 def test_chosen_subnets_are_used(replicas: Replicas) -> None:
@@ -273,7 +283,10 @@ def test_a_network_in_use_stays(replicas: Replicas) -> None:
 
 
 def test_a_network_is_removed_while_its_tasks_shut_down(replicas: Replicas) -> None:
-    """As ``docker stack rm`` does. Another network may have its name at once, but not its subnet."""
+    """As ``docker stack rm`` does.
+
+    Another network may have its name at once, but not its subnet.
+    """
     web = make(replicas, "web")
 
     def attach(tx: Any) -> None:
@@ -315,7 +328,10 @@ def test_the_ingress_network_stays_while_a_service_publishes_through_it(
 
 @pytest.mark.parametrize("value", ["false", "0", "no", "OFF"])
 def test_encrypted_false_is_not_encrypted_anywhere(replicas: Replicas, value: str) -> None:
-    """Engines check only whether the option is present, so it is not passed on. The spec is unchanged."""
+    """Engines check only whether the option is present, so it is not passed on.
+
+    The spec is unchanged.
+    """
     wanted = Driver(
         name="overlay", options={"encrypted": value, "com.docker.network.driver.mtu": "1400"}
     )

@@ -1,4 +1,4 @@
-"""Labels for published addresses, fixed addresses and names: what managers accept, reserve and refuse."""
+"""Validation and reservations for the labels for published addresses, fixed addresses and names."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def description(name, labels):
 
 
 class Swarm:
-    """The networks blue (10.1.0.0/28 and fd00::/64), closed (internal) and ingress, and the node n1."""
+    """Networks blue (10.1.0.0/28 and fd00::/64), closed (internal) and ingress, and node n1."""
 
     def __init__(self, replicas):
         self.replicas, self.transact = replicas, replicas.transact

@@ -1,4 +1,4 @@
-"""A fake kernel that insists on the same order of operations as the real one, and makers of records."""
+"""A fake kernel that enforces the real one's order of operations, and record factories."""
 
 from __future__ import annotations
 
@@ -221,7 +221,7 @@ class FakeKernel:
 
     @staticmethod
     def _check_element(held: dict[Key, KernelObject], put: Put) -> None:
-        """An element of a map cannot be overwritten, and one that does not exist cannot be replaced."""
+        """A map element cannot be overwritten, and a missing one cannot be replaced."""
         item, old = put.object, held.get(put.object.key)
         if isinstance(item, SetElement):
             assert old is not None if put.replaces else old in {None, item}
@@ -329,7 +329,7 @@ def find_link(held: dict[Key, KernelObject], ifname: str) -> KernelObject | None
 def make_network(
     number: int, *, v6: bool = False, extra: bool = False, mtu: int = 0, **more: Any
 ) -> OverlayNetwork:
-    """Return network ``number``: an IPv4 subnet, another one if ``extra``, and an IPv6 one if ``v6``."""
+    """Return network ``number``: one IPv4 subnet, two if ``extra``, plus IPv6 if ``v6``."""
     texts = [(f"10.0.{number}.", "0/24", 4096 + 2 * number)]
     if extra:
         texts.append((f"10.1.{number}.", "0/24", 4097 + 2 * number))

@@ -81,7 +81,7 @@ def test_protection_comes_first_and_goes_last(
 def test_there_are_associations_for_each_node_on_an_encrypted_network(
     make: Any, settings: DataplaneSettings, kernel: Any
 ) -> None:
-    """One set per tunnel address, for any number of endpoints and networks; none for plain networks."""
+    """One set per tunnel address, shared by endpoints and networks; none for plain networks."""
     reconciler = Reconciler(settings, kernel)
     reconciler.encryption.set_keys(keys(make, 1, 2, 3), 0)
     reconciler.put_network(make.network(2))

@@ -21,7 +21,10 @@ TABLES = [
 
 
 def test_the_previous_release_recognises_the_tables() -> None:
-    """These are the digests of 0.2.0. With any other, an upgrade and the way back replace that table."""
+    """These are the digests of 0.2.0.
+
+    With any other, an upgrade and the way back replace that table.
+    """
     digests = [
         "780d2daafbe2c9ec",  # but for this one, which now admits errors about the MTU
         "6666c0a97b704632",

@@ -25,7 +25,11 @@ def test_overlay_mtu(underlay: int, family: int, encrypted: bool, expected: int)
 
 
 def test_an_encrypted_packet_of_that_size_fills_the_underlay() -> None:
-    """20 IP, 8 ESP, 8 IV, 8 UDP, 8 VXLAN, 14 Ethernet, inner, padding to 4 with a 2 byte trailer, 8 ICV."""
+    """Accounts for every header and trailer.
+
+    In bytes: 20 IP, 8 ESP, 8 IV, 8 UDP, 8 VXLAN, 14 Ethernet, the inner packet, padding to 4 with a
+    2-byte trailer, and 8 ICV.
+    """
     for underlay in range(1400, 1600):
         inner = overlay_mtu(underlay, 4, encrypted=True)
         covered = 8 + 8 + 14 + inner + 2

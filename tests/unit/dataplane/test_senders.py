@@ -1,4 +1,4 @@
-"""VXLAN packets are accepted from members only, and never rejected from one that may have to send."""
+"""VXLAN packets are accepted only from members, and never rejected from a legitimate sender."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def reconciler(make: Any, settings: DataplaneSettings, kernel: Any) -> Reconcile
 def test_nodes_of_remote_endpoints_and_members_are_accepted(
     make: Any, kernel: Any, reconciler: Reconciler
 ) -> None:
-    """This node is not: no packet from outside has its address. Nor is one that has left, after the next check."""
+    """The local node is not a sender, and a departed node is dropped at the next check."""
     assert accepted(kernel) == set()
     put_peer(reconciler, make.remote(1, 7, vtep=7))
     reconciler.senders.set_members(nodes(1, 2, 3), complete=True)

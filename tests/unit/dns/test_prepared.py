@@ -18,7 +18,8 @@ from agent.dns.names import NameRecord, NameTable
 from agent.dns.prepared import PreparedReplies
 
 NAMES = (
-    *("db", "db.backend", "tasks.db", "db.1", "one", "one.backend", "nosuch", "tasks.db.other", "."),
+    *("db", "db.backend", "tasks.db", "db.1", "one", "one.backend", "nosuch",
+      "tasks.db.other", "."),
     *("example.org", "1.0.0.10.in-addr.arpa", "9.9.9.9.in-addr.arpa", "_80._tcp.db", r"a\000b.db"),
 )  # fmt: skip
 OPTIONS = (
@@ -80,7 +81,7 @@ SETTINGS = {
 
 
 def check_queries(rng: Random) -> None:
-    """Send similar queries to one server, and each of them to a new server, which has to parse it."""
+    """Send similar queries to one server, and each to a fresh server that must parse it."""
     table = rng.choice(list(TABLES.values()))
     served, name = make_server(table), rng.choice(NAMES)
     chosen = {key: rng.choice(values) for key, values in SETTINGS.items()}

@@ -1,4 +1,4 @@
-"""Names of slots, tasks that are not healthy yet, and SRV records: from a task's endpoint to the answer."""
+"""Tests slot names, tasks that are not yet healthy, and SRV records, from endpoint to DNS reply."""
 
 from __future__ import annotations
 

@@ -90,7 +90,11 @@ def test_every_part_of_a_container_survives() -> None:
         "Privileges": {
             "CredentialSpec": {"Config": "c", "File": "", "Registry": ""},
             "SELinuxContext": {
-                "Disable": False, "User": "u", "Role": "", "Type": "", "Level": "",
+                "Disable": False,
+                "User": "u",
+                "Role": "",
+                "Type": "",
+                "Level": "",
             },
             "Seccomp": {"Mode": "custom", "Profile": "e30="},
             "AppArmor": {"Mode": "disabled"},
@@ -98,18 +102,32 @@ def test_every_part_of_a_container_survives() -> None:
         },
         "Init": True,
         "Mounts": [
-            {"Type": "bind", "Source": "/a", "Target": "/b", "BindOptions": {"Propagation": "rslave"}},
-            {"Type": "volume", "Target": "/c", "VolumeOptions": {"DriverConfig": {"Name": "local"}}},
             {
-                "Type": "tmpfs", "Target": "/d",
-                "TmpfsOptions": {"SizeBytes": 9, "Mode": 1023, "Options": [["noexec"], ["uid", "1"]]},
+                "Type": "bind",
+                "Source": "/a",
+                "Target": "/b",
+                "BindOptions": {"Propagation": "rslave"},
+            },
+            {
+                "Type": "volume",
+                "Target": "/c",
+                "VolumeOptions": {"DriverConfig": {"Name": "local"}},
+            },
+            {
+                "Type": "tmpfs",
+                "Target": "/d",
+                "TmpfsOptions": {
+                    "SizeBytes": 9,
+                    "Mode": 1023,
+                    "Options": [["noexec"], ["uid", "1"]],
+                },
             },
         ],
         "StopGracePeriod": 1_500_000_000,
         "Healthcheck": {"Test": ["CMD", "true"], "Interval": 30_000_000_000, "Retries": 2},
         "Isolation": "default",
         "Ulimits": [{"Name": "nofile", "Hard": 2, "Soft": 1}],
-    }  # fmt: skip
+    }
     spec = service(ContainerSpec=container, Resources={"Limits": {"Pids": 5}})
     template = to_json(spec)["TaskTemplate"]
     assert template["ContainerSpec"] == container

@@ -1,4 +1,4 @@
-"""A request keeps its meaning, or is refused, if the engine has another API version than the client."""
+"""A request keeps its meaning, or is refused, if the engine and client API versions differ."""
 
 from urllib.parse import parse_qs
 

@@ -1,4 +1,7 @@
-"""What each container runtime sends, and what it gets back. The requests were recorded or read in its source."""
+"""What each container runtime sends, and what it gets back.
+
+The requests were recorded or read in its source.
+"""
 
 from __future__ import annotations
 

@@ -36,7 +36,10 @@ SANDBOX = "/proc/self/ns/net"
 
 @dataclass
 class Dockerd:
-    """What dockerd does for a container; ``started`` has the endpoints that have their interface."""
+    """Simulates dockerd's calls for a container.
+
+    ``started`` has the endpoints that have their interface.
+    """
 
     driver: Driver
     networks: Networks

@@ -125,7 +125,10 @@ def passes(labels, client, server, ports):
     st.integers(0, 8),
 )
 def test_the_rules_never_break_traffic(before, traffic, recorded):
-    """What passed a rule passes afterwards, even if a node has lost it; audited traffic does unless there is a gap."""
+    """Allowed traffic stays allowed, even if a node has lost its record.
+
+    Audited traffic is allowed too, unless the records have a gap.
+    """
     targets = {f"{ALLOW}.{name}": before[name] for name in ("mail", "10.8.0.6")}
     blue = NETWORKS[0]
     annotations = replace(blue.spec.annotations, labels=blue.spec.annotations.labels | targets)

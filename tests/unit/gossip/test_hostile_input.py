@@ -75,7 +75,7 @@ def answers(peer: Peer) -> bool:
 
 
 def damaged(message: bytes) -> list[bytes]:
-    """Return every beginning of a message, and the message with each byte changed in several ways."""
+    """Return every prefix of a message, and the message with each byte changed in several ways."""
     found = [message[:length] for length in range(len(message))]
     for place in range(len(message)):
         found += [

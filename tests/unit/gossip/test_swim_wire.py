@@ -18,8 +18,14 @@ from agent.gossip.swim import wire
 from agent.gossip.swim.members import VSN
 from swarm.errors import WireError
 
-ALIVE = "0486a441646472a40a000001ab496e6361726e6174696f6e01a44d657461a0a44e6f6465a26e31a4506f7274cd1f0aa356736ea6010502000000"
-NODE = "87a441646472a40a000001ab496e6361726e6174696f6e01a44d657461a0a44e616d65a26e31a4506f7274cd1f0aa5537461746503a356736ea6010502000000"
+ALIVE = (
+    "0486a441646472a40a000001ab496e6361726e6174696f6e01a44d657461a0a4"
+    "4e6f6465a26e31a4506f7274cd1f0aa356736ea6010502000000"
+)
+NODE = (
+    "87a441646472a40a000001ab496e6361726e6174696f6e01a44d657461a0a44e"
+    "616d65a26e31a4506f7274cd1f0aa5537461746503a356736ea6010502000000"
+)
 ACK = wire.encode_packet(wire.Ack(seq_no=200))
 
 text = st.text(st.characters(codec="utf-8"), max_size=40)
@@ -33,7 +39,13 @@ node: dict[str, Any] = {
 packets = st.one_of(
     st.builds(wire.Ping, seq_no=u32, node=text, **source),
     st.builds(
-        wire.IndirectPing, seq_no=u32, target=addr, port=u16, node=text, nack=st.booleans(), **source
+        wire.IndirectPing,
+        seq_no=u32,
+        target=addr,
+        port=u16,
+        node=text,
+        nack=st.booleans(),
+        **source,
     ),
     st.builds(wire.Ack, seq_no=u32),
     st.builds(wire.Nack, seq_no=u32),
@@ -41,7 +53,7 @@ packets = st.one_of(
     st.builds(wire.Dead, incarnation=u32, node=text, from_=text),
     st.builds(wire.Alive, node=text, **node),
     st.builds(wire.UserMessage, body=st.binary(max_size=300)),
-)  # fmt: skip
+)
 nodes = st.builds(wire.PushNodeState, name=text, state=st.sampled_from(MemberState), **node)
 streams = st.one_of(
     st.builds(wire.Ping, seq_no=u32, node=text, **source),

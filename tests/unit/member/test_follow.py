@@ -15,7 +15,10 @@ PUBLIC = "203.0.113.7"
 
 
 def host(*entries, route=None, manager=None, alone=False):
-    """A host with addresses such as ``eth0=10.0.0.1``; ``~`` in place of ``=`` marks a temporary one."""
+    """A host with addresses such as ``eth0=10.0.0.1``.
+
+    ``~`` in place of ``=`` marks a temporary one.
+    """
     pairs = [(entry, *entry.replace("~", "=").split("=")) for entry in entries]
     return HostView(
         addresses=[

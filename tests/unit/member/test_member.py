@@ -1,4 +1,4 @@
-"""Restarts and changes of role, with stand-ins for the manager process and for what runs in the cluster."""
+"""Tests restarts and role changes, with stubs for the manager process and cluster components."""
 
 from __future__ import annotations
 

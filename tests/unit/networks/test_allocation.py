@@ -77,7 +77,7 @@ async def test_an_attachment_that_is_assigned_during_another_attach_is_released(
 async def test_an_attach_survives_the_end_of_the_session(
     world: World, monkeypatch: pytest.MonkeyPatch, arrival: str, address: str, leased: bool
 ) -> None:
-    """The call that has lost its answer may have created an attachment, which arrives sooner or later."""
+    """A call whose reply was lost may have created an attachment, which arrives sooner or later."""
     monkeypatch.setattr("agent.networks.allocation.RETRY", 0.01)
     session, attach = world.session, world.session.attach_network
 

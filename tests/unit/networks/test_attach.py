@@ -36,7 +36,7 @@ from swarm.model import (
 
 
 def tables_during(world: World, step: str) -> set[str]:
-    """Return a set that will have the gossip tables with an entry while the data plane takes a step."""
+    """Return a set that records which gossip tables have entries during a data plane step."""
     tables, method = set[str](), getattr(world.dataplane, step)
 
     async def observe(*arguments: Any) -> None:

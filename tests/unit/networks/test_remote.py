@@ -81,7 +81,7 @@ def test_the_first_of_two_records_for_an_address_is_used(endpoints: RemoteEndpoi
 
 
 def test_a_new_record_replaces_a_stale_one(endpoints: RemoteEndpoints) -> None:
-    """An address that was allocated again is reachable without waiting for the dead node's record."""
+    """A reallocated address is reachable without waiting for the dead node's record."""
     endpoints.put("dead", record(vtep="192.0.2.20"))
     endpoints.mark_stale("dead")
     assert vtep_of(endpoints) == "192.0.2.20"

@@ -12,7 +12,10 @@ from swarmctl.spec_warnings import network_warnings, service_warnings
 
 
 def service(name, rules="", networks=("back",), ports=(), labels=None):
-    """``ports`` are pairs of a published and a target port; a name such as ``shop_db`` is in a stack."""
+    """``ports`` are pairs of a published and a target port.
+
+    A name such as ``shop_db`` is in a stack.
+    """
     labels = (labels or {}) | ({ALLOW: rules} if rules else {})
     labels |= {STACK_LABEL: name.partition("_")[0]} if "_" in name else {}
     return ServiceSpec(

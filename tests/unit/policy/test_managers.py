@@ -43,13 +43,14 @@ ENGINES = {
 
 @pytest.fixture
 def world():
-    """A current node, one of the first release and a Docker engine, and the open network ``net``."""
+    """A current node, a first-release node and a Docker engine, and the open network ``net``."""
     with running_world() as world:
         for node_id, labels in ENGINES.items():
             engine = EngineDescription(labels=labels, plugins=PLUGINS)
             world.edit_node(
-                node_id, lambda n, e=engine: replace(n, description=replace(n.description, engine=e))
-            )  # fmt: skip
+                node_id,
+                lambda n, e=engine: replace(n, description=replace(n.description, engine=e)),
+            )
         spec = NetworkSpec(annotations=Annotations(name="net"), attachable=True)
         write(world, lambda tx: create_network(tx, spec, network_id="netid"))
         yield world
@@ -166,7 +167,11 @@ def test_a_node_is_sent_what_changes_on_its_own_networks(world):
     assert sent() is None
     set_mode(world, "enforce", db="22 from web")
     network = sent()
-    assert (network.mode, network.complete, network.targets) == ("enforce", True, {"db": "22 from web"})  # fmt: skip
+    assert (network.mode, network.complete, network.targets) == (
+        "enforce",
+        True,
+        {"db": "22 from web"},
+    )
     assert label_digest("password", "hush") in network.services["web"].label_digests
     deploy(world, on_net(spec, **{ALLOW: "81 from any"}))
     assert sent().services["web"].allow == "81 from any"

@@ -1,4 +1,4 @@
-"""Outbound rules with host names: their language, what counts in a DNS reply, and what a node remembers."""
+"""Outbound rules with host names: syntax, DNS reply handling and the node's address cache."""
 
 from __future__ import annotations
 

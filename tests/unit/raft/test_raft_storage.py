@@ -405,7 +405,7 @@ def test_a_damaged_key_file_is_rejected(tmp_path: Path, damage: Callable[[Path],
 def test_data_key_rotation_seals_everything_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The old key opens nothing that is left on the disk, and an interrupted rotation is finished later."""
+    """The old key opens nothing left on disk, and an interrupted rotation is finished later."""
     wanted = _filled(tmp_path)
     with contextlib.closing(sqlite3.connect(tmp_path / DATABASE)) as connection:
         sealed = [

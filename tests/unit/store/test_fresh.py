@@ -17,7 +17,10 @@ from swarm.model import Annotations, Node, NodeSpec
 
 
 class SharedLog:
-    """A log to which other managers write too. Their entries arrive with a barrier or a proposal."""
+    """A log to which other managers write too.
+
+    Their entries arrive with a barrier or a proposal.
+    """
 
     def __init__(self) -> None:
         self.store = Store(clock_ns=lambda: 1)

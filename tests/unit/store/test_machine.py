@@ -140,30 +140,62 @@ TCP80 = PortConfig(published_port=80, target_port=8080)
 @pytest.mark.parametrize(
     ("item", "error", "text"),
     [
-        (replace(net("x"), spec=NetworkSpec(annotations=Annotations(name="NAME-WEB"))), ConflictError, "network with name NAME-WEB already exists"),
+        (
+            replace(net("x"), spec=NetworkSpec(annotations=Annotations(name="NAME-WEB"))),
+            ConflictError,
+            "network with name NAME-WEB already exists",
+        ),
         (net("x", vnis="5000,4097"), ConflictError, "VNI 4097 is in use by network name-web"),
         (net("x", subnet="10.0.0.0/16"), ConflictError, r"10.0.1.0/24 of network name-web"),
         (net("x", subnet="10.0.1.128/25"), ConflictError, "overlaps"),
         (net("x", ingress=True), ConflictError, r"ingress network \(ing\) is already present"),
-        (Task(id="x", networks=on(WEB, "10.0.1.5/24")), ConflictError, "10.0.1.5 on network name-web is in use by task t1"),
+        (
+            Task(id="x", networks=on(WEB, "10.0.1.5/24")),
+            ConflictError,
+            "10.0.1.5 on network name-web is in use by task t1",
+        ),
         (Task(id="x", networks=on(WEB, "10.0.1.6/24")), ConflictError, "by node n1"),
         (Node(id="x", attachments=on(WEB, "10.0.1.7/24")), ConflictError, "by service s1"),
-        (service("x", virtual_ips=(VirtualIP(network_id="web", addr="10.0.1.5/24"),)), ConflictError, "by task t1"),
+        (
+            service("x", virtual_ips=(VirtualIP(network_id="web", addr="10.0.1.5/24"),)),
+            ConflictError,
+            "by task t1",
+        ),
         (Task(id="x", networks=on(WEB, "10.0.1.1/24")), ConflictError, "by the gateway"),
         (Task(id="x", networks=on(WEB, "10.0.1.0/24")), ConflictError, "by the network address"),
-        (Task(id="x", networks=on(WEB, "10.0.1.255/24")), ConflictError, "by the broadcast address"),
-        (Task(id="x", networks=on(WEB, "10.0.2.5/24")), InvalidArgumentError, "not in a subnet of network name-web"),
+        (
+            Task(id="x", networks=on(WEB, "10.0.1.255/24")),
+            ConflictError,
+            "by the broadcast address",
+        ),
+        (
+            Task(id="x", networks=on(WEB, "10.0.2.5/24")),
+            InvalidArgumentError,
+            "not in a subnet of network name-web",
+        ),
         (Task(id="x", networks=on(WEB, "10.0.1.x/24")), InvalidArgumentError, "not an IP address"),
-        (Task(id="x", networks=on(net("gone"), "10.0.1.9/24")), NotFoundError, "network gone not found"),
-        (service("x", ports=(TCP80,)), ConflictError, r"port 80/tcp is already in use by service 'name-s1' \(s1\)"),
+        (
+            Task(id="x", networks=on(net("gone"), "10.0.1.9/24")),
+            NotFoundError,
+            "network gone not found",
+        ),
+        (
+            service("x", ports=(TCP80,)),
+            ConflictError,
+            r"port 80/tcp is already in use by service 'name-s1' \(s1\)",
+        ),
         (Task(id="t1"), ConflictError, "task t1 already exists"),
-        (Cluster(id="x", spec=ClusterSpec(annotations=Annotations(name="Default"))), ConflictError, "cluster with name"),
+        (
+            Cluster(id="x", spec=ClusterSpec(annotations=Annotations(name="Default"))),
+            ConflictError,
+            "cluster with name",
+        ),
         (net("x", vnis="4095"), InvalidArgumentError, "VNI 4095"),
         (net("x", vnis="4100,4100"), InvalidArgumentError, "twice"),
         (net("x", vnis="nine"), InvalidArgumentError, "decimal"),
         (net("x", subnet="10.9.0.1/24"), InvalidArgumentError, "invalid CIDR"),
     ],
-)  # fmt: skip
+)
 def test_claims_are_checked_again_when_applied(
     item: StoreObject, error: type[SwarmError], text: str
 ) -> None:
@@ -175,8 +207,12 @@ def test_claims_are_checked_again_when_applied(
         create(net("ing", ingress=True)),
         create(Task(id="t1", networks=on(WEB, "10.0.1.5/24"))),
         create(Node(id="n1", attachments=on(WEB, "10.0.1.6/24"))),
-        create(service("s1", ports=(TCP80,), virtual_ips=(VirtualIP(network_id="web", addr="10.0.1.7/24"),))),
-    )  # fmt: skip
+        create(
+            service(
+                "s1", ports=(TCP80,), virtual_ips=(VirtualIP(network_id="web", addr="10.0.1.7/24"),)
+            )
+        ),
+    )
     assert driver.entry(setup) == [None]
     before = driver.machines[0].snapshot()
     side = create(Node(id="first")), create(Node(id="last"))

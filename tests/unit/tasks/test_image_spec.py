@@ -218,7 +218,8 @@ def test_every_field_reaches_the_engine_or_is_refused(path: tuple[str, ...]) -> 
         container={"mounts": [{}], "ulimits": [{}], "privileges": {"seccomp": {"mode": 2}}},
         resources={"limits": {"memory_bytes": 1}},
     )
-    # The message around the field exists in both, so that the field itself must make the difference.
+    # The message around the field exists in both, so that the field itself must make the
+    # difference.
     change(spec, path)
     without = specs_pb2.TaskSpec.FromString(spec.SerializeToString())
     parent = without

@@ -7,7 +7,7 @@ from swarm.model import Config, TaskState
 
 
 class FileRules:
-    """The content of an id never changes, and a version exists for exactly as long as it is needed."""
+    """The content of an id never changes, and a version exists exactly as long as needed."""
 
     def __init__(self, world, checker):
         self._world = world

@@ -1,4 +1,7 @@
-"""The rules for scheduled jobs. Their schedule is every five minutes, or every ten seconds until the faults stop."""
+"""The rules for scheduled jobs.
+
+Their schedule is every five minutes, or every ten seconds until the faults stop.
+"""
 
 from __future__ import annotations
 

@@ -82,7 +82,10 @@ def _with_first_release(node):
 
 
 class _User:
-    """Deploys services, and causes faults. With ``has_extensions``, also uses what Docker does not have."""
+    """Deploys services, and causes faults.
+
+    With ``has_extensions``, also uses what Docker does not have.
+    """
 
     def __init__(self, world, *, has_extensions):
         self.has_extensions = has_extensions
@@ -140,7 +143,7 @@ class _User:
         self._actions += (self._leader, self._lost_answer, self._token) * 2
 
     def keep_data(self, name):
-        """Run a database, mostly sticky from the start, through drains, rejoins and redeployments."""
+        """Run a database, usually sticky, through drains, rejoins and redeployments."""
         self._modes[name], self._volume = "replicated", "data"
         spec = self._spec(name, self._choice((1, 1, 2)), (), faulty=0.3)
         sticky = self._choice(("true", "true", "true", "false"))

@@ -23,7 +23,10 @@ SECOND = 1000 * MS
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Revision:
-    """What a service's tasks do, and its policies. Durations are seconds; ``number`` is the spec's ``force_update``."""
+    """A service's task behaviour and policies.
+
+    Durations are seconds; ``number`` is the spec's ``force_update``.
+    """
 
     number: int = 0
     behaviour: str = "good"

@@ -64,7 +64,7 @@ def running_world(seed=0, **options):
 
 
 class World:
-    """A cluster whose nodes are ``n1``, ``n2`` and so on, each with one GPU and the label ``ok=yes``.
+    """A cluster with nodes ``n1``, ``n2`` and so on, each with one GPU and the label ``ok=yes``.
 
     Attributes:
         latency: longest time that a commit takes, in milliseconds.
@@ -279,7 +279,7 @@ class World:
         self.agents.reconnect(node_id)
 
     def change_leader(self):
-        """Lose what the leader had in memory; nodes are unknown until they have found the new one."""
+        """Discard the leader's memory. Nodes are unknown until they find the new leader."""
 
         def register(node_id):
             if node_id not in self.agents.cut_off:
