@@ -170,9 +170,13 @@ class SessionCore:
         if self.phase is SessionPhase.IDLE:
             self._connect(now)
 
-    def restart(self, now: float) -> None:
-        """Register again at once, because this node's description changed."""
-        self._keeps_connection = False  # it may have an old certificate
+    def restart(self, now: float, *, keep_connection: bool = False) -> None:
+        """Register again at once, because this node's description changed.
+
+        With ``keep_connection``, the other streams to the manager continue.
+        """
+        has_connection = self.phase in _CONNECTED or self._keeps_connection
+        self._keeps_connection = keep_connection and has_connection
         if self.phase in _CONNECTED:
             self._connect(now)
 

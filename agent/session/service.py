@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -86,6 +86,8 @@ class _Connection:
     epoch: int
     peer: Peer
     channel: grpc.aio.Channel
+    is_accepted: bool = False
+    """Whether the manager has accepted a session on the channel, and has not ended it."""
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
 
@@ -229,8 +231,16 @@ class Session:
         # Describing the node fails if its certificate has expired. The next registration reports
         # that error.
         with contextlib.suppress(CertificateError):
-            if self._problem() != self._reported_problem or self._describe() != self._description:
-                self._inputs.put_nowait(self._core.restart)
+            description = self._describe()
+            if self._problem() != self._reported_problem or description != self._description:
+                # A connection that was authenticated under an old root CA must not outlive it.
+                has_same_ca = description.tls_info == self._description.tls_info
+                self._inputs.put_nowait(partial(self._core.restart, keep_connection=has_same_ca))
+
+    def report_final_problem(self, problem: str) -> None:
+        """Report ``problem`` in place of any other from now on."""
+        self._problem = lambda: problem
+        self.update_description()
 
     async def attach_network(
         self, target: str, container_id: str, addresses: tuple[str, ...] = ()
@@ -295,7 +305,7 @@ class Session:
             UnavailableError: there is no session, or it ends.
         """
         connection = self._connection
-        if connection is None or self.phase is not SessionPhase.ACTIVE:
+        if connection is None or not connection.is_accepted:
             detail = self.last_error or "not connected yet"
             raise UnavailableError(f"no manager of the swarm can be reached: {detail}")
         try:
@@ -334,6 +344,7 @@ class Session:
         finally:
             self._core.close()
             if self._connection is not None:
+                self._connection.is_accepted = False
                 await self._connection.channel.close()
                 self._connection = None
 
@@ -347,10 +358,14 @@ class Session:
             case SendStatuses():
                 self._spawn(group, partial(self._send_statuses, output))
             case SessionOpened():
+                if self._connection is not None:
+                    self._connection.is_accepted = True
                 self._spawn(group, self._receive_assignments)
                 log.info("session.opened", manager=output.peer.addr, session=output.session_id)
                 self._on_event(output)
             case SessionLost():
+                if self._connection is not None:
+                    self._connection.is_accepted = False
                 self._disconnect(group, keep_channel=output.keeps_connection)
                 log.warning(
                     "session.lost",
@@ -366,14 +381,14 @@ class Session:
 
     def _connect(self, output: Connect, group: asyncio.TaskGroup) -> None:
         if self._connection is not None:
-            channel = self._connection.channel
+            self._connection = replace(self._connection, epoch=output.epoch, tasks=set())
         else:
             try:
                 channel = self._dialer.channel(output.peer.addr, server_name=MANAGER_NAME)
             except SwarmError as error:
                 self._inputs.put_nowait(partial(self._core.on_lost, output.epoch, str(error)))
                 return
-        self._connection = _Connection(epoch=output.epoch, peer=output.peer, channel=channel)
+            self._connection = _Connection(epoch=output.epoch, peer=output.peer, channel=channel)
         self._spawn(group, self._receive_session)
 
     def _disconnect(self, group: asyncio.TaskGroup, *, keep_channel: bool) -> None:

@@ -35,7 +35,7 @@ from swarm.api.docker.swarmkit import (
 from swarm.api.overswarm.v1 import networks_pb2, networks_pb2_grpc
 from swarm.contract import CLONE_REFUSAL, RETRY_AFTER_KEY
 from swarm.errors import NotFoundError, UnavailableError
-from swarm.model import NodeDescription, NodeRole, Peer, TaskState, TaskStatus
+from swarm.model import NodeDescription, NodeRole, NodeTLSInfo, Peer, TaskState, TaskStatus
 
 
 @dataclass
@@ -265,6 +265,23 @@ async def test_a_stream_is_followed_across_failures_and_sessions(
         following.cancel()
     assert len(ends) == len(sessions)
     assert all(isinstance(each, UnavailableError) for each in ends[1:])
+
+
+async def test_streams_outlast_a_new_description_but_not_a_new_ca(world: World) -> None:
+    session = world.session
+    await session.active()
+    with session.channel() as channel:
+        stub = networks_pb2_grpc.AttachableNetworksStub(channel)
+        stream = stub.WatchNetworks(networks_pb2.WatchNetworksRequest())
+        await stream.read()
+    session._describe = lambda: NodeDescription(hostname="h2")
+    session.update_description()
+    await until(lambda: session.session_id != "s1")
+    assert world.manager.sessions[-1].description.hostname == "h2"
+    assert not stream.done()
+    session._describe = lambda: NodeDescription(tls_info=NodeTLSInfo(trust_root=b"new"))
+    session.update_description()
+    await until(stream.done)
 
 
 async def test_a_problem_that_only_the_registration_saw_is_withdrawn(world: World) -> None:

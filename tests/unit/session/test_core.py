@@ -208,8 +208,7 @@ def test_a_node_that_is_told_to_wait_keeps_its_connection_for_one_attempt() -> N
     assert connect == Connect(epoch=3, peer=M2)
 
 
-def test_a_new_description_needs_a_new_connection() -> None:
-    """It may come with a new certificate."""
+def test_a_new_certificate_needs_a_new_connection() -> None:
     core = told_to_wait()
     core.restart(2.0)
     core.tick(3.0)
