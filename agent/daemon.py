@@ -41,6 +41,7 @@ from agent.member.addressing import follow_host
 from agent.member.member import Member
 from agent.member.state import RunDirectory
 from agent.runtime.runtime import Runtime
+from agent.supervision import cancel
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
 from swarm.errors import HostError, PreconditionError, SwarmError, first_error
 from swarm.net.sockets import split_target
@@ -84,12 +85,15 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 async def serve(
-    options: config.Options, withdrawal: asyncio.Event, stop: Callable[[], None]
+    options: config.Options,
+    withdrawal: asyncio.Event,
+    stop: Callable[[], None],
+    before_stop: contextlib.AsyncExitStack | None = None,
 ) -> None:
     """Run all components until cancelled, or until one fails with an exception group.
 
     When ``withdrawal`` is set, the containers and networks are removed from this host, and then
-    ``stop`` is called.
+    ``stop`` is called. ``before_stop`` collects the steps that precede a planned stop.
     """
     run_dir = options.run_dir.absolute()
     state_dir = options.state_dir.absolute()
@@ -102,6 +106,8 @@ async def serve(
     settings = replace(options, state_dir=state_dir, run_dir=run_dir, engine=engine)
     esp_socket = KeptSocket(keeper, ESP, run_dir)
     member = Member(settings, dns=dns, runtime=runtime, keeper=keeper, esp_socket=esp_socket)
+    if before_stop is not None:
+        before_stop.push_async_callback(member.announce_restart)
     containers = Containers(runtime, member)
     api = ApiServer(
         run_dir / DAEMON_SOCKET,
@@ -192,19 +198,30 @@ async def _until_signalled(options: config.Options) -> None:
             task.cancel()
 
     withdrawal = asyncio.Event()
+    termination = asyncio.Event()
+    before_stop = contextlib.AsyncExitStack()
 
-    def stop_unless_withdrawing() -> None:
-        if not withdrawal.is_set():  # a withdrawal stops the daemon when it is complete
-            stop()
+    async def stop_on_request() -> None:
+        await termination.wait()
+        try:
+            if not withdrawal.is_set():
+                await before_stop.aclose()
+        finally:
+            if not withdrawal.is_set():  # a withdrawal stops the daemon when it is complete
+                stop()
 
     loop.add_signal_handler(signal.SIGQUIT, withdrawal.set)
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop_unless_withdrawing)
+        loop.add_signal_handler(number, termination.set)
+    stopper = asyncio.create_task(stop_on_request())
     try:
-        await serve(options, withdrawal, stop)
+        await serve(options, withdrawal, stop, before_stop)
     except asyncio.CancelledError:
         if not stopping:
             raise
+    finally:
+        stopping = True
+        await cancel(stopper)
     log.info("daemon.stopped")
 
 
