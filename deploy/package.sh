@@ -101,7 +101,11 @@ add_shared_files() {
   mkdir -p "$root/usr/bin" "$share"/{bash-completion/completions,fish/vendor_completions.d,man/man1} \
     "$share"/zsh/{site-functions,vendor-completions}
   ln -s ../lib/overswarm/bin/swarm "$root/usr/bin/swarm"
-  install -Dm644 -t "$root/usr/lib/systemd/system" deploy/systemd/*
+  install -Dm644 -t "$root/usr/lib/systemd/system" deploy/systemd/swarm.*
+  for unit in docker.service containerd.service podman.service; do
+    install -Dm644 deploy/systemd/engine.conf "$root/usr/lib/systemd/system/$unit.d/10-overswarm.conf"
+  done
+  install -Dm644 deploy/systemd/system-slice.conf "$root/usr/lib/systemd/system/system.slice.d/10-overswarm.conf"
   install -Dm644 -t "$root/usr/lib/systemd/network" deploy/packaging/network/*.network
   install -Dm644 -t "$root/usr/lib/NetworkManager/conf.d" deploy/packaging/network/*.conf
   sed -i "s#/usr/local/bin/swarm#/usr/bin/swarm#" "$root/usr/lib/systemd/system/swarm.service"
