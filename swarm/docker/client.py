@@ -96,6 +96,7 @@ class Engine:
             body: JSON, or None.
             patient: disables the response timeout.
         """
+        self._require_open()
         url = URL(path, encoded=True)
         limit = _ENDLESS if patient else self._http.timeout
         try:
@@ -141,6 +142,7 @@ class Engine:
         headers: Mapping[str, str] | None,
         timeout: aiohttp.ClientTimeout | None,  # noqa: ASYNC109  # aiohttp enforces it
     ) -> AsyncIterator[aiohttp.ClientResponse]:
+        self._require_open()
         options: dict[str, Any] = {} if timeout is None else {"timeout": timeout}
         if body is not None:
             options["data" if isinstance(body, bytes) else "json"] = body
@@ -153,6 +155,10 @@ class Engine:
                 yield response
         except (TimeoutError, aiohttp.ClientError) as error:
             raise self._unavailable(error) from error
+
+    def _require_open(self) -> None:
+        if self._http.closed:
+            raise UnavailableError(f"the connection to the engine at {self.path} is closed")
 
     def _unavailable(self, error: Exception) -> UnavailableError:
         if isinstance(error, TimeoutError):
