@@ -11,6 +11,7 @@ from typing import Final
 from agent.engines.host import HostEngine
 from swarm.contract import (
     AGENT_VERSION_LABEL,
+    ENGINE_LOST_LABEL,
     ENGINE_PROBLEM_LABEL,
     PROCESS_KIND,
     RUNTIME_PLUGIN,
@@ -76,6 +77,7 @@ def describe(
     routes: str,
     offer: Mapping[str, str],
     worn_key: int | None = None,
+    is_engine_lost: bool = False,
 ) -> NodeDescription:
     """Return the description of this node for the managers.
 
@@ -91,6 +93,7 @@ def describe(
             override them.
         worn_key: the Lamport time of an exhausted IPsec key, which the managers should rotate
             early.
+        is_engine_lost: the engine has been down for so long that its tasks should move.
 
     Raises:
         CertificateError: the certificate was not issued under the trusted roots.
@@ -109,6 +112,8 @@ def describe(
     problem = host_engine.state.value.problem
     if problem:
         labels[ENGINE_PROBLEM_LABEL] = problem
+    if problem and is_engine_lost:
+        labels[ENGINE_LOST_LABEL] = "true"
     if worn_key is not None:
         labels[WORN_KEY_LABEL] = str(worn_key)
     labels[ROUTES_LABEL] = routes

@@ -50,6 +50,7 @@ from agent.session.service import Session
 from agent.supervision import supervise
 from agent.tasks.devices import DeviceWatcher
 from agent.tasks.host import ImageHost
+from agent.tasks.outage import is_long_outage, report_long_outages
 from agent.tasks.runner import TaskRunner
 from agent.watched import Changes
 from swarm.contract import IPSEC_KEYS, VXLAN_PORT
@@ -194,6 +195,7 @@ class RunningMember:
             routes=self._routes,
             offer=self._devices.labels,
             worn_key=self.dataplane.worn_key if self.dataplane else None,
+            is_engine_lost=is_long_outage(self._plugins.engine, self.session),
         )
 
     @property
@@ -258,6 +260,7 @@ class RunningMember:
                 group.create_task(companion(self.session))
             group.create_task(self._renewer.run())
             group.create_task(self._engine.run(self.session.update_description))
+            group.create_task(report_long_outages(self._plugins.engine, self.session))
             group.create_task(self._devices.run(self.session.update_description))
             group.create_task(self._report_problems())
             await self._changes.until(lambda: self._node)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -138,14 +138,18 @@ class TaskContainer(Protocol):
             ContainerRestartedError: a user restarted the container.
         """
 
-    async def guard(self) -> None:
-        """Monitor the runtime until cancelled, and raise ContainerLostError after a long outage.
+    async def guard(self, should_stop: Callable[[], bool]) -> None:
+        """Monitor the runtime until cancelled, and raise ContainerLostError if the task is lost.
 
-        This runs concurrently with the other methods.
+        This runs concurrently with the other methods. A running container outlasts any outage,
+        unless ``should_stop`` returns true.
         """
 
     async def stop(self, grace: float) -> None:
         """Send the command its stop signal, and kill it after ``grace`` seconds."""
+
+    async def stop_directly(self, grace: float) -> bool:
+        """Stop the command without a container engine. Return False if it is seen to survive."""
 
     async def disconnect(self) -> None:
         """Release the resources that keep the container's network alive after it has exited."""

@@ -32,6 +32,7 @@ from agent.tasks.engine_exec import execute
 from agent.tasks.engine_logs import read_lines
 from agent.tasks.health import Health, StartChecks
 from agent.tasks.host import ImageHost
+from agent.tasks.init_process import InitProcess
 from agent.tasks.names import container_name
 from agent.tasks.outage import OutageGuard
 from agent.tasks.podman_wiring import PodmanWiring
@@ -102,6 +103,7 @@ class ImageContainer:
         self._restarts = RestartWatch(host)
         self._health_interval = 0.0  # 0 if there is no health check
         self._finished_at = ""
+        self._stop_signal = ""  # from the engine, which knows the default of the image
 
     @cached_property
     def _spec(self) -> specs_pb2.ContainerSpec:
@@ -169,6 +171,7 @@ class ImageContainer:
             self.observed = self._leftover  # the container was removed outside the agent
             return self.observed
         self._restarts.note(description["State"])
+        self._stop_signal = str(description["Config"].get("StopSignal") or "")
         health = Health(description)
         self._finished_at = description["State"].get("FinishedAt", "")
         self._health_interval = max(health.interval, MIN_HEALTH_INTERVAL) if health.command else 0
@@ -329,9 +332,9 @@ class ImageContainer:
     async def wait(self) -> None:
         await self._follow(until_healthy=False)
 
-    async def guard(self) -> None:
+    async def guard(self, should_stop: Callable[[], bool]) -> None:
         try:
-            await self._guard.run()
+            await self._guard.run(should_stop)
         finally:
             self._guard.forget_process()
             self._restarts.end()
@@ -408,6 +411,19 @@ class ImageContainer:
                 if error.code != NOT_FOUND:
                     raise
                 return
+
+    async def stop_directly(self, grace: float) -> bool:
+        if self.observed is not None and self.observed.state.over:
+            return True
+        container_id = self._id
+        if not container_id and self._task.status.container is not None:
+            container_id = self._task.status.container.container_id
+        process = await asyncio.to_thread(InitProcess.find, container_id)
+        if process is None:
+            return True
+        stop_signal = self._stop_signal or specs.container_of(self._task.spec).stop_signal
+        with contextlib.closing(process):
+            return await process.stop(stop_signal, grace)
 
     async def disconnect(self) -> None:
         self._restarts.end()

@@ -1,27 +1,34 @@
-"""Gives up a task when its engine stops responding or misses the exit of its container."""
+"""Decides what happens to a task when its engine stops responding or misses its exit.
+
+A container serves without its engine, so an outage alone never ends a running task. The node
+reports a long outage, and the managers shut down the tasks that they can replace elsewhere.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from agent.engines.host import HostEngine
 from agent.session.events import SessionPhase
+from agent.session.service import Session
 from agent.tasks.container import ContainerLostError
 from agent.tasks.host import ImageHost
+from agent.tasks.init_process import InitProcess
 from swarm.model import Task
 from swarm.specs import restart_policy_of
 
 MISSED_HEARTBEATS: Final = 3
-"""Number of heartbeat periods after which the tasks of an unresponsive engine are given up.
+"""Number of heartbeat periods after which the tasks of an unresponsive engine should move.
 
 Managers wait just as long for an unresponsive node.
 """
 
 MIN_OUTAGE: Final = 12.0
-"""Minimum length of an engine outage before its tasks are given up, in seconds.
+"""Minimum length of an engine outage before its tasks should move, in seconds.
 
 This is longer than a single unanswered health check of the engine.
 """
@@ -33,13 +40,31 @@ MAX_LOOKS: Final = 3
 """Number of polls that must find a process dead before its engine is assumed to have missed it."""
 
 
+def _outage_limit(session: Session) -> float:
+    return max(MISSED_HEARTBEATS * session.heartbeat_period, MIN_OUTAGE)
+
+
+def is_long_outage(engine: HostEngine, session: Session) -> bool:
+    """Return whether the engine has been down for so long that its tasks should move."""
+    seconds = asyncio.get_running_loop().time() - engine.state.value.since
+    return not engine.can_run and seconds >= _outage_limit(session)
+
+
+async def report_long_outages(engine: HostEngine, session: Session) -> None:
+    """Update the node's description as soon as an outage becomes long, until cancelled."""
+    async for _ in engine.state:
+        while engine.state.value.problem and not is_long_outage(engine, session):
+            await engine.state.changed(POLL)
+        session.update_description()
+
+
 class OutageGuard:
     """Monitors a task's process directly, in case its container engine fails."""
 
     def __init__(self, host: ImageHost, task: Task) -> None:
         self._host = host
         self._task = task
-        self._process: int | None = None  # a file in /proc, which outlives the engine and its pid
+        self._process: InitProcess | None = None
 
     def note_process(self, root: Path, pid: int, container_id: str) -> None:
         """Start tracking the container's init process.
@@ -47,33 +72,48 @@ class OutageGuard:
         ``pid`` is in the engine's PID namespace, and ``root`` is the engine's root directory.
         """
         if self._process is None or self._has_ended():  # a user may have restarted the container
-            with contextlib.suppress(OSError), (root / f"proc/{pid}/cgroup").open("rb") as file:
-                if container_id.encode() in file.read():
-                    self.forget_process()
-                    self._process = os.dup(file.fileno())
+            process = InitProcess.open(root / f"proc/{pid}", container_id)
+            if process is not None:
+                self.forget_process()
+                self._process = process
 
     def forget_process(self) -> None:
         if self._process is not None:
-            os.close(self._process)
+            self._process.close()
             self._process = None
 
-    async def run(self) -> None:
-        """Raise ContainerLostError after a long engine outage or an unreported container exit."""
+    async def run(self, should_stop: Callable[[], bool] = lambda: False) -> None:
+        """Raise ContainerLostError when the task cannot go on without its engine.
+
+        That is the case if its process has ended, or if it must start or stop in a long outage.
+        """
         engine = self._host.engine
         session = self._host.session
-        loop = asyncio.get_running_loop()
+        await self._await_outage()
+        await self._find_adopted_process()
         while True:
-            await self._await_outage()
             await asyncio.sleep(POLL)  # there is no notification for another namespace's process
             if not engine.is_up and self._has_ended() and not self._needs_exit_code():
                 raise ContainerLostError("the container ended while its engine was down")
-            limit = max(MISSED_HEARTBEATS * session.heartbeat_period, MIN_OUTAGE)
-            is_over = not engine.can_run and loop.time() >= engine.state.value.since + limit
-            if is_over and session.phase is SessionPhase.ACTIVE:  # else nothing would replace it
-                raise ContainerLostError(
-                    f"the container engine did not answer for {limit:.0f} s: the container was "
-                    "disconnected, and is stopped when the engine returns"
-                )
+            if is_long_outage(engine, session):
+                is_running = self._process is not None and not self._has_ended()
+                has_managers = session.phase is SessionPhase.ACTIVE  # only they can replace it
+                if should_stop() or (has_managers and not is_running):
+                    seconds = asyncio.get_running_loop().time() - engine.state.value.since
+                    raise ContainerLostError(
+                        f"the container engine did not answer for {seconds:.0f} s"
+                    )
+            await self._await_outage()
+
+    async def _find_adopted_process(self) -> None:
+        """Find the process of a running task, if the engine was down when the daemon started."""
+        reported = self._task.status.container
+        if self._process is not None or reported is None:
+            return
+        process = await asyncio.to_thread(InitProcess.find, reported.container_id)
+        if process is not None:
+            self.forget_process()
+            self._process = process
 
     async def _await_outage(self) -> None:
         """Wait for an engine outage, polling the container's process meanwhile.
@@ -91,12 +131,7 @@ class OutageGuard:
         raise ContainerLostError("the container has ended, but its engine has not noticed")
 
     def _has_ended(self) -> bool:
-        try:
-            if self._process is not None:
-                os.pread(self._process, 1, 0)
-        except OSError as error:
-            return isinstance(error, ProcessLookupError)
-        return False
+        return self._process is not None and self._process.has_ended()
 
     def _needs_exit_code(self) -> bool:
         """Return whether to wait for the exit code, to avoid rerunning a command that succeeded."""

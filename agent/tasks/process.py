@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 
 from agent.networks import Networks
 from agent.runtime.logs import LogLine
@@ -81,7 +81,7 @@ class ProcessContainer:
     async def healthy(self) -> None:
         """Return at once, because a host command has no health check."""
 
-    async def guard(self) -> None:
+    async def guard(self, should_stop: Callable[[], bool]) -> None:  # noqa: ARG002
         """Wait forever, because the runtime is part of this process and has no outages."""
         await asyncio.get_running_loop().create_future()
 
@@ -90,6 +90,10 @@ class ProcessContainer:
 
     async def stop(self, grace: float) -> None:
         await self._runtime.stop(self._id, grace=grace)
+
+    async def stop_directly(self, grace: float) -> bool:
+        await self.stop(grace)
+        return True
 
     async def disconnect(self) -> None:
         """Do nothing, because no helper process holds the network namespace."""

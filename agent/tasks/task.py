@@ -7,7 +7,7 @@ import contextlib
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeVar
 
 import structlog
 
@@ -43,6 +43,8 @@ _MESSAGES: Final = {
 A failed task keeps its last message, which shows how far it got.
 """
 
+T = TypeVar("T")
+
 log = structlog.get_logger(component="tasks")
 
 
@@ -64,6 +66,7 @@ class TaskTiming:
             ``overswarm.grace`` overrides it.
         grace: how long the command has to exit after SIGTERM, unless the service sets a stop grace
             period.
+        retry: the pause after a failed attempt to observe a serving task.
     """
 
     listen: float = 3.0
@@ -73,6 +76,7 @@ class TaskTiming:
     successor: float = 1.0
     drain: float = 10.0
     grace: float = 10.0
+    retry: float = 2.0
 
 
 class ServiceTask:
@@ -105,6 +109,7 @@ class ServiceTask:
         self._others = others
         self.is_stray = Watched(task.status.state >= TaskState.COMPLETE)
         self._is_live = False
+        self._state = task.status.state  # as last reported
         self._changes = Changes()
         self._message = task.status.message
 
@@ -131,7 +136,7 @@ class ServiceTask:
         """Run the task to its end, wait until the manager removes it, and delete it."""
         try:
             if not self.is_stray.value:
-                await first_of(self._live(), self.container.guard())
+                await first_of(self._live(), self.container.guard(lambda: self._should_stop))
         except ContainerLostError as lost:
             await self._give_up(str(lost))
         self._is_live = False
@@ -144,7 +149,7 @@ class ServiceTask:
         try:
             if await self._start():
                 self._is_live = True
-                await self._serve()
+                await self._retry_while_serving(self._serve)
         except (InvariantError, ContainerLostError):
             raise
         except SwarmError as error:
@@ -154,13 +159,42 @@ class ServiceTask:
             log.exception("task.crashed", task=self.task.id)
             await self._abandon(f"internal error: {type(error).__name__}")
 
+    async def _retry_while_serving(self, step: Callable[[], Awaitable[T]]) -> T:
+        """Run a step, and repeat it after an error for as long as the task is serving.
+
+        An error of the engine or the host is no reason to stop a container that works.
+        """
+        while True:
+            try:
+                return await step()
+            except SwarmError as error:
+                if isinstance(error, InvariantError) or not self._is_serving:
+                    raise
+                log.warning("task.unobserved", task=self.task.id, reason=str(error))
+            await self._changes.changed(self._timing.retry)
+
+    @property
+    def _is_serving(self) -> bool:
+        """Whether the task is wanted, and was running and connected when it was last seen."""
+        if self._should_stop or self._state is not TaskState.RUNNING:
+            return False
+        observed = self.container.observed
+        if observed is not None and (observed.state.over or observed.unhealthy):
+            return False
+        return self._stage() is Stage.SERVING or not overlays(self.task)
+
     async def _give_up(self, reason: str) -> None:
-        """Report the task as lost, so that it is replaced like a task on a node that is down.
+        """End a task without its engine, so that it is replaced like one on a node that is down.
 
         Its exit code is ignored, and no restart attempt is used up.
         """
         log.warning("task.lost", task=self.task.id, reason=reason)
         self.is_stray.set(True)
+        if self._should_stop:
+            with self._cleaning_up():
+                await self._drain(asyncio.get_running_loop().create_future())
+        if not await self.container.stop_directly(self._grace):
+            reason += "; the container was killed and disconnected, but has not exited yet"
         with self._cleaning_up():
             await self._networks.detach_container(self._id)  # its addresses go to other tasks
         self._report(TaskState.SHUTDOWN, reason)
@@ -205,11 +239,13 @@ class ServiceTask:
 
     async def _start(self) -> bool:
         """Start the container or adopt an existing one. Return False if the task will not run."""
-        observed = await self._find_container()
+        observed = await self._retry_while_serving(self._find_container)
         if observed is not None and observed.state is not State.CREATED:
             self._message = _MESSAGES[TaskState.RUNNING]
             if observed.state is State.RUNNING:
-                await self._networks.clients.add_task(self.task, is_running=True)
+                await self._retry_while_serving(
+                    lambda: self._networks.clients.add_task(self.task, is_running=True)
+                )
                 await self.container.resume()
             return True
         if observed is not None:
@@ -218,7 +254,7 @@ class ServiceTask:
         if state >= TaskState.COMPLETE:
             return False
         if state >= TaskState.STARTING:
-            self._report(TaskState.FAILED, "its command is gone: the host was restarted")
+            self._report(TaskState.FAILED, _explain_absence(self.task.status, observed))
             return False
         if not self._should_stop and not await self._prepare():
             return False
@@ -471,6 +507,7 @@ class ServiceTask:
         ports = () if observed is None else observed.ports
         for attachment in self._networks.attachments(self._id):
             ports += tuple(port_config(text, PublishMode.HOST) for text in attachment.published)
+        self._state = state
         self._message = _MESSAGES.get(state, self._message)
         status = TaskStatus(
             timestamp=time.time_ns(),
@@ -481,3 +518,15 @@ class ServiceTask:
             port_status=PortStatus(ports=tuple(dict.fromkeys(ports))) if ports else None,
         )
         self._session.report(self.task.id, status)
+
+
+def _explain_absence(status: TaskStatus, observed: Observed | None) -> str:
+    """Return why a task that an earlier agent started has no container that has run."""
+    if observed is not None and observed.message:
+        return f"starting container failed: {observed.message}"
+    booted_at = time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+    if status.timestamp and status.timestamp < booted_at:
+        return "its command is gone: the host was restarted"
+    if observed is not None:
+        return "its container had not finished starting when the daemon was restarted"
+    return "its container disappeared while the daemon was not running"

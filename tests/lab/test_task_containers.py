@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import tarfile
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +22,7 @@ from support.lab.labs import clean_lab
 from support.lab.releases import SECOND, Release, stop, upgrade
 from support.waiting import eventually
 
+from swarm.contract import RESTART_NOTICE
 from swarmctl.lab.engine import DockerEngine, destroy_engines, require_engine, start_engines
 from swarmctl.lab.image import IMAGE, busybox_image
 from swarmctl.lab.processes import wait_until
@@ -342,7 +344,7 @@ def test_a_stopped_engine_loses_its_tasks_and_says_so(swarm: Swarm) -> None:
     swarm.eventually("^w1 Running", *TASKS, "web")
 
 
-def test_live_restore_outlasts_a_restart_but_not_an_engine_that_hangs(swarm: Swarm) -> None:
+def test_only_replaceable_tasks_leave_an_engine_that_hangs(swarm: Swarm) -> None:
     engine = swarm.engines["w1"]
     engine.stop()
     engine.start("--live-restore")
@@ -354,15 +356,39 @@ def test_live_restore_outlasts_a_restart_but_not_an_engine_that_hangs(swarm: Swa
         engine.start("--live-restore")
         swarm.eventually("^hello", "exec", client, "wget", "-qO-", "http://web/")
         assert re.fullmatch("w1 Running.*", swarm.docker(*TASKS, "web"))
+        swarm.create("pinned", "--network", "front", *WEB, host="w1")
+        pid = swarm.docker("inspect", "-f", "{{.State.Pid}}", container, host="w1")
+        process = engine.proc / pid
+        assert process.exists()
         engine.signal(signal.SIGSTOP)
         tasks = swarm.eventually("^m1 Running", *TASKS, "web", seconds=90)
         assert re.search("w1 Shutdown.*the container engine did not answer", tasks)
         swarm.eventually("^hello", "exec", client, "wget", "-qO-", "http://web/")
+        wait_until(lambda: not process.exists(), seconds=30, what="the replaced task still runs")
+        swarm.eventually("^hello", "exec", client, "wget", "-qO-", "http://pinned/")
         engine.signal(signal.SIGCONT)
         swarm.eventually("^exited", "inspect", "-f", "{{.State.Status}}", container, host="w1")
+        swarm.eventually(r"\Aw1 Running.*\n\Z", *TASKS, "pinned")
     finally:
         engine.signal(signal.SIGCONT)
         engine._dockerd.send_signal(signal.SIGCONT)  # nsenter stops itself with its child
+
+
+def test_a_stopped_daemon_keeps_its_tasks_until_its_node_is_drained(swarm: Swarm) -> None:
+    lab = swarm.hosts.lab
+    on_w1(swarm, "web", "--stop-signal", "KILL", *WEB)
+    stop(lab, "w1")
+    try:
+        time.sleep(20)  # a node that has crashed is down by then
+        status = swarm.inspect("w1")["Status"]
+        assert (status["State"], status["Message"]) == ("disconnected", RESTART_NOTICE)
+        assert re.fullmatch("w1 Running.*", swarm.docker(*TASKS, "web"))
+        swarm.docker("node", "update", "--availability", "drain", "w1")
+        swarm.eventually("^m1 Running", *TASKS, "web")
+    finally:
+        lab.start("w1")
+        swarm.eventually("^ready", "node", "inspect", "-f", "{{.Status.State}}", "w1")
+        swarm.eventually("^w1", "node", "update", "--availability", "active", "w1")
 
 
 def etcd_image() -> bytes:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -22,6 +23,7 @@ from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
 from agent.runtime.spec import CommandError, State
 from agent.session.events import SessionPhase
+from agent.supervision import first_of
 from agent.tasks.container import ContainerLostError, LogOptions, TaskContainer
 from agent.tasks.host import ImageHost
 from agent.tasks.image import ImageContainer
@@ -47,6 +49,7 @@ class FakeEngine:
         self.pull_error = ""
         self.image_inspections = 0
         self.start_error = ""
+        self.failing_inspections = 0
         self.container: dict[str, Any] = {}
         self.started_at = datetime.now(UTC)
         self.answering = asyncio.Event()
@@ -150,6 +153,9 @@ class FakeEngine:
         return web.Response(status=204)
 
     async def inspect(self, _: web.Request) -> web.Response:
+        if self.failing_inspections:
+            self.failing_inspections -= 1
+            return web.json_response({"message": "too many open files"}, status=500)
         if not self.container:
             return web.json_response({"message": "No such container"}, status=404)
         return web.json_response(self.container)
@@ -348,7 +354,7 @@ async def running(images: ImageHost) -> AsyncIterator[tuple[ServiceTask, list[Ta
         session=SimpleNamespace(report=lambda _, status: reports.append(status)),
         networks=images.networks,
         container=ImageContainer(images, task()),
-        timing=TaskTiming(),
+        timing=TaskTiming(retry=0.01),
     )
     async with asyncio.TaskGroup() as group:
         run = group.create_task(service_task.run())
@@ -426,7 +432,7 @@ async def test_a_short_outage_changes_nothing(engine: FakeEngine, images: ImageH
         assert [each.state for each in reports] == [TaskState.COMPLETE]
 
 
-async def test_a_task_is_given_up_if_its_engine_hangs_and_stopped_when_that_returns(
+async def test_a_task_whose_process_is_invisible_is_given_up_if_its_engine_hangs(
     engine: FakeEngine, images: ImageHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(images) as (_, reports):
@@ -445,6 +451,68 @@ async def test_a_task_is_given_up_if_its_engine_hangs_and_stopped_when_that_retu
         (report,) = reports
         assert report.state is TaskState.SHUTDOWN
         assert "the container engine did not answer" in report.err
+
+
+async def test_a_live_process_outlasts_an_outage_until_it_must_stop(engine, images, monkeypatch):
+    monkeypatch.setattr("agent.tasks.outage.MIN_OUTAGE", 0)
+    images.session.heartbeat_period = 0
+    guard = OutageGuard(images, task())
+    process = await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE)
+    guard.note_process(Path("/"), process.pid, "")
+    engine.is_stopped = True
+    orders = [False, False, False, True]
+    with pytest.raises(ContainerLostError, match="engine did not answer"):
+        await guard.run(lambda: orders.pop(0))
+    guard.forget_process()
+    await process.communicate(b"\n")
+    assert orders == []
+
+
+async def test_an_error_of_the_engine_does_not_stop_a_serving_task(engine, images):
+    async with running(images) as (_, reports):
+        engine.failing_inspections = 3
+        engine.events.put_nowait("health_status: healthy")
+        await until(lambda: not engine.failing_inspections)
+        assert engine.container["State"]["Status"] == "running"
+        engine.end(7)
+        await until(lambda: reports and reports[-1].state is TaskState.FAILED)
+        assert reports[-1].err == "task: non-zero exit (7)"
+
+
+@pytest.mark.parametrize(
+    ("engine_error", "has_rebooted", "expected"),
+    [
+        ("mount timed out", False, "starting container failed: mount timed out"),
+        ("", False, "had not finished starting when the daemon was restarted"),
+        (None, False, "disappeared while the daemon was not running"),
+        (None, True, "the host was restarted"),
+    ],
+)
+async def test_an_interrupted_start_names_its_cause(
+    engine, images, engine_error, has_rebooted, expected
+):
+    if engine_error is not None:
+        await ImageContainer(images, task()).create()
+        engine.container["State"]["Error"] = engine_error
+    status = TaskStatus(state=TaskState.STARTING, timestamp=1 if has_rebooted else time.time_ns())
+    reports = []
+    service_task = ServiceTask(
+        replace(task(), desired_state=TaskState.RUNNING, status=status),
+        session=SimpleNamespace(report=lambda _, status: reports.append(status)),
+        networks=images.networks,
+        container=ImageContainer(images, task()),
+        timing=TaskTiming(),
+    )
+    await first_of(service_task.run(), until(lambda: reports))
+    assert reports[0].state is TaskState.FAILED
+    assert expected in reports[0].err
+
+
+async def test_a_closed_client_counts_as_an_unavailable_engine(engine, images):
+    adapter = await images.engine.up()
+    await adapter.api.close()
+    with pytest.raises(UnavailableError, match="is closed"):
+        await adapter.api.call("GET", "/info")
 
 
 async def test_a_job_that_ends_while_its_engine_is_slow_waits_for_the_exit_code(
