@@ -22,7 +22,7 @@ Reading it from that metadata instead would cost every process 1 MiB.
 _OLDEST = {(0, 3): 1, (0, 4): 1, (0, 5): 1}
 """Maps a (major, minor) release to the oldest minor version that it can share a cluster with.
 
-Releases that are not listed accept only their direct predecessor.
+For a release that is not listed, this is its direct predecessor.
 """
 
 

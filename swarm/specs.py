@@ -165,14 +165,16 @@ def _update_config(data: bytes | None) -> UpdateConfig:
     if data is None:
         return UpdateConfig()
     message = parse(specs_pb2.UpdateConfig(), data)
+    failure_actions = {
+        specs_pb2.UPDATE_FAILURE_ACTION_CONTINUE: "continue",
+        specs_pb2.UPDATE_FAILURE_ACTION_ROLLBACK: "rollback",
+    }
+    monitor = message.monitor.ToNanoseconds() if message.HasField("monitor") else DEFAULT_MONITOR
     return UpdateConfig(
         parallelism=message.parallelism,
         delay=message.delay.ToNanoseconds(),
-        failure_action={
-            specs_pb2.UPDATE_FAILURE_ACTION_CONTINUE: "continue",
-            specs_pb2.UPDATE_FAILURE_ACTION_ROLLBACK: "rollback",
-        }.get(message.failure_action, "pause"),
-        monitor=message.monitor.ToNanoseconds() if message.HasField("monitor") else DEFAULT_MONITOR,
+        failure_action=failure_actions.get(message.failure_action, "pause"),
+        monitor=monitor,
         max_failure_ratio=message.max_failure_ratio,
         start_first=message.order == specs_pb2.UPDATE_ORDER_START_FIRST,
     )

@@ -96,7 +96,8 @@ class FlowRecorder:
         recorded = self._recorded()
         self._state.names |= recorded
         for network_id in recorded:
-            await self._read(HOST if network_id == _HOST else network_id)
+            scope = HOST if network_id == _HOST else network_id
+            await self._read(scope)
 
     async def answer(self, question: FlowsQuestion) -> Facts:
         await self.refresh()
@@ -116,16 +117,19 @@ class FlowRecorder:
     def recordings(self) -> list[RecordingFacts]:
         """Return the recording status of each network that has a policy or recorded flows."""
         losses = self._state.ledger.losses
-        return [
-            RecordingFacts(
+        names = self._state.names | self._recorded()
+        recordings = []
+        for network_id, name in names.items():
+            loss = losses.get(network_id, Loss())
+            recording = RecordingFacts(
                 network_id=network_id,
                 network=name,
-                lost=losses.get(network_id, Loss()).connections,
-                last_lost=max(losses.get(network_id, Loss()).last, self._state.damaged),
+                lost=loss.connections,
+                last_lost=max(loss.last, self._state.damaged),
                 error=self._errors.get(network_id, ""),
             )
-            for network_id, name in (self._state.names | self._recorded()).items()
-        ]
+            recordings.append(recording)
+        return recordings
 
     def _recorded(self) -> dict[str, str]:
         """Return the names of the networks that have a policy now, by id."""
@@ -205,6 +209,7 @@ class FlowRecorder:
             address = ipaddress.ip_address(element.server)
             age = time.time() - last
             names = self._networks.policy.gate.names(element.client, address, age=age)
+        server_names = tuple(names) if len(names) <= MAX_NAMES else ()
         return FlowKey(
             network_id=network_id,
             client_kind=client_kind,
@@ -214,7 +219,7 @@ class FlowRecorder:
             protocol=protocol_name(element),
             port=element.port,
             verdict=verdict,
-            server_names=tuple(names) if len(names) <= MAX_NAMES else (),
+            server_names=server_names,
         )
 
     def _owner(self, network_id: str, address: str) -> tuple[str, str]:

@@ -116,7 +116,8 @@ class GossipNode:
 
     def take_outputs(self) -> list[Output]:
         """Return the packets, stream requests and log events queued since the last call."""
-        outputs, self.transport.outputs = self.transport.outputs, []
+        outputs = self.transport.outputs
+        self.transport.outputs = []
         return outputs
 
     def take_changes(self) -> list[TableChange]:
@@ -127,7 +128,8 @@ class GossipNode:
         self.swim.send_user_message(member, encode(DirectMessage(body)))
 
     def take_direct(self) -> list[bytes]:
-        messages, self.db.direct_messages = self.db.direct_messages, []
+        messages = self.db.direct_messages
+        self.db.direct_messages = []
         return messages
 
     # -- seeds -----------------------------------------------------------------------------

@@ -83,6 +83,12 @@ class EndpointRecord:
                 sticky=self.balancing.sticky,
                 prefer_local=self.balancing.prefer_local,
             )
+        restricted_ports = [
+            endpoint_pb2.RestrictedPorts(
+                prefixes=map(str, group.prefixes), ports=map(_port_message, group.ports)
+            )
+            for group in self.restricted_ports
+        ]
         return endpoint_pb2.EndpointRecord(
             name=self.name,
             service_name=self.service_name,
@@ -90,12 +96,7 @@ class EndpointRecord:
             virtual_ip=self.virtual_ip or NO_VIRTUAL_IP,
             endpoint_ip=self.endpoint_ip,
             ingress_ports=map(_port_message, self.ingress_ports),
-            restricted_ports=[
-                endpoint_pb2.RestrictedPorts(
-                    prefixes=map(str, group.prefixes), ports=map(_port_message, group.ports)
-                )
-                for group in self.restricted_ports
-            ],
+            restricted_ports=restricted_ports,
             named_ports=map(_port_message, self.named_ports),
             starting=self.starting,
             aliases=self.aliases,

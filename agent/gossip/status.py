@@ -118,6 +118,7 @@ def members(node: GossipNode) -> tuple[GossipMember, ...]:
         elif member is node.swim.me:
             networks = len(node.db.state.joined_networks())
         comparison = record.comparison if record is not None else None
+        comparison_age = None if comparison is None else node.timers.now - comparison.at
         statuses.append(
             GossipMember(
                 name=member.name,
@@ -126,7 +127,7 @@ def members(node: GossipNode) -> tuple[GossipMember, ...]:
                 state=member.state,
                 incarnation=member.incarnation,
                 networks=networks,
-                compared=None if comparison is None else node.timers.now - comparison.at,
+                compared=comparison_age,
                 entries=0 if comparison is None else comparison.entries,
                 lacking=0 if comparison is None else comparison.lacking,
             )
@@ -149,17 +150,19 @@ def tables(node: GossipNode) -> tuple[TableStatus, ...]:
 def networks(node: GossipNode) -> tuple[NetworkStatus, ...]:
     """Return the networks that this node is on."""
     state = node.db.state
-    return tuple(
-        NetworkStatus(
-            id=name,
-            peers=len(state.nodes.active_on(name)),
-            in_sync=state.networks[name].in_sync,
-            syncs=state.networks[name].syncs,
-            own_queue=len(state.networks[name].local_events),
-            relay_queue=len(state.networks[name].relayed_events),
+    statuses = []
+    for network_id in sorted(state.joined_networks()):
+        network = state.networks[network_id]
+        status = NetworkStatus(
+            id=network_id,
+            peers=len(state.nodes.active_on(network_id)),
+            in_sync=network.in_sync,
+            syncs=network.syncs,
+            own_queue=len(network.local_events),
+            relay_queue=len(network.relayed_events),
         )
-        for name in sorted(state.joined_networks())
-    )
+        statuses.append(status)
+    return tuple(statuses)
 
 
 def stats(node: GossipNode, traffic: Mapping[str, int], largest_frame: int) -> GossipStats:
@@ -168,6 +171,7 @@ def stats(node: GossipNode, traffic: Mapping[str, int], largest_frame: int) -> G
     local = [network.local_events for network in db.state.networks.values()]
     relayed = [network.relayed_events for network in db.state.networks.values()]
     queues = [swim.broadcasts, db.broadcasts, *local, *relayed]
+    dropped = db.deferred.dropped + sum(queue.dropped for queue in queues)
     return GossipStats(
         queues={
             "membership": len(swim.broadcasts),
@@ -182,7 +186,7 @@ def stats(node: GossipNode, traffic: Mapping[str, int], largest_frame: int) -> G
         entries=db.state.tables.size,
         pending_syncs=len(db.bulk_syncs.pending),
         stalled=node.timers.stalled,
-        dropped=db.deferred.dropped + sum(queue.dropped for queue in queues),
+        dropped=dropped,
         trimmed=db.trimmed,
         traffic=dict(traffic),
         largest_frame=largest_frame,

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-MAX_STEP: Final = 2.0  # seconds; well above MAX_SLEEP
-MAX_SLEEP: Final = 1.0  # seconds between two ticks while no round is needed
+MAX_STEP: Final = 2.0  # Maximum seconds that the clock advances at once. Well above MAX_SLEEP.
+MAX_SLEEP: Final = 1.0  # Seconds between ticks while no periodic action is needed.
 TOLERANCE: Final = 1e-6  # Deadlines within this many seconds are due, to allow for rounding.
 
 

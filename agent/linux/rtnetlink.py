@@ -192,9 +192,10 @@ def create_vxlan(
     With ``dont_fragment``, routers drop packets that are too large for them instead of fragmenting
     them. Without ``checksum``, IPv4 packets have no UDP checksum.
     """
+    local_attribute = _IFLA_VXLAN_LOCAL if local.version == 4 else _IFLA_VXLAN_LOCAL6
     data = [
         attribute(_IFLA_VXLAN_ID, vni),
-        attribute(_IFLA_VXLAN_LOCAL if local.version == 4 else _IFLA_VXLAN_LOCAL6, local),
+        attribute(local_attribute, local),
         attribute(_IFLA_VXLAN_LEARNING, b"\0"),
         attribute(_IFLA_VXLAN_PORT, port.to_bytes(2, "big")),
         attribute(_IFLA_VXLAN_PORT_RANGE, _PORTS.pack(*source_ports)),
@@ -241,7 +242,8 @@ def set_link(
 
     Without ``link_local`` it gets no IPv6 link-local address when it comes up.
     """
-    body = _ifinfo(index, _IFF_UP if up else 0)
+    flags = _IFF_UP if up else 0
+    body = _ifinfo(index, flags)
     if mtu is not None:
         body += attribute(_IFLA_MTU, mtu)
     if mac is not None:
@@ -639,6 +641,12 @@ def parse_link(body: bytes) -> Link:
     stats = attrs.get(_IFLA_STATS64, b"")
     inet6 = attributes(attributes(attrs.get(_IFLA_AF_SPEC, b"")).get(FAMILY[6], b""))
     disabled = inet6.get(_IFLA_INET6_CONF, b"")[4 * _DEVCONF_DISABLE_IPV6 :][:4]
+    has_ipv6 = (
+        len(disabled) == 4
+        and not any(disabled)
+        and inet6.get(_IFLA_INET6_ADDR_GEN_MODE) != _NO_ADDRESSES
+    )
+    counters = _STATS.unpack_from(stats) if len(stats) >= _STATS.size else (0, 0, 0, 0)
     return Link(
         index=index,
         name=to_text(attrs.get(_IFLA_IFNAME)),
@@ -653,10 +661,8 @@ def parse_link(body: bytes) -> Link:
         port=int.from_bytes(vxlan.get(_IFLA_VXLAN_PORT, b""), "big"),
         local=ipaddress.ip_address(local) if local else None,
         source_ports=_PORTS.unpack(vxlan.get(_IFLA_VXLAN_PORT_RANGE, bytes(4))),
-        ipv6=len(disabled) == 4
-        and not any(disabled)
-        and inet6.get(_IFLA_INET6_ADDR_GEN_MODE) != _NO_ADDRESSES,
-        counters=_STATS.unpack_from(stats) if len(stats) >= _STATS.size else (0, 0, 0, 0),
+        ipv6=has_ipv6,
+        counters=counters,
     )
 
 
@@ -673,7 +679,8 @@ def parse_route(body: bytes) -> RouteEntry:
     """Decode an RTM_NEWROUTE body. Results are cached, because the same routes recur often."""
     family, length, _, _, table, protocol, _, kind, _ = _RTMSG.unpack_from(body)
     attrs = attributes(body, _RTMSG.size)
-    raw = attrs.get(_RTA_DST, bytes(4 if family == FAMILY[4] else 16))
+    address_size = 4 if family == FAMILY[4] else 16
+    raw = attrs.get(_RTA_DST, bytes(address_size))
     via = attrs.get(_RTA_GATEWAY)
     index = to_int(attrs.get(_RTA_OIF))
     return RouteEntry(
@@ -693,14 +700,17 @@ def parse_rule(body: bytes) -> Rule:
     attrs = attributes(body, _RTMSG.size)
     source = attrs.get(_FRA_SRC)
     mark = to_int(attrs.get(_FRA_FWMARK))
+    version = 4 if family == FAMILY[4] else 6
+    mask = to_int(attrs.get(_FRA_FWMASK)) if mark else 0
+    suppressed_length = to_int(attrs.get(_FRA_SUPPRESS_PREFIXLEN, b"\xff" * 4))
     return Rule(
-        version=4 if family == FAMILY[4] else 6,
+        version=version,
         table=to_int(attrs.get(_FRA_TABLE)) or table,
         priority=to_int(attrs.get(_FRA_PRIORITY)),
         mark=mark,
-        mask=to_int(attrs.get(_FRA_FWMASK)) if mark else 0,
+        mask=mask,
         source=ipaddress.ip_address(source) if source else None,
-        min_length=(to_int(attrs.get(_FRA_SUPPRESS_PREFIXLEN, b"\xff" * 4)) + 1) % (1 << 32),
+        min_length=(suppressed_length + 1) % (1 << 32),
     )
 
 
@@ -710,4 +720,5 @@ def parse_neighbour(body: bytes) -> NeighbourEntry:
     attrs = attributes(body, _NDMSG.size)
     raw = attrs.get(_NDA_DST)
     mac = attrs.get(_NDA_LLADDR, b"").hex(":")
-    return NeighbourEntry(index, state, mac, ipaddress.ip_address(raw) if raw else None)
+    ip = ipaddress.ip_address(raw) if raw else None
+    return NeighbourEntry(index, state, mac, ip)

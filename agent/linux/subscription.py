@@ -175,7 +175,8 @@ def _compile(clauses: Sequence[Clause]) -> list[bytes]:
                 (_AND, 0, 0, _as_loaded(layout, mask)),
                 (_JUMP_IF_EQUAL, 0, rest, _as_loaded(layout, value)),
             ]
-        program.append((_RETURN, 0, 0, DATAGRAM if clause.accept else 0))
+        accepted_bytes = DATAGRAM if clause.accept else 0
+        program.append((_RETURN, 0, 0, accepted_bytes))
     return [struct.pack("HBBI", *instruction) for instruction in program]
 
 

@@ -124,14 +124,14 @@ def _is_wiped(table: Table, present: list[_Object]) -> bool:
 def _is_users(table: Table, obj: _Object) -> bool:
     if (obj.kind, obj.name) == ("chain", table.user_chain):
         return obj.has_rules
-    return obj.name not in (table.chains if obj.kind == "chain" else table.sets)
+    own_names = table.chains if obj.kind == "chain" else table.sets
+    return obj.name not in own_names
 
 
 def _delete_obsolete(table: Table, present: list[_Object]) -> list[str]:
     obsolete = [obj for obj in present if re.fullmatch(table.obsolete, f"{obj.kind} {obj.name}")]
     chains = [f"chain {table.name} {obj.name}" for obj in obsolete if obj.kind == "chain"]
-    return [
-        *(f"flush {chain}" for chain in chains),
-        *(f"delete set {table.name} {obj.name}" for obj in obsolete if obj.kind != "chain"),
-        *(f"delete {chain}" for chain in chains),
-    ]
+    commands = [f"flush {chain}" for chain in chains]
+    commands += [f"delete set {table.name} {obj.name}" for obj in obsolete if obj.kind != "chain"]
+    commands += [f"delete {chain}" for chain in chains]
+    return commands

@@ -107,7 +107,8 @@ class Directory:
         old = self._messages.get(network_id, pb.NetworkPolicy())
         known = self.networks[network_id].services if network_id in self.networks else {}
         removed = self._removed.setdefault(network_id, set())
-        removed.update(old.services if message.complete else message.removed_service_ids)
+        removed_ids = old.services if message.complete else message.removed_service_ids
+        removed.update(removed_ids)
         removed.difference_update(message.services)
         services = {**old.services, **message.services}
         finished = [service_id for service_id in removed if service_id not in running]
@@ -125,14 +126,17 @@ class Directory:
         for target, text in message.targets.items():
             with contextlib.suppress(InvalidArgumentError):
                 targets[policy.parse_target(target)] = lenient(policy.parse_allow, text)
+        policies = {}
+        for service_id, service_message in services.items():
+            if service_id in message.services:
+                policies[service_id] = _service(service_message)
+            else:
+                policies[service_id] = known[service_id]
         self.networks[network_id] = Description(
             mode=policy.mode_of({policy.MODE: message.mode}),
             version=message.version,
             targets=targets,
-            services={
-                key: _service(service) if key in message.services else known[key]
-                for key, service in services.items()
-            },
+            services=policies,
         )
 
 

@@ -73,7 +73,8 @@ def explain_ingress(isolation: Isolation, source: IPAddress) -> PolicyFacts:
 def _selector(identity: Identity, address: IPAddress) -> Client:
     if identity.service:
         is_keyword = identity.service in {Kind.ANY, Kind.STACK}
-        return Client(Kind.SERVICE if is_keyword else Kind.NAME, identity.service)
+        kind = Kind.SERVICE if is_keyword else Kind.NAME
+        return Client(kind, identity.service)
     if identity.container:
         return Client(Kind.CONTAINER, identity.container)
     return Client(Kind.PREFIX, str(address))

@@ -75,8 +75,14 @@ def table(limited: Mapping[str, tuple[OutboundRule, ...]]) -> tuple[Table, Eleme
             name = f"{direction.name}-{digest(rules)}"
             elements.append((direction.name, interface, f"goto {name}"))
             chains[name] = _container_rules(rules, direction)
-    logs = {f"{name}{v}": flow_set("ifname", v) for name in (ALLOWED, REFUSED) for v in IP}
-    for pattern in sorted(names_in(rule for rules in limited.values() for rule in rules)):
+    logs = {}
+    for outcome in (ALLOWED, REFUSED):
+        for version in IP:
+            logs[f"{outcome}{version}"] = flow_set("ifname", version)
+    patterns: set[str] = set()
+    for rules in limited.values():
+        patterns.update(names_in(rules))
+    for pattern in sorted(patterns):
         for version in IP:
             key = f"ifname . ipv{version}_addr"
             logs[resolved_set(pattern, version)] = f"{key}; flags timeout"

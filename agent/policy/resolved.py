@@ -143,7 +143,8 @@ class Journal:
             if size == self._offset:
                 return []
             with self._path.open("rb") as file:
-                start = file.seek(self._offset if self._offset < size else 0)
+                offset = self._offset if self._offset < size else 0
+                start = file.seek(offset)
                 data = file.read()
         except OSError:
             return []

@@ -113,7 +113,10 @@ class Profile:
         }
 
     def _tags(self, rule: Rule) -> frozenset[str]:
-        return frozenset(tag for client in rule.clients for tag in client.tags(self.stack))
+        tags: set[str] = set()
+        for client in rule.clients:
+            tags.update(client.tags(self.stack))
+        return frozenset(tags)
 
     def _rules(self, direction: Direction) -> Iterator[str]:
         for rule in self.rules:
@@ -175,13 +178,19 @@ def layout(
         chains[direction.name] = (f"meta priority vmap {{ {', '.join(jumps)} }}",) if jumps else ()
     for profile in (*classes, *prefixes.values()):
         chains |= profile.chains
-        sets |= {f"{name}-{v}": f"ipv{v}_addr" for name in profile.selectors for v in IP}
+        for set_name in profile.selectors:
+            for version in IP:
+                sets[f"{set_name}-{version}"] = f"ipv{version}_addr"
+    logs = {}
+    for outcome in OUTCOMES:
+        for version in IP:
+            logs[f"{outcome}{version}"] = flow_set(f"ipv{version}_addr", version)
     return Table(
         name=TABLE,
         owner="policy",
         chains=hooked(chains, forward=5, output=5),
         sets=sets,
-        logs={f"{name}{v}": flow_set(f"ipv{v}_addr", v) for name in OUTCOMES for v in IP},
+        logs=logs,
         counters=(*OUTCOMES, UNRECORDED),
     )
 
@@ -232,15 +241,15 @@ def _fixed_chains(
     for direction, name in ((REQUEST, "requests"), (REPLY, "replies")):
         chains[name] = _dispatch_rules(direction, prefixes)
         chains[f"allow-{direction.name}"] = _passing(direction, ALLOWED, mark, _ALLOWED)
+        if enforcing:
+            unmatched = _refusing(direction)
+        else:
+            unmatched = _passing(direction, AUDITED, mark, _TOLERATED)
         chains[f"judge-{direction.name}"] = (
             f"jump {name}",
             *_for_both("{ip} saddr @pending{v} " + otherwise),
             *_for_both("{ip} daddr @pending{v} " + otherwise),
-            *(
-                _refusing(direction)
-                if enforcing
-                else _passing(direction, AUDITED, mark, _TOLERATED)
-            ),
+            *unmatched,
         )
         ends = f"{{ip}} {direction.client} . {{ip}} {direction.server}"
         for verdict in (ALLOWED, outcome):

@@ -169,10 +169,12 @@ def _copy_log(directory: Path, bundle: Path) -> None:
                 break
             seconds, fraction = divmod(nanoseconds, 10**9)
             time = f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{fraction:09d}+00:00"
-            prefix = f"{time} {'stderr' if stream == _STDERR else 'stdout'} ".encode()
+            stream_name = "stderr" if stream == _STDERR else "stdout"
+            prefix = f"{time} {stream_name} ".encode()
             *lines, rest = source.read(length).split(b"\n")
             target.writelines(b"%bF %b\n" % (prefix, line) for line in lines)
-            target.write(b"%bP %b\n" % (prefix, rest) if rest else b"")
+            if rest:
+                target.write(b"%bP %b\n" % (prefix, rest))
             offset = source.tell()
         if target.tell() > 2 * MAX_LOG:
             (bundle / "log").unlink()

@@ -240,7 +240,8 @@ class Runtime:
         except FileExistsError as error:
             raise PreconditionError("the container has already been started") from error
         self._refresh(container)
-        if (failure := _read_failure(path)) is not None:
+        failure = _read_failure(path)
+        if failure is not None:
             container.started.set()
             raise failure
         identity = container.current.spec.id
@@ -448,9 +449,8 @@ class Runtime:
         monitored = oci.ConmonProcess(container.path, container.current.spec.id).running()
         namespace = self._namespaces.path(container.current.spec.id)
         state = read_state(container.current, container.path, monitored=monitored)
-        container.current = replace(
-            state, netns_path="" if container.settled.is_set() else str(namespace)
-        )
+        netns_path = "" if container.settled.is_set() else str(namespace)
+        container.current = replace(state, netns_path=netns_path)
 
     async def _ended(self, container: _Container) -> int:
         """Wait until a container has exited, and return its exit code."""

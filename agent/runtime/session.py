@@ -175,7 +175,8 @@ async def execute(
     if tty:
         terminal, outside = os.openpty()
         os.set_blocking(terminal, False)
-        termios.tcsetwinsize(terminal, size if all(size) else (0, 0))
+        initial_size = size if all(size) else (0, 0)
+        termios.tcsetwinsize(terminal, initial_size)
     if outside is not None:
         source = sink = outside
     else:

@@ -49,7 +49,8 @@ def find_user(text: str) -> User:
         raise InvalidArgumentError(
             f"unable to find group {group}: no matching entries in group file"
         )
-    return User(uid=uid, gid=int(group) if group_entry is None else group_entry.gr_gid, home=home)
+    group_id = int(group) if group_entry is None else group_entry.gr_gid
+    return User(uid=uid, gid=group_id, home=home)
 
 
 def _find(by_name: Callable[[str], T], by_id: Callable[[int], T], text: str) -> T | None:

@@ -119,8 +119,9 @@ class SigningCA:
                     x509.NameAttribute(NameOID.COMMON_NAME, node_id),
                 ]
             )
+            host_names = [_general_name(host) for host in hosts]
             alternatives = x509.SubjectAlternativeName(
-                [_general_name(host) for host in hosts] or [x509.DNSName(name) for name in names]
+                host_names or [x509.DNSName(name) for name in names]
             )
         except ValueError as error:
             raise InvalidArgumentError(

@@ -289,9 +289,8 @@ def issuer_of(leaf_pem: bytes, root_pem: bytes, now: datetime) -> x509.Certifica
     anchors: list[x509.Certificate] = []
     for depth, cert in enumerate(chain):
         is_intermediate = depth > 0
-        check_dates(
-            cert, now, "an intermediate certificate" if is_intermediate else "the certificate"
-        )
+        description = "an intermediate certificate" if is_intermediate else "the certificate"
+        check_dates(cert, now, description)
         check_strength(cert)
         if is_intermediate:
             child = chain[depth - 1]

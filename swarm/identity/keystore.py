@@ -74,7 +74,8 @@ class KeyStore:
         if cert is None and key is None:
             return Credentials(root_pem=root)
         if cert is None or key is None:
-            raise self._broken(f"{CERT_FILE if cert is None else KEY_FILE} is missing")
+            missing = CERT_FILE if cert is None else KEY_FILE
+            raise self._broken(f"{missing} is missing")
         key = _decrypted(key, unlock_key)
         try:
             matches = key_matches(cert, key)

@@ -74,7 +74,8 @@ class Nftables:
         After a deletion, this takes the kernel 5 to 40 ms, because ``nft_rcv_nl_event`` waits for
         an RCU grace period. Other changes in the same namespace are delayed until then.
         """
-        context, self._context = self._context, None
+        context = self._context
+        self._context = None
         if context is not None:
             threading.Thread(
                 target=self._library.nft_ctx_free, args=(context,), name="nft-close", daemon=True

@@ -95,7 +95,8 @@ class RelayConnection(asyncio.Protocol):
     def connect_to(self, other: RelayConnection) -> None:
         """Forward all data received on this connection to ``other``."""
         self._other = other
-        unsent, self._unsent = self._unsent, []
+        unsent = self._unsent
+        self._unsent = []
         for data in unsent:
             other.write(data)
         if self.closed.done():

@@ -30,7 +30,10 @@ class Notifier:
         return cls(environment.get("NOTIFY_SOCKET") or None)
 
     def ready(self, status: str = "") -> None:
-        self._send(f"READY=1\nSTATUS={_one_line(status)}" if status else "READY=1")
+        message = "READY=1"
+        if status:
+            message += f"\nSTATUS={_one_line(status)}"
+        self._send(message)
 
     def status(self, text: str) -> None:
         self._send(f"STATUS={_one_line(text)}")

@@ -30,7 +30,8 @@ class HomeStatus(NamedTuple):
 def status_of(home: SlotHome, nodes: Collection[Node]) -> HomeStatus:
     """Return the status of a sticky slot's home node, given all nodes of the cluster."""
     node = next((node for node in nodes if node.id == home.node_id), None)
-    hostname = (_hostname(node) if node else home.hostname) or home.node_id
+    known_name = _hostname(node) if node else home.hostname
+    hostname = known_name or home.node_id
     release = f"swarm service release {home.service}.{home.slot}"
     if node is None or node.status.state is NodeState.DOWN:
         joined_at = (node.meta.created_at or 0) if node else 0

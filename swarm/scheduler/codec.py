@@ -84,12 +84,13 @@ def decode_update(message: scheduler_pb2.WatchResponse) -> WatchUpdate:
             item: WatchedObject = codec.decode(_KIND_OF_FIELD[name], getattr(change, name))
             removed = change.action == scheduler_pb2.WATCH_ACTION_REMOVE
             changes.append(WatchChange(item=item, removed=removed))
+    allocations = tuple(
+        codec.decode(Allocation, entry, size=int(entry.size)) for entry in message.allocations
+    )
     return WatchUpdate(
         version=message.version,
         reset=message.reset,
         changes=tuple(changes),
-        allocations=tuple(
-            codec.decode(Allocation, entry, size=int(entry.size)) for entry in message.allocations
-        ),
+        allocations=allocations,
         events=tuple(codec.decode(Event, entry) for entry in message.events),
     )

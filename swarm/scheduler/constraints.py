@@ -57,7 +57,8 @@ def check_constraints(placement: bytes | None) -> None:
         match = _FORM.fullmatch(text)
         if match and is_key(match["key"]):
             continue
-        key, operator, value = text.partition("==" if "==" in text else "!=")
+        separator = "==" if "==" in text else "!="
+        key, operator, value = text.partition(separator)
         if not operator:
             raise InvalidArgumentError("constraint expected one operator from ==, !=")
         if not _DOCKER_KEY.fullmatch(key.strip()):

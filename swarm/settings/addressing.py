@@ -161,7 +161,9 @@ def parse_prefixes(text: str) -> tuple[IPNetwork, ...]:
 
 def show_prefix(prefix: IPNetwork) -> str:
     """Format an IP prefix, omitting the length for a single address."""
-    return str(prefix.network_address if prefix.num_addresses == 1 else prefix)
+    if prefix.num_addresses == 1:
+        return str(prefix.network_address)
+    return str(prefix)
 
 
 @lru_cache(maxsize=256)

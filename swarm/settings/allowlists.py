@@ -137,7 +137,9 @@ def errors(
 
     ``local_networks`` has the drivers of the service's networks other than overlay.
     """
-    known = {key for port in ports for key in keys_for(*port_key(port))}
+    known: set[str] = set()
+    for port in ports:
+        known.update(keys_for(*port_key(port)))
     is_exposed = bool(ports) or "host" in local_networks
     for key, value in sorted(labels.items()):
         names_a_port = key in known and key != CLIENTS

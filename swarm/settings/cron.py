@@ -55,7 +55,8 @@ def next_time(expression: str, zone_name: str, after: int) -> int:
     is_fixed = not any(field.startswith("*") for field in minute_and_hour)
     start = datetime.fromtimestamp(after // SECOND, zone)
     try:
-        matches = CronSim(" ".join(fields), start.replace(tzinfo=None) if is_fixed else start)
+        search_start = start.replace(tzinfo=None) if is_fixed else start
+        matches = CronSim(" ".join(fields), search_start)
     except (CronSimError, ValueError) as error:
         raise InvalidArgumentError(
             f"label {SCHEDULE_LABEL}: {expression!r} is not a cron expression"

@@ -101,7 +101,8 @@ def parse_options(options: Mapping[str, str]) -> NetworkOptions:
     _check_unique(FLOATING_OPTION, [entry.address for entry in floating])
     _check_unique(ROUTES_OPTION, [route.prefix for route in routes])
     # Programs elect a floating address's holder by multicast, so it must reach all nodes.
-    scope = options.get(MULTICAST_OPTION, Scope.SWARM if floating else Scope.LOCAL)
+    default_scope = Scope.SWARM if floating else Scope.LOCAL
+    scope = options.get(MULTICAST_OPTION, default_scope)
     if scope not in tuple(Scope):
         raise InvalidArgumentError(
             f"{MULTICAST_OPTION} must be 'local', 'swarm' or 'off', not {scope[:60]!r}"

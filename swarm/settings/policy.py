@@ -452,7 +452,8 @@ def _destination(text: str) -> tuple[IPNetwork, ...] | str:
     if _is_address(text):
         return (_prefix(text),)
     name = text.lower().removesuffix(".")
-    if text.isascii() and is_host_name(f"x{name[1:]}" if name.startswith("*.") else name):
+    without_wildcard = f"x{name[1:]}" if name.startswith("*.") else name
+    if text.isascii() and is_host_name(without_wildcard):
         return name
     raise InvalidArgumentError(
         f"{text!r:.60} is not a destination: write a full host name such as api.example.com or"

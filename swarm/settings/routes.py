@@ -49,7 +49,8 @@ def encode_routes(routes: Iterable[HostRoute]) -> str:
     kinds: dict[str, set[IPv4Network]] = {"": set(), "~": set()}
     for route in routes:
         if isinstance(route.target, IPv4Network):
-            kinds["" if route.direct else "~"].add(route.target)
+            marker = "" if route.direct else "~"
+            kinds[marker].add(route.target)
     entries: list[str] = []
     for mark, subnets in kinds.items():
         entries.extend(f"{mark}{subnet}" for subnet in _summary(subnets))

@@ -149,7 +149,8 @@ class BulkSyncs:
         self._discovered.setdefault(network, set()).add(node)
 
     def _sync_discovered(self) -> None:
-        discovered, self._discovered = self._discovered, {}
+        discovered = self._discovered
+        self._discovered = {}
         by_node: dict[NodeRecord, list[str]] = {}
         for network, names in discovered.items():
             if self._state.joined(network) is not None:

@@ -122,7 +122,8 @@ class Publisher:
 
     def _announce_all(self) -> None:
         self._announce_timer = None
-        entries, self._announce_entries = self._announce_entries, False
+        entries = self._announce_entries
+        self._announce_entries = False
         for network in self._state.joined_networks():
             self.announce_network(network)
             if entries:
@@ -206,6 +207,7 @@ class Publisher:
 
     def _event(self, action: TableAction, network: str, key: TableKey, value: bytes) -> TableEvent:
         deleted = action is TableAction.DELETE
+        residual = int(self._state.timing.tombstone_age) if deleted else 0
         return TableEvent(
             action=action,
             time=self._state.table_clock.increment(),
@@ -214,7 +216,7 @@ class Publisher:
             table=key.table,
             key=key.key,
             value=value,
-            residual=int(self._state.timing.tombstone_age) if deleted else 0,
+            residual=residual,
         )
 
     def check_table_event(self, event: TableEvent, local: ThisNodeNetwork) -> None:

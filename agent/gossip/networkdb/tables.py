@@ -142,7 +142,8 @@ class TableStore:
 
     def take_changes(self) -> list[TableChange]:
         """Return the changes to visible entries since the last call."""
-        changes, self._changes = self._changes, []
+        changes = self._changes
+        self._changes = []
         return changes
 
     def _replaced(
@@ -197,6 +198,7 @@ class TableStore:
         if not entry.deleted:
             draining = is_draining(key.table, entry.value)
             action = TableAction.UPDATE if draining else TableAction.CREATE
+        seconds_left = 0 if entry.reap_at is None else max(1, int(entry.reap_at - now))
         event = TableEvent(
             action=action,
             time=entry.time,
@@ -205,7 +207,7 @@ class TableStore:
             table=key.table,
             key=key.key,
             value=entry.value,
-            residual=0 if entry.reap_at is None else max(1, int(entry.reap_at - now)),
+            residual=seconds_left,
         )
         encoded = encode(event)
         if entry.visible:

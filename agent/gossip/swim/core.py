@@ -544,7 +544,8 @@ class Swim:
         self.broadcasts.put(member.name, wire.encode_packet(dead))
         member.incarnation = dead.incarnation
         left = dead.from_ == dead.node
-        self._set_state(member, MemberState.LEFT if left else MemberState.DEAD)
+        new_state = MemberState.LEFT if left else MemberState.DEAD
+        self._set_state(member, new_state)
         if member is not self.me:
             self.transport.log(
                 "gossip.member.down", member=member.name, left=left, declared_by=dead.from_
