@@ -151,10 +151,11 @@ async def serve(
             group.create_task(metrics.run())
         group.create_task(api.run())
         await api.ready.wait()
-        group.create_task(docker.run())
         group.create_task(_withdraw(withdrawal, stop, runtime, containers, member))
         log.info("daemon.started", version=version(), pid=os.getpid(), hostname=options.node_name)
         Notifier.from_environment().ready()
+        # Not a task of the group, so that it stops first: its last requests need the others.
+        await docker.run()
 
 
 def _has_only_podman(options: config.Options, redirect: Redirect) -> bool:

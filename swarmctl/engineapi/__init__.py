@@ -4,11 +4,14 @@ A separate process (``python -m swarmctl.engineapi``, see ``process``) serves ``
 handles requests about the swarm and proxies all others to the host's engine. Start reading at
 ``routes``, which lists the requests that are handled here.
 
-- ``server``, ``connection`` and ``head`` accept connections and parse request headers.
+- ``server`` accepts connections, ``connection`` reads their requests one after another, and
+  ``handover`` passes them to the next process. They build on ``exchange``, ``head`` and
+  ``streams``.
+- ``proxy`` forwards a request to the engine.
 - ``remote`` adds TLS, ``access`` restricts read-only clients, and ``page`` serves the web UI.
 - The handlers are in ``system``, ``swarm``, ``nodes``, ``networks``, ``containers``, ``volumes``,
   ``disk_usage``, ``services``, ``logs``, ``secrets_configs`` and ``events``. They share
-  ``request``, ``parameters`` and ``errors``.
+  ``request``, ``responses``, ``parameters`` and ``errors``.
 - ``service_specs``, ``names``, ``sticky`` and ``policy_warnings`` provide defaults and warnings.
 - ``versions`` translates requests between the API versions of the client and the engine.
 - ``network_filters`` and ``expressions`` evaluate filters.

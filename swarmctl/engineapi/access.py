@@ -34,7 +34,7 @@ _READABLE: Final = re.compile(
 def reading_request(head: Head) -> Head:
     """Check a read-only client's request, and return a sanitised copy to forward.
 
-    The client's headers and body are dropped, since they could smuggle in a second request.
+    The client's headers are dropped, since they could announce a body or ask for a tunnel.
 
     Raises:
         RefusedError: read-only clients may not make this request.
@@ -43,4 +43,4 @@ def reading_request(head: Head) -> Head:
         raise RefusedError(
             403, "this needs full access, which read-only certificates and browsers do not have"
         )
-    return head._replace(headers=[(b"Host", b"swarm"), (b"Connection", b"close")], protocol="1.1")
+    return head._replace(headers=[(b"Host", b"swarm")])

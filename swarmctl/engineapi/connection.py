@@ -1,134 +1,136 @@
-"""Routes a client connection, which carries one request, to a handler or to the engine.
-
-For the engine, bytes are relayed unchanged in both directions, so uploads, streams and terminals
-need no special handling.
-"""
+"""Serves persistent HTTP/1.1 connections, authorising and routing each request separately."""
 
 from __future__ import annotations
 
 import asyncio
-import json
-from collections.abc import Callable
-from typing import Any, Final
-from urllib.parse import unquote
+import contextlib
+import socket
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeAlias
 
-from swarm.net.relay import RelayConnection
+import structlog
+
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.head import Head, parse_head_untrusted
-from swarmctl.engineapi.host import NO_ENGINE, HostEngine, split
-from swarmctl.engineapi.request import COMMON_HEADERS
-from swarmctl.engineapi.routes import find_handler
-from swarmctl.engineapi.versions import Version, text, translate_query
+from swarmctl.engineapi.exchange import Exchange, format_refusal
+from swarmctl.engineapi.head import parse_head_untrusted, read_head
+from swarmctl.engineapi.responses import answer
+from swarmctl.engineapi.streams import ClientStream, HangUpWatcher, race
 
 HEAD_SECONDS: Final = 30.0
-"""Timeout for receiving the request line and headers."""
+"""Timeout for the request line and headers, counted from their first byte."""
+
+LINGER_SECONDS: Final = 0.5
+"""How long to discard input before closing, so that a client that still sends sees the response."""
+
+STOP_SECONDS: Final = 3.0
+"""How long a stopping server waits for requests that have no response yet."""
+
+STREAM_STOP_SECONDS: Final = 0.5
+"""How long a stopping server waits for responses that have begun, which may be endless."""
+
+Authorise: TypeAlias = Callable[[Exchange], None]
+"""Checks a request, and may sanitise it. Raises RefusedError if it is not allowed."""
+
+log = structlog.get_logger(component="engineapi")
 
 
-class Connection(asyncio.Protocol):
-    """A client connection that reads the request headers and then routes the request.
+class Connections:
+    """Owns the client connections of a server, and passes their requests to ``handle``."""
 
-    Args:
-        engine: receives the requests that have no handler.
-        handler: creates the protocol that parses a request for our handlers.
-        spawn: starts a task that the server owns.
-        connected: called with the transport when the client connects.
-    """
+    def __init__(self, handle: Callable[[Exchange], Awaitable[None]]) -> None:
+        self._handle = handle
+        self._hang_ups = HangUpWatcher()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._exchanges: set[Exchange] = set()
+        self._stopping = asyncio.Event()
+        self._idle_sockets: list[socket.socket] = []
+        self._clock = asyncio.get_running_loop().time
+        self._last_closed = self._clock()
 
-    def __init__(
-        self,
-        engine: HostEngine,
-        handler: Callable[[], asyncio.Protocol],
-        spawn: Callable[[Any], object],
-        connected: Callable[[asyncio.BaseTransport], None],
-    ) -> None:
-        self._engine = engine
-        self._handler = handler
-        self._spawn = spawn
-        self._connected = connected
-        self._received = bytearray()
-        self._transport: Any = None
-        self._timer: asyncio.TimerHandle | None = None
+    @property
+    def unused_seconds(self) -> float:
+        """The time for which no client has been connected."""
+        return 0.0 if self._tasks else self._clock() - self._last_closed
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = transport
-        self._connected(transport)
-        self._timer = asyncio.get_running_loop().call_later(HEAD_SECONDS, transport.close)
+    def add(self, sock: socket.socket, authorise: Authorise | None = None) -> None:
+        """Take over a Unix socket and serve it. Without ``authorise``, it has full access."""
+        if self._stopping.is_set():
+            sock.close()
+            return
+        task = asyncio.create_task(self._serve(ClientStream(sock), authorise))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
-    def connection_lost(self, _: Exception | None) -> None:
-        self._stop_timer()
+    async def stop(self) -> list[socket.socket]:
+        """Finish the current requests, and return the open connections that have full access."""
+        self._stopping.set()
+        deadline = self._clock() + STOP_SECONDS
+        while self._tasks and self._clock() < deadline:
+            await asyncio.wait(self._tasks, timeout=STREAM_STOP_SECONDS)
+            if all(exchange.is_response_started for exchange in self._exchanges):
+                break
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._hang_ups.close()
+        return self._idle_sockets
 
-    def data_received(self, data: bytes) -> None:
-        self._received += data
+    async def _serve(self, client: ClientStream, authorise: Authorise | None) -> None:
         try:
-            parsed = parse_head_untrusted(self._received)
-            if parsed is None:
-                return
-            head, body = parsed
-            # Decode the path as the engine would. Otherwise, an encoded request could reach the
-            # engine and make it join the swarm alongside our daemon.
-            version, path = split(unquote(head.path))
+            with client.socket, self._hang_ups.watch(client):
+                while await self._wait_for_request(client):
+                    if not await self._serve_request(client, authorise):
+                        await _linger(client)
+                        return
+                if authorise is None:
+                    self._idle_sockets.append(client.socket.dup())
+        except (ConnectionError, TimeoutError):
+            pass
+        except Exception:
+            log.exception("connection.failed")
+        finally:
+            self._last_closed = self._clock()
+
+    async def _wait_for_request(self, client: ClientStream) -> bool:
+        """Wait for the first byte of a request. Return False if the server stops first."""
+        if client.has_buffered_data:
+            return True
+        await race(client.wait_readable(), self._stopping.wait())
+        return not self._stopping.is_set()
+
+    async def _serve_request(self, client: ClientStream, authorise: Authorise | None) -> bool:
+        """Serve one request, and return whether the connection can carry another."""
+        data = await client.read()
+        if not data:
+            return False
+        client.unread(data.lstrip(b"\r\n"))  # Some clients send a line break after a body.
+        if not client.has_buffered_data:
+            return True
+        try:
+            async with asyncio.timeout(HEAD_SECONDS):
+                head, parser = parse_head_untrusted(await read_head(client))
         except RefusedError as error:
-            self._refuse(error)
-            return
-        self._stop_timer()
-        if find_handler(head.method, path) is not None:
-            protocol = self._handler()
-            self._transport.set_protocol(protocol)
-            protocol.connection_made(self._transport)
-            protocol.data_received(bytes(head) + body)
-            return
-        self._transport.pause_reading()
-        self._spawn(self._join_engine(version, path, head, body))
-
-    async def _join_engine(self, version: Version, path: str, head: Head, body: bytes) -> None:
-        """Forward the request to the engine, and relay data in both directions."""
-        socket = self._engine.find()
+            await client.write(format_refusal(error))
+            return False
+        exchange = Exchange(client, head, parser)
         try:
-            gap = await self._engine.gap(version)
-            query = translate_query(gap, head.method, path, head.query)
+            if authorise is not None:
+                authorise(exchange)
         except RefusedError as error:
-            self._refuse(error)
-            return
-        _, encoded_path = split(head.path)
-        head = head._replace(path=f"/v{text(gap.engine)}{encoded_path}", query=query)
-        if b"upgrade" not in b"".join(head.values(b"connection")):
-            others = (header for header in head.headers if header[0].lower() != b"connection")
-            head = head._replace(headers=[*others, (b"Connection", b"close")])
-        client = RelayConnection()
-        engine = RelayConnection()
-        client.half_open = True  # needed for: echo text | docker run -i
-        if socket is None:
-            self._refuse(RefusedError(503, NO_ENGINE))
-            return
+            exchange.keep_alive = False
+            await exchange.send(answer(error.body, error.code))
+            return False
+        self._exchanges.add(exchange)
         try:
-            await asyncio.get_running_loop().create_unix_connection(lambda: engine, str(socket))
-        except OSError as error:
-            self._refuse(RefusedError(503, f"cannot connect to {socket}: {error.strerror}"))
-            return
-        engine.write(bytes(head) + body)
-        client.take_over(self._transport)
-        client.connect_to(engine)
-        engine.connect_to(client)
-
-    def _refuse(self, error: RefusedError) -> None:
-        self._transport.write(response_to(error))
-        self._transport.close()
-
-    def _stop_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+            await self._handle(exchange)
+        finally:
+            self._exchanges.remove(exchange)
+        return exchange.keep_alive and exchange.is_response_complete
 
 
-def response_to(error: RefusedError) -> bytes:
-    """Serialise an error as a complete HTTP response."""
-    body = json.dumps(error.body).encode()
-    headers = {
-        **COMMON_HEADERS,
-        "Content-Type": "application/json",
-        "Content-Length": str(len(body)),
-        "Connection": "close",
-    }
-    lines = [f"HTTP/1.1 {error.code} Refused"]
-    for name, value in headers.items():
-        lines.append(f"{name}: {value}")
-    return "\r\n".join(lines).encode() + b"\r\n\r\n" + body
+async def _linger(client: ClientStream) -> None:
+    client.write_eof()
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(LINGER_SECONDS):
+            while await client.read():
+                pass

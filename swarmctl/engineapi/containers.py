@@ -13,8 +13,6 @@ from collections.abc import Iterator
 from typing import Final
 from urllib.parse import quote, urlencode
 
-from aiohttp import web
-
 from swarm.docker.convert import Json, fields
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.networks import (
@@ -25,6 +23,7 @@ from swarmctl.engineapi.networks import (
     swarm_networks,
 )
 from swarmctl.engineapi.request import Call
+from swarmctl.engineapi.responses import Response
 from swarmctl.engineapi.versions import translate_container
 from swarmctl.spec_warnings import container_warnings
 
@@ -41,7 +40,7 @@ _BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
 _LIMIT: Final = re.compile(r"[1-9][0-9]{0,18}")
 
 
-async def create(call: Call) -> web.Response:
+async def create(call: Call) -> Response:
     body = await call.body()
     warnings = translate_container(await call.gap(), body)
     for endpoint in _endpoints(body).values():
@@ -57,14 +56,14 @@ async def create(call: Call) -> web.Response:
     answer = await call.ask_engine(body)
     if answer.status != 201:
         return answer
-    created = json.loads(answer.body)  # type: ignore[arg-type]  # these are bytes
+    created = json.loads(answer.body)
     for name, endpoint in others.items():
         request = {"Container": created["Id"], "EndpointConfig": endpoint}
         path = f"/networks/{quote(name, safe='')}/connect"
         status, kind, data = await call.engine.forward("POST", path, request)
         if status >= 400:
             await call.engine.forward("DELETE", f"/containers/{created['Id']}?force=1", None)
-            return web.Response(status=status, body=data, headers={"Content-Type": kind})
+            return Response(status=status, body=data, headers={"Content-Type": kind})
         if fields(endpoint).get("macaddress"):
             reason = (await call.gap()).explain(f"the MAC address on {name}", SEVERAL_NETWORKS)
             warnings.append(f"{reason}; it has no effect")
@@ -77,7 +76,7 @@ async def create(call: Call) -> web.Response:
     return answer
 
 
-async def describe(call: Call) -> web.Response:
+async def describe(call: Call) -> Response:
     """List or inspect containers, showing the same network IDs as ``/networks``.
 
     Docker Compose recreates a container if the IDs differ.
@@ -85,7 +84,7 @@ async def describe(call: Call) -> web.Response:
     answer = await (call.ask_engine() if call.name else _list(call))
     if answer.status != 200:
         return answer
-    document = json.loads(answer.body)  # type: ignore[arg-type]  # these are bytes
+    document = json.loads(answer.body)
     containers = document if isinstance(document, list) else [document]
     endpoints: list[Json] = []
     for container in containers:
@@ -100,7 +99,7 @@ async def describe(call: Call) -> web.Response:
     return answer
 
 
-async def _list(call: Call) -> web.Response:
+async def _list(call: Call) -> Response:
     """List containers, handling the ``network`` and ``is-task`` filters for the engine."""
     if not any(name in call.query.get("filters", "") for name in ('"network"', '"is-task"')):
         return await call.ask_engine()
@@ -116,7 +115,7 @@ async def _list(call: Call) -> web.Response:
         query["all"] = "1"  # in Docker, a limit also includes stopped containers
     answer = await call.ask_engine(query=urlencode({**query, "filters": json.dumps(filters)}))
     if wants_tasks is not None and answer.status == 200:
-        containers = json.loads(answer.body)  # type: ignore[arg-type]  # these are bytes
+        containers = json.loads(answer.body)
         kept = []
         for container in containers:
             is_task = _TASK_LABEL in (container["Labels"] or ())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncGenerator, Collection, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -72,15 +72,15 @@ class Daemon:
             text = explain(error, "the daemon")
             raise manager_refusal(error.code().name, text, await self.info()) from error
 
-    def events(self, request: Any, *, limit: float | None) -> AsyncIterator[Any]:
+    def events(self, request: Any, *, limit: float | None) -> AsyncGenerator[Any]:
         """Follow the events of this node's manager for at most ``limit`` seconds."""
         return self._stream(self._events.WatchEvents(request, timeout=limit))
 
-    def logs(self, request: Any) -> AsyncIterator[Any]:
+    def logs(self, request: Any) -> AsyncGenerator[Any]:
         """Stream the log messages of the requested services or tasks."""
         return self._stream(self._logs.SubscribeLogs(request))
 
-    async def _stream(self, call: Any) -> AsyncIterator[Any]:
+    async def _stream(self, call: Any) -> AsyncGenerator[Any]:
         try:
             async for message in call:
                 yield message

@@ -6,21 +6,20 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
-from aiohttp import web
-
 from swarm.docker.convert import Json
-from swarmctl.engineapi.request import Call, answer
+from swarmctl.engineapi.request import Call
+from swarmctl.engineapi.responses import Response, answer
 
 TOTALS: Final = (1, 52)
 
 _ACTIVE: Final = frozenset({"running", "paused", "restarting"})
 
 
-async def describe(call: Call) -> web.Response:
+async def describe(call: Call) -> Response:
     answered = await call.ask_engine(patient=True)
     if answered.status != 200 or not (await call.gap()).engine_lacks(TOTALS):
         return answered
-    lists = json.loads(answered.body)  # type: ignore[arg-type]  # these are bytes
+    lists = json.loads(answered.body)
     result = totals(lists)
     if not call.flag("verbose"):
         result |= lists

@@ -7,10 +7,8 @@ import contextlib
 import json
 import math
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import Final
-
-from aiohttp import web
 
 from swarm.api.overswarm.v1 import events_pb2
 from swarm.errors import SwarmError, UnavailableError
@@ -20,6 +18,7 @@ from swarmctl.engineapi.network_filters import has_labels
 from swarmctl.engineapi.networks import ENGINE_DRIVER, names_by_id, shown_ids
 from swarmctl.engineapi.parameters import format_filters
 from swarmctl.engineapi.request import Call
+from swarmctl.engineapi.responses import JSON_TYPE, StreamResponse, Write
 
 HISTORY_SECONDS: Final = 10.0
 """Timeout for fetching past events when the client's ``until`` time has already passed."""
@@ -32,17 +31,14 @@ _OBJECT_FILTERS: Final = (
 )  # fmt: skip
 
 
-async def follow(call: Call) -> web.StreamResponse:
+async def follow(call: Call) -> StreamResponse:
     filters = call.filters(None)
     since = _time(call, "since")
     until = _time(call, "until")
     if since is not None and until is not None and until < since:
         raise RefusedError(400, "`since` time cannot be after `until` time")
-    response = web.StreamResponse()
-    response.content_type = "application/json"
-    await call.start(response)
 
-    async def copy_from_engine() -> None:
+    async def copy_from_engine(write: Write) -> None:
         """Relay the engine's events, reconnecting if the engine restarts.
 
         The client cannot detect the restart, because its own stream stays open.
@@ -50,8 +46,9 @@ async def follow(call: Call) -> web.StreamResponse:
         query = await _engine_query(call, filters)
         while True:
             try:
-                async for line in call.engine.events(call.version, query):
-                    await response.write(await _with_swarm_id(call, line))
+                async with contextlib.aclosing(call.engine.events(call.version, query)) as lines:
+                    async for line in lines:
+                        await write(await _with_swarm_id(call, line))
             except UnavailableError:
                 pass
             except (RefusedError, SwarmError):
@@ -61,21 +58,22 @@ async def follow(call: Call) -> web.StreamResponse:
             query["since"] = f"{time.time():.6f}"
             await asyncio.sleep(ENGINE_RETRY)
 
-    async def copy_from_swarm() -> None:
-        async for event in _swarm_events(call, since, until):
-            if matches(event, filters):
-                await response.write(_line(event))
+    async def copy_from_swarm(write: Write) -> None:
+        async with contextlib.aclosing(_swarm_events(call, since, until)) as events:
+            async for event in events:
+                if matches(event, filters):
+                    await write(_line(event))
 
-    sources = [asyncio.create_task(copy_from_engine()), asyncio.create_task(copy_from_swarm())]
-    try:
-        await asyncio.gather(*sources)
-        await response.write_eof()
-    except (ConnectionError, asyncio.CancelledError):
-        pass  # the client has disconnected
-    finally:
-        for source in sources:
-            source.cancel()
-    return response
+    async def produce(write: Write) -> None:
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(copy_from_engine(write))
+                group.create_task(copy_from_swarm(write))
+        except* ConnectionError:
+            pass  # the client has disconnected
+
+    follows = until is None or until > time.time_ns()
+    return StreamResponse(content_type=JSON_TYPE, produce=produce, follows=follows)
 
 
 async def _engine_query(call: Call, filters: dict[str, list[str]]) -> dict[str, str]:
@@ -117,7 +115,7 @@ def matches(event: events_pb2.ObjectEvent, filters: Mapping[str, Sequence[str]])
 
 async def _swarm_events(
     call: Call, since: int | None, until: int | None
-) -> AsyncIterator[events_pb2.ObjectEvent]:
+) -> AsyncGenerator[events_pb2.ObjectEvent]:
     """Yield the swarm's events, retrying whenever no manager is running on this node."""
     resume = time.time_ns() if since is None else since
     end = math.inf if until is None else until
@@ -136,14 +134,15 @@ async def _swarm_events(
         else:
             limit = remaining()
         with contextlib.suppress(RefusedError):  # no manager runs here, or the time is up
-            async for message in call.daemon.events(request, limit=limit):
-                backoff.reset()
-                for event in message.events:
-                    resume = max(resume, event.time_ns + 1)
-                    if event.time_ns <= end:
-                        yield event
-                if is_last:
-                    break
+            async with contextlib.aclosing(call.daemon.events(request, limit=limit)) as messages:
+                async for message in messages:
+                    backoff.reset()
+                    for event in message.events:
+                        resume = max(resume, event.time_ns + 1)
+                        if event.time_ns <= end:
+                            yield event
+                    if is_last:
+                        break
         if is_last:
             return
         await asyncio.sleep(min(backoff.failed(), remaining()))

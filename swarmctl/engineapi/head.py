@@ -9,9 +9,13 @@ from urllib.parse import quote
 import h11
 
 from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.streams import Stream
 
-MAX_HEAD: Final = 64 << 10
-"""Maximum size of a request head in bytes, with room for several registries' credentials."""
+MAX_HEAD: Final = 1028 << 10
+"""Maximum size of a request head in bytes, as in dockerd. Some clients repeat a spec in the URL."""
+
+MAX_HEADERS: Final = 1000
+"""Maximum number of header lines in a request."""
 
 _END: Final = re.compile(rb"\n\r?\n")
 
@@ -28,23 +32,51 @@ class Head(NamedTuple):
     def values(self, *names: bytes) -> list[bytes]:
         return [value.lower() for name, value in self.headers if name.lower() in names]
 
+    def tokens(self, name: bytes) -> set[bytes]:
+        """Return the items of a comma-separated header, in lower case."""
+        return {token.strip() for token in b",".join(self.values(name)).split(b",")}
+
+    def header(self, name: str) -> str:
+        """Return the first value of a header, or "". Raise RefusedError unless it is UTF-8."""
+        for key, value in self.headers:
+            if key.decode().lower() == name.lower():
+                try:
+                    return value.decode()
+                except UnicodeDecodeError:
+                    raise RefusedError(400, f"the header {name} is not valid UTF-8") from None
+        return ""
+
     def __bytes__(self) -> bytes:
         target = f"{self.path}?{self.query}" if self.query else self.path
         line = f"{self.method} {target} HTTP/{self.protocol}"
         return b"\r\n".join([line.encode(), *map(b": ".join, self.headers), b"\r\n"])
 
 
-def parse_head_untrusted(data: bytes | bytearray) -> tuple[Head, bytes] | None:
-    """Split ``data`` into a request head and the remaining bytes.
+async def read_head(stream: Stream) -> bytes:
+    """Read the head of a request or response. Raise RefusedError if it is too large or cut off."""
+    data = bytearray()
+    while len(data) < MAX_HEAD:
+        received = await stream.read()
+        if not received:
+            raise RefusedError(400, "the request ends before the end of its headers")
+        start = max(len(data) - 2, 0)  # The empty line may span two reads.
+        data += received
+        match = _END.search(data, start, MAX_HEAD)
+        if match is not None:
+            stream.unread(bytes(data[match.end() :]))
+            return bytes(data[: match.end()])
+    raise RefusedError(431, "the URL and headers of the request are too large")
 
-    Returns None if the head is incomplete, and raises RefusedError if it is invalid.
+
+def parse_head_untrusted(data: bytes) -> tuple[Head, h11.Connection]:
+    """Parse a complete request head, and return it with the parser for the request's body.
+
+    Raises:
+        RefusedError: the head is invalid.
     """
-    end = _END.search(data, 0, MAX_HEAD)
-    if end is None:
-        if len(data) >= MAX_HEAD:
-            raise RefusedError(431, "the headers of the request are too large")
-        return None
-    line, _, headers = bytes(data[: end.end()]).partition(b"\n")
+    line, _, headers = data.partition(b"\n")
+    if headers.count(b"\n") > MAX_HEADERS + 1:
+        raise RefusedError(431, f"the request has more than {MAX_HEADERS} headers")
     if re.search(rb"[\0\v\f]|\r[^\n]", headers):  # h11 needs quadratic time to refuse these
         raise RefusedError(400, "a header contains a control character")
     # Scripts may omit the host, or send UTF-8 in the target. h11 would refuse both.
@@ -53,7 +85,9 @@ def parse_head_untrusted(data: bytes | bytearray) -> tuple[Head, bytes] | None:
     parser.receive_data(quote(line, safe=bytes(range(128))).encode() + b"\n" + host + headers)
     try:
         request = parser.next_event()
-    except h11.RemoteProtocolError:  # its message may quote a registry's password
+    except h11.RemoteProtocolError as error:  # its message may quote a registry's password
+        if error.error_status_hint == 501:
+            raise RefusedError(501, "the only supported transfer encoding is chunked") from None
         raise RefusedError(400, "malformed request line or header") from None
     assert isinstance(request, h11.Request)  # noqa: S101  # the head is complete
     # The engine ignores a scheme and a host in the target, so routing must too.
@@ -61,6 +95,10 @@ def parse_head_untrusted(data: bytes | bytearray) -> tuple[Head, bytes] | None:
     if not path.startswith("/"):
         raise RefusedError(400, "malformed request line: the path must begin with a slash")
     method = request.method.decode()
-    protocol = request.http_version.decode()
+    if not request.http_version.startswith(b"1."):
+        raise RefusedError(505, "the only supported protocols are HTTP/1.0 and HTTP/1.1")
+    protocol = "1.0" if request.http_version == b"1.0" else "1.1"
     head = Head(method, path, query, request.headers.raw_items(), protocol)
-    return head, bytes(data[end.end() :])
+    if head.tokens(b"expect") - {b"100-continue", b""}:
+        raise RefusedError(417, "the only supported expectation is 100-continue")
+    return head, parser

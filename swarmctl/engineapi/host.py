@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import re
+import socket
 import time
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncGenerator, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import UnavailableError
+from swarm.net.sockets import connect_unix
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.versions import Version, VersionGap, text
 
@@ -95,6 +97,16 @@ class HostEngine:
         """Return the path of the engine's socket, or None if there is none."""
         return next((path for path in self._candidates if path.is_socket()), None)
 
+    async def open_socket(self) -> socket.socket:
+        """Open a new connection to the engine. Raise RefusedError if it is not running."""
+        path = self.find()
+        if path is None:
+            raise RefusedError(503, NO_ENGINE)
+        try:
+            return await connect_unix(path)
+        except OSError as error:
+            raise RefusedError(503, f"cannot connect to {path}: {error.strerror}") from error
+
     async def get(self, path: str, **query: str) -> Any:
         """Send a GET request and return the JSON response, or None if the engine is down."""
         client = await self._connect()
@@ -123,7 +135,7 @@ class HostEngine:
         except UnavailableError as error:
             raise RefusedError(503, str(error)) from error
 
-    async def events(self, version: Version, query: Mapping[str, str]) -> AsyncIterator[bytes]:
+    async def events(self, version: Version, query: Mapping[str, str]) -> AsyncGenerator[bytes]:
         """Yield the engine's events as JSON lines. Yields nothing if there is no engine."""
         client = await self._connect()
         if client is not None:

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
 import functools
 from typing import Any, Final
 from urllib.parse import quote_plus
-
-from aiohttp import web
 
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
 from swarm.docker.frames import error_frame, frame
 from swarm.docker.times import format_second
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
+from swarmctl.engineapi.responses import StreamResponse, Write
 
 _STREAMS: Final = {pb.LOG_STREAM_STDOUT: "stdout", pb.LOG_STREAM_STDERR: "stderr"}
 _PREFIX: Final = "com.docker.swarm"
@@ -23,17 +22,17 @@ _FRAMES_SINCE: Final = (1, 42)
 """First API version with a separate content type for multiplexed log streams."""
 
 
-async def service_logs(call: Call) -> web.StreamResponse:
+async def service_logs(call: Call) -> StreamResponse:
     service = await call.daemon.find("service", call.name)
     return await _logs(call, service.spec.task, pb.LogSelector(service_ids=[service.id]))
 
 
-async def task_logs(call: Call) -> web.StreamResponse:
+async def task_logs(call: Call) -> StreamResponse:
     task = await call.daemon.find("task", call.name)
     return await _logs(call, task.spec, pb.LogSelector(task_ids=[task.id]))
 
 
-async def _logs(call: Call, spec: Any, selector: pb.LogSelector) -> web.StreamResponse:
+async def _logs(call: Call, spec: Any, selector: pb.LogSelector) -> StreamResponse:
     streams = [number for number, name in _STREAMS.items() if call.flag(name)]
     if not streams:
         raise RefusedError(400, "must specify at least one of 'stdout' or 'stderr'")
@@ -44,27 +43,25 @@ async def _logs(call: Call, spec: Any, selector: pb.LogSelector) -> web.StreamRe
     timestamps = call.flag("timestamps")
     details = call.flag("details")
     tty = spec.container.tty
-    response = web.StreamResponse()
-    response.content_type = "application/vnd.docker.raw-stream"
+    content_type = "application/vnd.docker.raw-stream"
     if not tty and call.version >= _FRAMES_SINCE:
-        response.content_type = "application/vnd.docker.multiplexed-stream"
-    await call.start(response)
-    try:
-        async for batch in call.daemon.logs(
-            pb.SubscribeLogsRequest(selector=selector, options=options)
-        ):
-            chunks = []
-            for message in batch.messages:
-                line = _prefix(message, timestamps=timestamps, details=details) + message.data
-                chunks.append(line if tty else frame(_STREAMS.get(message.stream, "stdout"), line))
-            await response.write(b"".join(chunks))
-    except RefusedError as error:  # the HTTP status has already been sent
-        text = f"Error grabbing logs: {error.detail or error}\n".encode()
-        await response.write(text if tty else error_frame(text))
-    except (ConnectionError, asyncio.CancelledError):
-        return response  # the client has disconnected
-    await response.write_eof()
-    return response
+        content_type = "application/vnd.docker.multiplexed-stream"
+
+    def encode(message: pb.LogMessage) -> bytes:
+        line = _prefix(message, timestamps=timestamps, details=details) + message.data
+        return line if tty else frame(_STREAMS.get(message.stream, "stdout"), line)
+
+    async def produce(write: Write) -> None:
+        request = pb.SubscribeLogsRequest(selector=selector, options=options)
+        try:
+            async with contextlib.aclosing(call.daemon.logs(request)) as batches:
+                async for batch in batches:
+                    await write(b"".join(map(encode, batch.messages)))
+        except RefusedError as error:  # the HTTP status has already been sent
+            text = f"Error grabbing logs: {error.detail or error}\n".encode()
+            await write(text if tty else error_frame(text))
+
+    return StreamResponse(content_type=content_type, produce=produce, follows=options.follow)
 
 
 def _prefix(message: pb.LogMessage, *, timestamps: bool, details: bool) -> bytes:

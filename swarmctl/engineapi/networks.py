@@ -11,8 +11,6 @@ from dataclasses import replace
 from typing import Final
 from urllib.parse import quote
 
-from aiohttp import web
-
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2
@@ -25,7 +23,8 @@ from swarmctl.engineapi import network_filters
 from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.objects import is_node_local, network_json, network_spec, services_json
 from swarmctl.engineapi.parameters import set_key
-from swarmctl.engineapi.request import Call, answer, labels_of, warn_of_other_keys
+from swarmctl.engineapi.request import Call, labels_of, warn_of_other_keys
+from swarmctl.engineapi.responses import Response, answer
 from swarmctl.engineapi.versions import check_connect, translate_network
 from swarmctl.spec_warnings import network_warnings
 
@@ -56,7 +55,7 @@ _WORKER: Final = (
 )
 
 
-async def list_(call: Call) -> web.Response:
+async def list_(call: Call) -> Response:
     names = ("driver", "type", "name", "id", "label", "scope", "dangling")
     filters = call.filters(names)
     stack = labels_of(filters.get("label", ())).get(STACK_LABEL, "")
@@ -91,7 +90,7 @@ def _without_copies(engine_networks: list[Json], networks: list[objects_pb2.Netw
     ]
 
 
-async def inspect(call: Call) -> web.Response:
+async def inspect(call: Call) -> Response:
     scope = call.query.get("scope")
     if scope == "swarm" and (await call.daemon.info()).manager:
         network = find_network(await _service_networks(call, [call.name]), call.name)
@@ -99,7 +98,7 @@ async def inspect(call: Call) -> web.Response:
         network = None if scope == "local" else await _find(call)
     if network is None:
         answered = await _ask_engine(call)
-        local = json.loads(answered.body or b"{}") if answered.status == 200 else {}  # type: ignore[arg-type]
+        local = json.loads(answered.body or b"{}") if answered.status == 200 else {}
         if local.get("Driver") != ENGINE_DRIVER:
             return answered
         if scope == "local":
@@ -143,7 +142,7 @@ async def _engine_network(call: Call, text: str) -> Json | None:
     return json.loads(data) if status == 200 else None
 
 
-async def create(call: Call) -> web.Response:
+async def create(call: Call) -> Response:
     body = await call.body()
     values = fields(body)
     is_ours = values.get("driver") == "overlay" or values.get("scope") == "swarm"
@@ -193,7 +192,7 @@ def _name_is_taken(name: object) -> RefusedError:
     return RefusedError(409, f"network with name {name} already exists")
 
 
-async def prune(call: Call) -> web.Response:
+async def prune(call: Call) -> Response:
     """Remove unused swarm networks and local networks.
 
     The request is not forwarded, because the engine would also prune its copies of swarm networks.
@@ -229,7 +228,7 @@ async def prune(call: Call) -> web.Response:
     return answer({"NetworksDeleted": deleted or None})
 
 
-async def remove(call: Call) -> web.Response:
+async def remove(call: Call) -> Response:
     network = await _find(call)
     if network is None:
         return await _ask_engine(call)
@@ -238,7 +237,7 @@ async def remove(call: Call) -> web.Response:
     return answer(status=204)
 
 
-async def attach(call: Call) -> web.Response:
+async def attach(call: Call) -> Response:
     """Connect or disconnect a container, passing a swarm network to the engine by name."""
     network = await _find(call)
     body = await call.body()
@@ -356,7 +355,7 @@ async def _find(call: Call) -> objects_pb2.Network | None:
     return find_network(await swarm_networks(call, [call.name]), call.name)
 
 
-async def _ask_engine(call: Call, body: Json | None = None) -> web.Response:
+async def _ask_engine(call: Call, body: Json | None = None) -> Response:
     """Forward a request about a local network to the host's engine."""
     if call.name and (call.engine.find() is None or call.query.get("scope") == "swarm"):
         raise not_found("network", call.name)

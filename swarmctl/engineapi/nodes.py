@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from aiohttp import web
-
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.docker.convert import to_json, to_text
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.request import Call, answer, answer_list, labels_of, read_spec
+from swarmctl.engineapi.request import Call, labels_of, read_spec
+from swarmctl.engineapi.responses import Response, answer, answer_list
 from swarmctl.engineapi.sticky import drain_warnings
 
 
-async def list_(call: Call) -> web.Response:
+async def list_(call: Call) -> Response:
     filters = call.filters(("name", "id", "label", "role", "membership", "node.label"))
     nodes = await call.daemon.list(
         "node",
@@ -27,7 +26,7 @@ async def list_(call: Call) -> web.Response:
     return answer_list(map(to_text, nodes))
 
 
-async def inspect(call: Call) -> web.Response:
+async def inspect(call: Call) -> Response:
     node = await call.daemon.find("node", call.name)
     result = to_json(node)
     if call.flag("networks"):  # our extension, for 'swarm node inspect --pretty'
@@ -40,7 +39,7 @@ async def inspect(call: Call) -> web.Response:
     return answer(result)
 
 
-async def update(call: Call) -> web.Response:
+async def update(call: Call) -> Response:
     node = await call.daemon.find("node", call.name)
     spec, _ = read_spec(specs_pb2.NodeSpec, await call.body())
     spec.membership = node.spec.membership
@@ -58,7 +57,7 @@ async def update(call: Call) -> web.Response:
     return answer({"Warnings": warnings}) if wants_warnings else answer()
 
 
-async def remove(call: Call) -> web.Response:
+async def remove(call: Call) -> Response:
     node = await call.daemon.find("node", call.name)
     request = control_pb2.RemoveNodeRequest(node_id=node.id, force=call.flag("force"))
     await call.daemon.manager("RemoveNode", request)

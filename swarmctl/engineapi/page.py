@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import structlog
-from aiohttp import web
 
 from swarm.errors import first_error
 
 if TYPE_CHECKING:
-    from swarmctl.ui.server import UiServer
+    from aiohttp import web
+
     from swarmctl.ui.source import Source
     from swarmctl.ui.state import Json
 
@@ -36,17 +37,34 @@ class RemotePage:
     def __init__(self, daemon: Path, spawn: Callable[[Coroutine[Any, Any, None]], object]) -> None:
         self._daemon = daemon
         self._spawn = spawn
-        self._server: UiServer | None = None
+        self._server: web.Server | None = None
         self._source: Source | None = None
         self._used = 0.0
 
-    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Handle a request for a path under ``/ui/``."""
-        from swarmctl.ui.server import UiServer  # most API processes never need it
-
+    async def open_socket(self) -> socket.socket:
+        """Open a connection to the UI's web server, for a request under ``/ui/``."""
         if self._server is None:
-            self._server = UiServer(self)
-        return await self._server.answer(request, request.path.removeprefix(PREFIX))
+            self._server = self._create_server()
+        client_end, server_end = socket.socketpair()
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(self._server, server_end)
+        except BaseException:
+            client_end.close()
+            raise
+        return client_end
+
+    def _create_server(self) -> web.Server:
+        # Most API processes never need these modules.
+        from aiohttp import web
+
+        from swarmctl.ui.server import UiServer
+
+        ui = UiServer(self)
+
+        async def answer(request: web.BaseRequest) -> web.StreamResponse:
+            return await ui.answer(request, request.path.removeprefix(PREFIX))
+
+        return web.Server(answer, access_log=None, handler_cancellation=True)
 
     async def next(self, old: Json, seconds: float) -> Json:
         """Wait for the next cluster state, like :meth:`swarmctl.ui.source.Source.next`.

@@ -1,8 +1,8 @@
 """Serves Docker's API to remote clients over TLS, if the daemon is configured to do so.
 
 Every client needs a certificate from ``swarm client-cert create --docker``. Its connection is
-decrypted here, and goes on to ``docker.sock``. For read-only clients and browsers, only requests
-built by :mod:`swarmctl.engineapi.access` are passed on.
+decrypted here, and each of its requests is authorised. For read-only clients and browsers, only
+requests built by :mod:`swarmctl.engineapi.access` are passed on.
 """
 
 from __future__ import annotations
@@ -12,8 +12,10 @@ import contextlib
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Collection
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
 from cryptography import x509
@@ -21,15 +23,14 @@ from cryptography import x509
 from swarm.api.docker.swarmkit import objects_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.identity.authority import new_key_and_csr
-from swarm.identity.certs import CertificateError, Credentials, Role, identity_of
+from swarm.identity.certs import CertificateError, Credentials, Identity, Role, identity_of
 from swarm.net.listener import CloseReason, ListenerLimits, TlsListener
 from swarm.net.relay import CLOSE_TIMEOUT, RelayConnection, TlsConnection, relay
-from swarm.net.sockets import connect_unix
 from swarmctl.engineapi.access import reading_request
-from swarmctl.engineapi.connection import response_to
+from swarmctl.engineapi.connection import Connections
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.head import parse_head_untrusted
+from swarmctl.engineapi.exchange import Exchange, format_refusal
 
 CHECK_SECONDS: Final = 5.0
 """Interval between revocation checks. A revoked certificate stays usable until the next one."""
@@ -41,6 +42,8 @@ RENEWAL_SECONDS: Final = 300.0
 """Interval between renewals of the server certificate. A renewal also picks up a new root CA."""
 
 _LIMITS: Final = ListenerLimits(member=256)
+_REVOKED: Final = "this certificate was revoked, or is not for clients"
+_EXPIRED: Final = "this certificate has expired: create another with 'swarm client-cert create'"
 _NO_ACCESS: Final = (
     "this certificate does not grant access to the Docker API:"
     " create another one with 'swarm client-cert create --docker'"
@@ -58,16 +61,20 @@ class RemoteAccess:
     Args:
         listener: a TCP socket.
         daemon: the source of the list of valid certificates.
-        api: the socket of the API.
+        connections: serves the decrypted connections.
         names: additional names and addresses at which clients reach this host.
     """
 
     def __init__(
-        self, listener: socket.socket, daemon: Daemon, api: Path, names: Collection[str]
+        self,
+        listener: socket.socket,
+        daemon: Daemon,
+        connections: Connections,
+        names: Collection[str],
     ) -> None:
         self._socket = listener
         self._daemon = daemon
-        self._api = api
+        self._connections = connections
         self._names = names
 
     async def run(self) -> None:
@@ -80,7 +87,9 @@ class RemoteAccess:
                     cluster = await self._daemon.cluster()
                     if server is None:
                         credentials = await self._credentials()
-                        server = _Server(self._socket, credentials, self._api, self._daemon.cluster)
+                        server = _Server(
+                            self._socket, credentials, self._connections, self._daemon.cluster
+                        )
                         renew_at = clock() + RENEWAL_SECONDS
                         group.create_task(server.run())
                     elif clock() > renew_at:
@@ -105,6 +114,14 @@ class RemoteAccess:
         return Credentials(root_pem=answer.root, cert_pem=answer.certificate, key_pem=key)
 
 
+class _User(NamedTuple):
+    """An authenticated client. ``label`` names it in the log."""
+
+    identity: Identity
+    label: str
+    expires: datetime
+
+
 class _Server(TlsListener):
     """A TLS listener that accepts only clients whose certificate grants Docker API access."""
 
@@ -112,14 +129,18 @@ class _Server(TlsListener):
         self,
         listener: socket.socket,
         credentials: Credentials,
-        api: Path,
+        connections: Connections,
         cluster: Callable[[], Awaitable[objects_pb2.Cluster]],
     ) -> None:
         super().__init__(
-            directory=api.parent, credentials=credentials, sockets=[listener], limits=_LIMITS
+            directory=Path(),  # unused, because nothing is relayed to gRPC
+            credentials=credentials,
+            sockets=[listener],
+            limits=_LIMITS,
         )
+        self._roots = credentials.root_pem
         self.reload(credentials)
-        self._api = api
+        self._connections = connections
         self._cluster = cluster
         self._cluster_id = ""
         self._names: dict[str, str] = {}
@@ -129,6 +150,9 @@ class _Server(TlsListener):
         super().reload(credentials)
         self._context.verify_mode = ssl.CERT_REQUIRED
         self._context.set_alpn_protocols(["http/1.1"])
+        if credentials.root_pem != self._roots:  # Clients must authenticate against the new roots.
+            self._roots = credentials.root_pem
+            self.disconnect(set(self._members.values()))
 
     def update(self, cluster: objects_pb2.Cluster) -> None:
         """Update the set of valid certificates, and disconnect clients that are not in it."""
@@ -141,7 +165,8 @@ class _Server(TlsListener):
     async def _established(self, client: TlsConnection, address: str) -> None:
         der = client.session.getpeercert(binary_form=True)
         try:
-            identity = identity_of(x509.load_der_x509_certificate(der or b""))
+            certificate = x509.load_der_x509_certificate(der or b"")
+            identity = identity_of(certificate)
         except (CertificateError, ValueError) as error:
             self._reject(CloseReason.SUBJECT, address, error)
             return
@@ -150,73 +175,46 @@ class _Server(TlsListener):
                 self.update(await self._cluster())
         name = self._names.get(identity.node_id)
         if name is None or identity.cluster_id != self._cluster_id:
-            await _refuse(client, "this certificate was revoked, or is not for clients")
+            await _refuse(client, _REVOKED)
         elif identity.role not in {Role.READER, Role.ADMINISTRATOR}:
             await _refuse(client, _NO_ACCESS)
         else:
+            user = _User(identity, f"{name} at {address}", certificate.not_valid_after_utc)
             self._members[client] = identity.node_id
             try:
-                is_reader = identity.role is Role.READER
-                await self._connect(
-                    client, _Gate(client, f"{name} at {address}", is_reader=is_reader)
-                )
+                await self._serve_user(client, user)
             finally:
                 del self._members[client]
 
-    async def _connect(self, client: TlsConnection, gate: _Gate) -> None:
+    async def _serve_user(self, client: TlsConnection, user: _User) -> None:
+        """Relay the decrypted connection to the HTTP server."""
         client.half_open = True  # needed for: echo text | docker run -i
-        try:
-            await gate.adopt(await connect_unix(self._api))
-        except OSError as error:
-            await _refuse(client, f"the API is not responding: {error}")
-            return
-        await relay(client, gate, first_byte=self.limits.first_byte)
+        relay_end, server_end = socket.socketpair()
+        self._connections.add(server_end, partial(self._authorise, user))
+        plain = RelayConnection()
+        await plain.adopt(relay_end)
+        await relay(client, plain, first_byte=self.limits.first_byte)
 
+    def _authorise(self, user: _User, exchange: Exchange) -> None:
+        """Check one request, and log it unless it only reads.
 
-class _Gate(RelayConnection):
-    """A relay to the API socket that authorises the request before forwarding it.
-
-    Requests other than GET and HEAD are logged.
-    """
-
-    def __init__(self, client: TlsConnection, name: str, *, is_reader: bool) -> None:
-        super().__init__()
-        self._client = client
-        self._name = name
-        self._is_reader = is_reader
-        self._head: bytearray | None = bytearray()
-
-    def write(self, data: bytes) -> None:
-        if self._head is None:
-            if not self._is_reader:  # drop anything that follows a read-only client's request
-                super().write(data)
-            return
-        self._head += data
-        try:
-            parsed = parse_head_untrusted(self._head)
-            if parsed is None:
-                return
-            head, body = parsed
-            self._head = None
-            # Treat browsers as read-only: they send the user's certificate with requests from any
-            # website.
-            self._is_reader |= bool(head.values(*_BROWSER_HEADERS))
-            if self._is_reader:
-                head = reading_request(head)
-                body = b""
-        except RefusedError as error:
-            # Discard all further data from this client.
-            self._head = None
-            self._is_reader = True
-            self._client.write(response_to(error))
-            self._client.close()
-            return
-        if head.method not in {"GET", "HEAD"}:
-            log.info("remote.request", client=self._name, request=f"{head.method} {head.path}")
-        super().write(bytes(head) + body)
+        The certificate is checked again, because a connection can outlive it.
+        """
+        if user.identity.node_id not in self._names:
+            raise RefusedError(403, _REVOKED)
+        if datetime.now(UTC) > user.expires:
+            raise RefusedError(403, _EXPIRED)
+        head = exchange.head
+        # Treat browsers as read-only: they send the user's certificate with requests from any
+        # website.
+        if user.identity.role is Role.READER or head.values(*_BROWSER_HEADERS):
+            exchange.head = reading_request(head)
+            exchange.ignore_body()
+        elif head.method not in {"GET", "HEAD"}:
+            log.info("remote.request", client=user.label, request=f"{head.method} {head.path}")
 
 
 async def _refuse(client: TlsConnection, reason: str) -> None:
-    client.write(response_to(RefusedError(403, reason)))
+    client.write(format_refusal(RefusedError(403, reason)))
     client.close()
     await asyncio.wait({client.closed}, timeout=CLOSE_TIMEOUT)

@@ -1,15 +1,13 @@
-"""The request object that handlers receive, and helpers for building responses."""
+"""The request object that handlers receive, and helpers for reading it."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final, TypeVar
 from urllib.parse import quote
 
 import structlog
-from aiohttp import web
 from google.protobuf.message import Message
 
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
@@ -17,19 +15,12 @@ from swarm.docker.convert import Json, fields, from_json, unknown_keys
 from swarm.util.untrusted import json_untrusted
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.host import VERSION, HostEngine
+from swarmctl.engineapi.exchange import Exchange
+from swarmctl.engineapi.host import HostEngine
 from swarmctl.engineapi.parameters import is_true, parse_filters
+from swarmctl.engineapi.responses import Response
 from swarmctl.engineapi.versions import VersionGap, text
 from swarmctl.spec_warnings import service_warnings
-
-MAX_BODY: Final = 4 << 20
-"""Maximum request body size in bytes for our handlers. It fits a 1 MB config in base64."""
-
-COMMON_HEADERS: Final = {
-    "Api-Version": text(VERSION),
-    "Ostype": "linux",
-    "Server": "Overswarm",
-}
 
 _MAX_OBJECT_VERSION: Final = (1 << 64) - 1
 
@@ -51,26 +42,20 @@ class Call:
         version: the API version that the client uses.
     """
 
-    request: web.BaseRequest
+    exchange: Exchange
     path: str
     name: str
     version: tuple[int, int]
     daemon: Daemon
     engine: HostEngine
 
-    def __post_init__(self) -> None:
-        try:
-            "".join((self.path, *self.query.values(), *self.request.headers.values())).encode()
-        except UnicodeEncodeError:
-            raise RefusedError(400, "the URL or a header is not valid UTF-8") from None
-
     @property
     def query(self) -> Mapping[str, str]:
-        return self.request.query
+        return self.exchange.query
 
     @property
     def from_docker_command(self) -> bool:
-        return self.request.headers.get("User-Agent", "").startswith("Docker-Client/")
+        return self.exchange.head.header("User-Agent").startswith("Docker-Client/")
 
     def flag(self, name: str) -> bool:
         return is_true(self.query.get(name, ""))
@@ -102,41 +87,26 @@ class Call:
 
     async def ask_engine(
         self, body: Json | None = None, *, query: str = "", patient: bool = False
-    ) -> web.Response:
+    ) -> Response:
         """Forward this request to the host's engine, optionally with a different query.
 
         ``patient`` disables the timeout. Requests other than GET never time out, because the engine
         would complete the change anyway.
         """
         path = f"/v{text((await self.gap()).engine)}{quote(self.path)}"
-        query = query or self.request.rel_url.raw_query_string
+        query = query or self.exchange.head.query
         if query:
             path += f"?{query}"
-        method = self.request.method
+        method = self.exchange.head.method
         status, content_type, data = await self.engine.forward(
             method, path, body, patient=patient or method != "GET"
         )
         headers = {"Content-Type": content_type} if content_type else {}
-        return web.Response(status=status, body=data, headers=headers)
-
-    async def start(self, response: web.StreamResponse) -> None:
-        """Send the headers of a streaming response."""
-        response.headers.update(COMMON_HEADERS)
-        response.force_close()
-        await response.prepare(self.request)
-
-    async def content(self) -> bytearray:
-        """Read the request body, rejecting it if it exceeds ``MAX_BODY``."""
-        data = bytearray()
-        async for chunk in self.request.content.iter_any():
-            data += chunk
-            if len(data) > MAX_BODY:
-                raise RefusedError(413, f"the request is larger than {MAX_BODY} bytes")
-        return data
+        return Response(status=status, body=data, headers=headers)
 
     async def body(self) -> Json:
         """Return the JSON object in the body."""
-        data = await self.content()
+        data = await self.exchange.read_body()
         if not data.strip():
             raise RefusedError(400, "invalid JSON: got EOF while reading request body")
         try:
@@ -179,20 +149,3 @@ def labels_of(texts: Collection[str]) -> dict[str, str]:
         key, _, value = label.partition("=")
         labels[key] = value
     return labels
-
-
-def answer_list(texts: Iterable[str]) -> web.Response:
-    """Return a JSON array response built from already serialised objects."""
-    body = f"[{','.join(texts)}]\n".encode()
-    return web.Response(body=body, headers={"Content-Type": "application/json"})
-
-
-def answer(value: object = None, status: int = 200) -> web.Response:
-    """Return a JSON response. Clients parse errors only if they have this exact content type."""
-    if value is None:
-        return web.Response(status=status)
-    return web.Response(
-        status=status,
-        body=json.dumps(value, separators=(",", ":")).encode() + b"\n",
-        headers={"Content-Type": "application/json"},
-    )

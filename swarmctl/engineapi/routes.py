@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from typing import Final
+from urllib.parse import unquote
 
 import structlog
-from aiohttp import web
 
 from swarm.errors import SwarmError
 from swarmctl.engineapi import (
@@ -16,6 +16,7 @@ from swarmctl.engineapi import (
     logs,
     networks,
     nodes,
+    proxy,
     secrets_configs,
     services,
     swarm,
@@ -24,11 +25,15 @@ from swarmctl.engineapi import (
 )
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.errors import RefusedError, refusal
+from swarmctl.engineapi.exchange import Exchange
 from swarmctl.engineapi.host import VERSION, HostEngine, split
 from swarmctl.engineapi.page import PREFIX, RemotePage
-from swarmctl.engineapi.request import COMMON_HEADERS, Call, answer
+from swarmctl.engineapi.request import Call
+from swarmctl.engineapi.responses import Response, StreamResponse, answer
+from swarmctl.engineapi.streams import race
+from swarmctl.engineapi.versions import Version, text, translate_query
 
-Handler = Callable[[Call], Awaitable[web.StreamResponse]]
+Handler = Callable[[Call], Awaitable[Response | StreamResponse]]
 
 ROUTES: Final[dict[tuple[str, str], Handler]] = {
     ("HEAD", "/_ping"): system.ping,
@@ -103,57 +108,78 @@ def find_handler(method: str, path: str) -> tuple[Handler, str] | None:
         handler = ROUTES.get((method, pattern))
         if handler is not None:
             return handler, name
-    return (_page_not_found, "") if first in _OURS else None
+    if first not in _OURS:
+        return None
+    return (_options if method == "OPTIONS" else _page_not_found), ""
 
 
-async def _page_not_found(_: Call) -> web.StreamResponse:
+async def _options(_: Call) -> Response:
+    return answer()
+
+
+async def _page_not_found(_: Call) -> Response:
     raise RefusedError(404, "page not found")
 
 
 class Dispatcher:
-    """Passes each request to its handler, and converts exceptions to error responses."""
+    """Passes each request to its handler or the engine, and converts exceptions to responses."""
 
     def __init__(self, daemon: Daemon, engine: HostEngine, page: RemotePage) -> None:
         self._daemon = daemon
         self._engine = engine
         self._page = page
 
-    async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def handle(self, exchange: Exchange) -> None:
+        """Answer a request. Raise ConnectionError if the connection breaks."""
+        head = exchange.head
         try:
-            response = await self._answer(request)
+            if head.method in {"GET", "HEAD"}:
+                await race(self._route(exchange), exchange.client.closed.wait())
+            else:
+                await self._route(exchange)  # A change is never left half done.
+        except ConnectionError:
+            raise
         except RefusedError as error:
-            response = answer(error.body, error.code)
+            refused = error
         except SwarmError as error:
             refused = refusal(error.status, str(error))
-            response = answer(refused.body, refused.code)
         except Exception:
-            log.exception("request.failed", method=request.method, path=request.path)
-            response = answer(
-                {"message": "internal error: see the daemon's log", "code": "INTERNAL"}, 500
-            )
-        if not response.prepared:
-            for name, value in COMMON_HEADERS.items():
-                response.headers.setdefault(name, value)
-            response.force_close()
-        return response
+            log.exception("request.failed", method=head.method, path=head.path[:256])
+            refused = refusal("INTERNAL", "internal error: see the daemon's log")
+        else:
+            return
+        if not exchange.is_response_started:
+            await exchange.send(answer(refused.body, refused.code))
 
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        if request.method == "GET" and request.path.startswith(PREFIX):
-            return await self._page.answer(request)
-        version, path = split(request.path)
+    async def _route(self, exchange: Exchange) -> None:
+        head = exchange.head
+        if head.method == "GET" and head.path.startswith(PREFIX):
+            await proxy.forward(exchange, head, await self._page.open_socket())
+            return
+        # Decode the path as the engine would. Otherwise, an encoded request could reach the
+        # engine and make it join the swarm alongside our daemon.
+        version, path = split(unquote(head.path))
+        route = find_handler(head.method, path)
+        if route is None:
+            await self._forward_to_engine(exchange, version, path)
+            return
         if version > VERSION:
             await self._engine.gap(version)  # raises if the engine does not support this version
-        route = find_handler(request.method, path)
-        if route is None:  # only if aiohttp and our own parser disagree about the request line
-            raise RefusedError(404, "page not found")
         handler, name = route
-        return await handler(
-            Call(
-                request=request,
-                path=path,
-                name=name,
-                version=version,
-                daemon=self._daemon,
-                engine=self._engine,
-            )
+        call = Call(
+            exchange=exchange,
+            path=path,
+            name=name,
+            version=version,
+            daemon=self._daemon,
+            engine=self._engine,
         )
+        await exchange.send(await handler(call))
+
+    async def _forward_to_engine(self, exchange: Exchange, version: Version, path: str) -> None:
+        head = exchange.head
+        gap = await self._engine.gap(version)
+        query = translate_query(gap, head.method, path, head.query)
+        _, encoded_path = split(head.path)
+        head = head._replace(path=f"/v{text(gap.engine)}{encoded_path}", query=query)
+        await proxy.forward(exchange, head, await self._engine.open_socket())

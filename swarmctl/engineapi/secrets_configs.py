@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from aiohttp import web
-
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.docker.convert import to_json
-from swarmctl.engineapi.request import Call, answer, labels_of, read_spec
+from swarmctl.engineapi.request import Call, labels_of, read_spec
+from swarmctl.engineapi.responses import Response, answer
 
 _SPECS: Final[dict[str, Any]] = {"secret": specs_pb2.SecretSpec, "config": specs_pb2.ConfigSpec}
 
 
-async def list_(call: Call) -> web.Response:
+async def list_(call: Call) -> Response:
     filters = call.filters(("names", "name", "id", "label"))
     objects = await call.daemon.list(
         _kind(call),
@@ -25,11 +24,11 @@ async def list_(call: Call) -> web.Response:
     return answer(list(map(to_json, objects)))
 
 
-async def inspect(call: Call) -> web.Response:
+async def inspect(call: Call) -> Response:
     return answer(to_json(await call.daemon.find(_kind(call), call.name)))
 
 
-async def create(call: Call) -> web.Response:
+async def create(call: Call) -> Response:
     kind = _kind(call)
     spec, _ = read_spec(_SPECS[kind], await call.body())
     created = await call.daemon.manager(
@@ -38,7 +37,7 @@ async def create(call: Call) -> web.Response:
     return answer({"ID": getattr(created, kind).id}, status=201)
 
 
-async def update(call: Call) -> web.Response:
+async def update(call: Call) -> Response:
     kind = _kind(call)
     item = await call.daemon.find(kind, call.name)
     spec, _ = read_spec(_SPECS[kind], await call.body())
@@ -53,7 +52,7 @@ async def update(call: Call) -> web.Response:
     return answer()
 
 
-async def remove(call: Call) -> web.Response:
+async def remove(call: Call) -> Response:
     kind = _kind(call)
     item = await call.daemon.find(kind, call.name)
     request = _request("Remove", kind, **{f"{kind}_id": item.id})

@@ -10,16 +10,16 @@ from pathlib import Path
 from typing import Final
 
 import structlog
-from aiohttp import web
 
-from swarmctl.engineapi.connection import Connection
+from swarm.net.sockets import ACCEPT_PAUSE, BACKLOG
+from swarmctl.engineapi import handover
+from swarmctl.engineapi.connection import Connections
 from swarmctl.engineapi.daemon import Daemon
-from swarmctl.engineapi.head import MAX_HEAD
 from swarmctl.engineapi.host import HostEngine
 from swarmctl.engineapi.page import RemotePage
 from swarmctl.engineapi.routes import Dispatcher
+from swarmctl.engineapi.streams import Stream, race
 
-STOP_GRACE: Final = 0.5
 IDLE_SECONDS: Final = 600.0
 """Idle time after which the API process exits. It is restarted when the next client connects."""
 
@@ -51,54 +51,50 @@ class ApiServer:
         self._names = names
         self._daemon = daemon
         self._engines = engines
-        self._transports: set[asyncio.BaseTransport] = set()
-        self._used = 0.0
 
     async def run(self) -> None:
         daemon = Daemon(self._daemon)
         engine = HostEngine(self._engines)
+        path = Path(self._listener.getsockname())
         async with contextlib.AsyncExitStack() as stack:
+            stack.enter_context(self._listener)
             stack.push_async_callback(daemon.close)
             stack.push_async_callback(engine.close)
-            group = asyncio.TaskGroup()
+            group = await stack.enter_async_context(asyncio.TaskGroup())
             page = RemotePage(self._daemon, group.create_task)
-            handlers = web.Server(
-                Dispatcher(daemon, engine, page).handle,
-                access_log=None,
-                max_line_size=MAX_HEAD,
-                max_field_size=MAX_HEAD,
-            )
-            stack.push_async_callback(handlers.shutdown, STOP_GRACE)
-            await stack.enter_async_context(group)
-
-            def connection() -> asyncio.Protocol:
-                return Connection(engine, handlers, group.create_task, self._connected)
-
-            loop = asyncio.get_running_loop()
-            # Since Python 3.13, create_unix_server deletes the socket's file when the server
-            # closes.
-            server = await loop.create_server(connection, sock=self._listener)
-            stack.callback(server.close)
+            connections = Connections(Dispatcher(daemon, engine, page).handle)
             if self._remote is not None:
                 from swarmctl.engineapi.remote import RemoteAccess  # TLS takes time to load
 
-                path = Path(self._listener.getsockname())
-                access = RemoteAccess(self._remote, daemon, path, self._names)
+                access = RemoteAccess(self._remote, daemon, connections, self._names)
                 remote = group.create_task(access.run())
                 stack.callback(remote.cancel)
             log.info("engineapi.started")
-            self._used = loop.time()
-            # Poll: there is no notification when a relayed connection closes.
-            while self._is_used() or loop.time() < self._used + IDLE_SECONDS:  # noqa: ASYNC110
-                await asyncio.sleep(IDLE_SECONDS / 10)
-            log.info("engineapi.idle")
+            try:
+                await race(self._accept(connections), _wait_until_unused(connections))
+            finally:
+                await handover.send(path, await connections.stop())
 
-    def _connected(self, transport: asyncio.BaseTransport) -> None:
-        self._transports.add(transport)
-        self._used = asyncio.get_running_loop().time()
+    async def _accept(self, connections: Connections) -> None:
+        """Accept connections until cancelled. Each one is registered at once, so none is lost."""
+        listener = Stream(self._listener)
+        self._listener.listen(BACKLOG)
+        while True:
+            await listener.wait_readable()
+            try:
+                sock, address = self._listener.accept()
+            except BlockingIOError:
+                continue
+            except OSError as error:  # out of descriptors or memory
+                log.warning("accept.failed", reason=str(error))
+                await asyncio.sleep(ACCEPT_PAUSE)
+                continue
+            clients = handover.receive(sock) if handover.is_carrier(address) else [sock]
+            for client in clients:
+                connections.add(client)
 
-    def _is_used(self) -> bool:
-        self._transports = {
-            transport for transport in self._transports if not transport.is_closing()
-        }
-        return bool(self._transports)
+
+async def _wait_until_unused(connections: Connections) -> None:
+    while connections.unused_seconds < IDLE_SECONDS:  # noqa: ASYNC110
+        await asyncio.sleep(IDLE_SECONDS - connections.unused_seconds)
+    log.info("engineapi.idle")

@@ -6,8 +6,6 @@ import json
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from aiohttp import web
-
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, specs_pb2, types_pb2
 from swarm.contract import PAUSED_LABEL, PROCESS_KIND
 from swarm.docker.convert import Json, to_json, to_text
@@ -19,7 +17,8 @@ from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.names import random_name, unused_name
 from swarmctl.engineapi.networks import resolve_targets
 from swarmctl.engineapi.policy_warnings import add_stack_problems, rule_warnings
-from swarmctl.engineapi.request import Call, answer, answer_list, labels_of, read_spec
+from swarmctl.engineapi.request import Call, labels_of, read_spec
+from swarmctl.engineapi.responses import Response, answer, answer_list
 from swarmctl.engineapi.service_specs import drop_default_update, restore_unchanged, with_defaults
 from swarmctl.engineapi.sticky import is_deployment, protect_data, unstick_warnings
 
@@ -27,7 +26,7 @@ _RUNTIMES: Final = ("container", PROCESS_KIND)
 _RUNNING, _COMPLETE = types_pb2.TASK_STATE_RUNNING, types_pb2.TASK_STATE_COMPLETE
 
 
-async def list_(call: Call) -> web.Response:
+async def list_(call: Call) -> Response:
     filters = call.filters(("name", "id", "label", "mode", "runtime"))
     services = await call.daemon.list(
         "service",
@@ -57,14 +56,14 @@ async def _statuses(call: Call, ids: Sequence[str]) -> dict[str, Any]:
     return statuses
 
 
-async def inspect(call: Call) -> web.Response:
+async def inspect(call: Call) -> Response:
     service = await call.daemon.find("service", call.name)
     if call.flag("insertDefaults"):
         service.spec.CopyFrom(with_defaults(service.spec))
     return answer(to_json(service))
 
 
-async def create(call: Call) -> web.Response:
+async def create(call: Call) -> Response:
     spec, warnings = read_spec(specs_pb2.ServiceSpec, await call.body())
     drop_default_update(spec)
     if not spec.annotations.name:
@@ -85,7 +84,7 @@ async def create(call: Call) -> web.Response:
     return answer(response, status=201)
 
 
-async def update(call: Call) -> web.Response:
+async def update(call: Call) -> Response:
     service = await call.daemon.find("service", call.name)
     spec, warnings = read_spec(specs_pb2.ServiceSpec, await call.body())
     current = to_json(service.spec.task).get("ContainerSpec", {}).get("Image", "")  # or a program
@@ -127,7 +126,7 @@ async def update(call: Call) -> web.Response:
     return answer({"Warnings": warnings or None})
 
 
-async def remove(call: Call) -> web.Response:
+async def remove(call: Call) -> Response:
     service = await call.daemon.find("service", call.name)
     request = control_pb2.RemoveServiceRequest(service_id=service.id)
     await call.daemon.manager("RemoveService", request)
@@ -137,7 +136,7 @@ async def remove(call: Call) -> web.Response:
 # Tasks
 
 
-async def list_tasks(call: Call) -> web.Response:
+async def list_tasks(call: Call) -> Response:
     filters = call.filters(
         ("name", "id", "label", "service", "node", "desired-state", "_up-to-date", "runtime")
     )
@@ -160,7 +159,7 @@ async def list_tasks(call: Call) -> web.Response:
     )
 
 
-async def inspect_task(call: Call) -> web.Response:
+async def inspect_task(call: Call) -> Response:
     return answer(to_json(_with_completion(await call.daemon.find("task", call.name))))
 
 
@@ -200,7 +199,7 @@ def _states(texts: Sequence[str]) -> list[int]:
 
 def _set_registry_auth(call: Call, spec: specs_pb2.ServiceSpec) -> bool:
     """Copy the request's registry credentials into a spec, and return whether there were any."""
-    encoded = call.request.headers.get("X-Registry-Auth", "")
+    encoded = call.exchange.head.header("X-Registry-Auth")
     if encoded and spec.task.HasField("container"):
         spec.task.container.pull_options.registry_auth = encoded
     return bool(encoded)

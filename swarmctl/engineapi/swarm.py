@@ -8,7 +8,6 @@ from collections.abc import Awaitable
 from typing import Any, Final
 
 import structlog
-from aiohttp import web
 
 from swarm.api.docker.swarmkit import ca_pb2, control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2
@@ -18,7 +17,8 @@ from swarm.util.backoff import Backoff
 from swarmctl.engineapi.daemon import CALL_TIMEOUT, JOIN_TIMEOUT
 from swarmctl.engineapi.errors import IN_SWARM, NOT_IN_SWARM, RefusedError
 from swarmctl.engineapi.objects import cluster_json, tokens_json
-from swarmctl.engineapi.request import Call, answer, read_spec, warn_of_other_keys
+from swarmctl.engineapi.request import Call, read_spec, warn_of_other_keys
+from swarmctl.engineapi.responses import Response, answer
 from swarmctl.raft_settings import ineffective_settings
 
 _NODE_KEYS: Final = ("listenaddr", "advertiseaddr", "datapathaddr", "availability")
@@ -38,12 +38,12 @@ _NAME: Final = "default"
 log = structlog.get_logger(component="engineapi")
 
 
-async def inspect(call: Call) -> web.Response:
+async def inspect(call: Call) -> Response:
     cluster = await call.daemon.cluster()
     return answer({**cluster_json(cluster), "JoinTokens": tokens_json(cluster)})
 
 
-async def init(call: Call) -> web.Response:
+async def init(call: Call) -> Response:
     values = fields(await call.body())
     warn_of_other_keys("InitRequest", values, _INIT_KEYS)
     force = bool(values.get("forcenewcluster"))
@@ -103,7 +103,7 @@ async def _await_manager(call: Call) -> None:
             return
 
 
-async def join(call: Call) -> web.Response:
+async def join(call: Call) -> Response:
     values = fields(await call.body())
     if (await call.daemon.info()).node_id:
         raise RefusedError(503, IN_SWARM)
@@ -120,7 +120,7 @@ async def join(call: Call) -> web.Response:
     return answer()
 
 
-async def leave(call: Call) -> web.Response:
+async def leave(call: Call) -> Response:
     if not (await call.daemon.info()).node_id:
         raise RefusedError(503, NOT_IN_SWARM)
     request = local_pb2.LeaveRequest(force=call.flag("force"))
@@ -128,7 +128,7 @@ async def leave(call: Call) -> web.Response:
     return answer()
 
 
-async def update(call: Call) -> web.Response:
+async def update(call: Call) -> Response:
     cluster = await call.daemon.cluster()
     spec, _ = read_spec(specs_pb2.ClusterSpec, await call.body())
     spec.annotations.name = spec.annotations.name or _NAME
@@ -151,14 +151,14 @@ async def update(call: Call) -> web.Response:
     return answer()
 
 
-async def unlock_key(call: Call) -> web.Response:
+async def unlock_key(call: Call) -> Response:
     response = await call.daemon.manager("GetUnlockKey", ca_pb2.GetUnlockKeyRequest())
     return answer(
         {"UnlockKey": format_unlock_key(response.unlock_key) if response.unlock_key else ""}
     )
 
 
-async def unlock(call: Call) -> web.Response:
+async def unlock(call: Call) -> Response:
     key = fields(await call.body()).get("unlockkey")
     info = await call.daemon.info()
     if not info.node_id:

@@ -7,21 +7,20 @@ import os
 import platform
 from typing import Final
 
-from aiohttp import web
-
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.docker.convert import Json
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.host import MIN_VERSION
 from swarmctl.engineapi.objects import LIFECYCLES, cluster_json
-from swarmctl.engineapi.request import Call, answer
+from swarmctl.engineapi.request import Call
+from swarmctl.engineapi.responses import Response, answer
 from swarmctl.engineapi.versions import text
 from swarmctl.raft_settings import ineffective_settings
 
 _PAGE: Final = "SC_PAGE_SIZE"
 
 
-async def ping(call: Call) -> web.Response:
+async def ping(call: Call) -> Response:
     try:
         info = await call.daemon.info()
     except RefusedError:
@@ -35,10 +34,11 @@ async def ping(call: Call) -> web.Response:
     headers["Api-Version"] = text(facts.offered)
     if facts.builder:
         headers["Builder-Version"] = facts.builder
-    return web.Response(text="OK", headers=headers)
+    headers["Content-Type"] = "text/plain; charset=utf-8"
+    return Response(body=b"OK", headers=headers)
 
 
-async def version(call: Call) -> web.Response:
+async def version(call: Call) -> Response:
     info = await call.daemon.info()
     about = await call.engine.get("/version") or {
         "Platform": {"Name": "Overswarm"},
@@ -59,7 +59,7 @@ async def version(call: Call) -> web.Response:
     )
 
 
-async def info(call: Call) -> web.Response:
+async def info(call: Call) -> Response:
     node = await call.daemon.info()
     if call.flag("swarm"):  # our extension, for 'swarm node ls'
         return answer({"Swarm": await _swarm(call, node, local=call.flag("local"))})

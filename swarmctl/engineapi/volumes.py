@@ -11,13 +11,12 @@ import re
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlencode
 
-from aiohttp import web
-
 from swarm.docker.convert import Json, fields
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.network_filters import has_labels
 from swarmctl.engineapi.parameters import format_filters, parse_filters
-from swarmctl.engineapi.request import Call, answer
+from swarmctl.engineapi.request import Call
+from swarmctl.engineapi.responses import Response, answer
 
 ONLY_ANONYMOUS: Final = (1, 42)
 
@@ -27,14 +26,14 @@ _GENERATED_NAME: Final = re.compile(r"[0-9a-f]{64}")
 _BOOLEANS: Final = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
 
 
-async def create(call: Call) -> web.Response:
+async def create(call: Call) -> Response:
     body = await call.body()
     if fields(body).get("clustervolumespec") is not None:  # an old engine would create a local one
         raise RefusedError(501, "cluster volumes are not supported: use a volume driver instead")
     return await call.ask_engine(body)
 
 
-async def prune(call: Call) -> web.Response:
+async def prune(call: Call) -> Response:
     filters = await _filters(call)
     facts = await call.engine.facts()
     gap = await call.gap()
@@ -48,8 +47,8 @@ async def prune(call: Call) -> web.Response:
 
 async def _filters(call: Call) -> dict[str, list[str]]:
     """Return the filters, which dockerd also accepts as a form in the body."""
-    if call.request.headers.get("Content-Type", "").startswith("application/x-www-form-urlencoded"):
-        for name, value in parse_qsl((await call.content()).decode(errors="replace")):
+    if call.exchange.head.header("Content-Type").startswith("application/x-www-form-urlencoded"):
+        for name, value in parse_qsl((await call.exchange.read_body()).decode(errors="replace")):
             if name == "filters":
                 return parse_filters(value)
     return call.filters(None)

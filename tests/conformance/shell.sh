@@ -75,6 +75,9 @@ tasks() {
 # The version is $API, or 1.51.
 api() { "$PYTHON" -IS "$SUITE/tools.py" api "$@"; }
 
+# wire STEP...: a raw HTTP exchange on one connection; see wire.py.
+wire() { PATIENCE=$PATIENCE "$PYTHON" -IS "$SUITE/wire.py" "$@"; }
+
 # pick PATH...: print these parts of the JSON on standard input, such as 0.Spec.Mode; null and empty parts are left out.
 pick() { "$PYTHON" -IS "$SUITE/tools.py" pick "$@"; }
 

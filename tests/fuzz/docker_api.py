@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
-from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,9 +18,10 @@ from swarm.docker.json_fields import FORMS
 from swarm.errors import InvariantError, SwarmError
 from swarm.identity.certs import Identity, PeerIdentity, Role
 from swarmctl.engineapi import events, logs
-from swarmctl.engineapi.connection import Connection
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.errors import RefusedError, manager_refusal
+from swarmctl.engineapi.exchange import Exchange
+from swarmctl.engineapi.head import Head, parse_head_untrusted
 from swarmctl.engineapi.host import HostEngine, split
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.routes import ROUTES, find_handler
@@ -108,21 +109,21 @@ def request(data: bytes) -> None:
             query["filters"] = json.dumps(source.change(filters, FILTERS))
     if path.startswith("/services/") and valid:
         valid = {**valid, "Name": "web" if name else "db"}  # only "web" exists
+    # Text from a URL never contains surrogates.
+    name = name.encode(errors="replace").decode()
+    query = {key: value.encode(errors="replace").decode() for key, value in query.items()}
     body = json.dumps(source.change(valid, KEYS)).encode()
 
-    async def content() -> AsyncIterator[bytes]:
-        yield body
+    async def read_body() -> bytes:
+        return body
 
+    headers = [(b"X-Registry-Auth", name.encode())]
     sent: Any = SimpleNamespace(
-        method=method,
-        query=query,
-        rel_url=SimpleNamespace(raw_query_string=""),
-        headers={"X-Registry-Auth": name},
-        content=SimpleNamespace(iter_any=content),
+        head=Head(method, path, "", headers), query=query, read_body=read_body
     )
     call = partial(
         Call,
-        request=sent,
+        exchange=sent,
         path=path.replace("{name}", name),
         name=name,
         version=(1, 41),
@@ -141,48 +142,19 @@ def request(data: bytes) -> None:
     manager.react(answer())
 
 
-class _Transport:
-    """A client's connection."""
-
-    def __init__(self) -> None:
-        self.sent = b""
-        self.closed = False
-
-    def write(self, data: bytes) -> None:
-        self.sent += data
-
-    def close(self) -> None:
-        self.closed = True
-
-    def is_closing(self) -> bool:
-        return self.closed
-
-    def pause_reading(self) -> None:
-        """Nothing more comes."""
-
-    def set_protocol(self, _: object) -> None:
-        """Our handlers have taken over."""
-
-
 def head(data: bytes) -> None:
-    """The first bytes of a connection decide who answers it."""
-    manager, transport = rpc.manager(), _Transport()
-    received = []
-    handler: Any = SimpleNamespace(connection_made=lambda _: None, data_received=received.append)
-    engine = HostEngine((Path("/nowhere"),))
-
-    async def serve() -> None:
-        tasks: list[Any] = []
-        connection = Connection(engine, lambda: handler, tasks.append, lambda _: None)
-        connection.connection_made(transport)  # type: ignore[arg-type]  # has what is needed
-        connection.data_received(data + b"\r\n\r\n")
-        for task in tasks:
-            await task
-        connection.connection_lost(None)
-        assert transport.closed is not bool(received), "nobody answers, or two do"
-        assert not transport.closed or transport.sent.startswith(b"HTTP/1.1 ")
-
-    manager.wait(serve())
+    """A request is either refused, or forwarded with the same meaning and no byte lost."""
+    raw_head, body = re.split(rb"\n\r?\n", data.lstrip(b"\r\n") + b"\r\n\r\n", maxsplit=1)
+    rest = bytearray()
+    client: Any = SimpleNamespace(unread=rest.extend)
+    with contextlib.suppress(RefusedError):
+        parsed, parser = parse_head_untrusted(raw_head + b"\n\r\n")
+        assert parse_head_untrusted(bytes(parsed))[0] == parsed
+        find_handler(parsed.method, split(parsed.path)[1])
+        exchange = Exchange(client, parsed, parser)
+        if not exchange.is_request_complete:
+            framed, _ = exchange.parse_body(body)
+            assert framed + rest == body
 
 
 TARGETS: Final = (request, head)
@@ -193,6 +165,7 @@ EXAMPLES: Final = {
         for number, (_, path, _) in enumerate(_REQUESTS)
     ],
     "head": [
+        b"POST /build HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\nGET",
         b"GET /v1.41/containers/json?all=1 HTTP/1.1\r\nHost: docker\r\nConnection: keep-alive",
         b"POST /exec/x/start HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: tcp",
     ],

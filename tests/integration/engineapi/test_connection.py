@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from swarmctl.engineapi.exchange import MAX_PARAMETERS
+from swarmctl.engineapi.head import MAX_HEAD, MAX_HEADERS
 from swarmctl.engineapi.server import ApiServer
 
 VERSION = b'{"ApiVersion": "1.41", "MinAPIVersion": "1.12"}'
@@ -31,9 +33,10 @@ class Stand:
             writer.write(b"Connection: close\r\n\r\n" + body)
         else:
             self.heads.append(head)
+            writer.write(b"HTTP/1.1 101 Upgraded\r\n\r\n")
             if "Upgrade" in head:
                 self.received = await reader.read()  # until the client has sent everything
-            writer.write(b"HTTP/1.1 101 Upgraded\r\n\r\n" + self.received[::-1])
+            writer.write(self.received[::-1])
         writer.close()
 
     async def ask(self, head: str, body: bytes = b"") -> bytes:
@@ -43,8 +46,7 @@ class Stand:
         reader, writer = await asyncio.open_unix_connection(self.path)
         writer.write(head.encode() + body)
         await writer.drain()
-        if body:
-            writer.write_eof()
+        writer.write_eof()
         data = await reader.read()
         writer.close()
         return data
@@ -56,6 +58,7 @@ async def stand(tmp_path: Path) -> AsyncIterator[Stand]:
     engine = await asyncio.start_unix_server(stand.answer, tmp_path / "engine.sock")
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(stand.path))
+    listener.listen()
     server = ApiServer(listener, tmp_path / "none.sock", [tmp_path / "engine.sock"])
     running = asyncio.create_task(server.run())
     async with asyncio.timeout(20):
@@ -102,7 +105,9 @@ async def test_the_engine_is_asked_in_its_own_version_and_for_one_answer(stand: 
         ("GET /services/x/y HTTP/1.1", 404, "page not found"),
         ("GET /info HTTP/1.1", 503, "the daemon cannot be reached"),  # to the swarm's daemon
         ("DELETE /v1.41/%73ervices/x HTTP/1.1", 503, "the daemon cannot be reached"),
-        (f"GET /{'x' * 70_000} HTTP/1.1", 431, "too large"),
+        pytest.param(f"GET /{'x' * MAX_HEAD} HTTP/1.1", 431, "too large", id="long"),
+        pytest.param("GET / HTTP/1.1" + "\nA: b" * MAX_HEADERS, 431, "1000 headers", id="headers"),
+        pytest.param(f"GET /events?{'a&' * MAX_PARAMETERS} HTTP/1.1", 400, "parameters", id="many"),
         ("GET /containers/json", 400, "malformed request line"),
         pytest.param(f"GET / HTTP/1.1\nA:{' ' * 60_000}\0", 400, "control character", id="blanks"),
         ("POST /build HTTP/1.1\nContent-Length: 1\nContent-Length: 2", 400, "malformed"),

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import ssl
 from collections.abc import AsyncIterator, Callable
+from datetime import UTC, datetime
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -55,7 +58,7 @@ async def ask(port: int, context: ssl.SSLContext, request: str) -> str:
     """Send a request and return the whole answer; ``127.0.0.1`` must be in the server's certificate."""
     async with asyncio.timeout(20):
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
-        writer.write(f"{request}\r\nHost: x\r\n\r\n".encode())
+        writer.write(f"{request}\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
         answer = (await reader.read()).decode()
         writer.close()
         return answer
@@ -77,9 +80,41 @@ async def test_what_each_certificate_allows(swarm: Any, port: int) -> None:
         port, deployer, "GET /nodes HTTP/1.1"
     )
 
-    # A second request in the same connection, which an HTTP server could take for a new one
-    smuggled = f"GET /nodes HTTP/1.1\r\nConnection: keep-alive\r\nHost: x\n\n{create}"
-    assert (await ask(port, reader, smuggled)).count("HTTP/1.1") == 1
+
+async def test_each_request_of_a_connection_is_authorised(swarm, port):
+    reader = await certificate(swarm, "reader", docker="read-only")
+    admin = await certificate(swarm, "admin", docker="full")
+
+    async def statuses(context, *requests):
+        answers = await ask(port, context, "\r\n\r\n".join(requests))
+        return " ".join(re.findall(r"HTTP/1.1 (\d+)", answers))
+
+    read = "GET /nodes HTTP/1.1"
+    create = "POST /networks/create HTTP/1.1"
+    assert await statuses(reader, read, read, create) == "200 200 403"
+    assert await statuses(reader, f"{read}\r\nContent-Length: 4", create) == "200"
+    upgrade = "GET /ui/ HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: tcp"
+    assert await statuses(reader, upgrade, create) == "200 403"
+    assert await statuses(admin, read, create, f"{create}\r\nOrigin: x") == "200 400 403"
+
+
+@pytest.mark.parametrize("end", ["revoked", "expired"])
+async def test_an_open_connection_ends_with_its_certificate(swarm, port, end, monkeypatch):
+    context = await certificate(swarm, "laptop", docker="full")
+    reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
+    ping = b"HEAD /_ping HTTP/1.1\r\n\r\n"
+    writer.write(ping)
+    assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 200")
+    if end == "revoked":
+        request = scheduler_pb2.RevokeClientCertificateRequest(name="laptop")
+        await ClientCertificatesStub(swarm.local).RevokeClientCertificate(request)
+        assert await reader.read() == b""
+    else:
+        future = SimpleNamespace(now=lambda _: datetime(2999, 1, 1, tzinfo=UTC))
+        monkeypatch.setattr(remote, "datetime", future)
+        writer.write(ping)
+        assert (await reader.read()).startswith(b"HTTP/1.1 403")
+    writer.close()
 
 
 @pytest.mark.parametrize("header", ["Sec-Fetch-Site: cross-site", "origin: https://other.example"])

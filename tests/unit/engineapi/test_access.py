@@ -74,6 +74,5 @@ def test_tricks(line: str) -> None:
 
 def test_only_the_checked_words_get_through() -> None:
     assert reading_request("GET /images/reg.io:5000/a/b:1@sha256:0f/json?x=%0a HTTP/1.0") == (
-        b"GET /images/reg.io:5000/a/b:1@sha256:0f/json?x=%0a HTTP/1.1\r\nHost: swarm\r\n"
-        b"Connection: close\r\n\r\n"
+        b"GET /images/reg.io:5000/a/b:1@sha256:0f/json?x=%0a HTTP/1.0\r\nHost: swarm\r\n\r\n"
     )

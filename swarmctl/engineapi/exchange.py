@@ -1,0 +1,202 @@
+"""One HTTP request and its response, on a connection that may carry many."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping
+from email.utils import formatdate
+from functools import cached_property
+from http.client import responses as reasons
+from typing import Final
+from urllib.parse import parse_qsl
+
+import h11
+
+from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.head import Head
+from swarmctl.engineapi.host import VERSION
+from swarmctl.engineapi.responses import Response, StreamResponse, answer
+from swarmctl.engineapi.streams import ClientStream, race
+from swarmctl.engineapi.versions import text
+
+MAX_BODY: Final = 4 << 20
+"""Maximum request body size in bytes for our handlers. It fits a 1 MB config in base64."""
+
+MAX_PARAMETERS: Final = 10_000
+"""Maximum number of query parameters for our handlers."""
+
+DISCARD_SECONDS: Final = 1.0
+"""How long to wait for a request body that no handler needs, in order to keep the connection."""
+
+NO_BODY_STATUSES: Final = frozenset({204, 304})
+
+_COMMON_HEADERS: Final = {"Api-Version": text(VERSION), "Ostype": "linux", "Server": "Overswarm"}
+
+
+class Exchange:
+    """Reads the body of a request, and sends its response.
+
+    Args:
+        client: the connection, positioned after the request's head.
+        head: the request line and headers.
+        parser: the parser that has read the head.
+
+    Attributes:
+        keep_alive: whether another request may follow on the connection.
+        is_request_complete: whether the whole request body has been read.
+        is_response_started: whether it is too late to send an error response.
+        is_response_complete: whether the whole response has been sent.
+    """
+
+    def __init__(self, client: ClientStream, head: Head, parser: h11.Connection) -> None:
+        self.client = client
+        self.head = head
+        options = head.tokens(b"connection")
+        if head.protocol == "1.0":
+            self.keep_alive = b"keep-alive" in options
+        else:
+            self.keep_alive = b"close" not in options
+        self._parser = parser
+        self._write_lock = asyncio.Lock()
+        self.is_request_complete = isinstance(parser.next_event(), h11.EndOfMessage)
+        self.is_response_started = False
+        self.is_response_complete = False
+
+    # The request
+
+    @cached_property
+    def query(self) -> Mapping[str, str]:
+        """The first value of each query parameter."""
+        try:
+            pairs = parse_qsl(
+                self.head.query, keep_blank_values=True, max_num_fields=MAX_PARAMETERS
+            )
+        except ValueError:
+            raise RefusedError(400, f"the URL has more than {MAX_PARAMETERS} parameters") from None
+        query: dict[str, str] = {}
+        for name, value in pairs:
+            query.setdefault(name, value)
+        return query
+
+    async def read_body(self) -> bytes:
+        """Read the request body. Raise RefusedError if it is malformed or exceeds ``MAX_BODY``."""
+        if self._parser.they_are_waiting_for_100_continue:
+            await self.client.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        body = bytearray()
+        while not self.is_request_complete:
+            _, content = self.parse_body(await self.client.read())
+            body += content
+            if len(body) > MAX_BODY:
+                self.keep_alive = False
+                raise RefusedError(413, f"the request is larger than {MAX_BODY} bytes")
+        return bytes(body)
+
+    def parse_body(self, data: bytes) -> tuple[bytes, bytes]:
+        """Return the part of ``data`` that belongs to the body, with and without its framing.
+
+        The rest is pushed back, for the next request.
+
+        Raises:
+            RefusedError: the body is malformed or ends early.
+        """
+        self._parser.receive_data(data)
+        content = []
+        try:
+            event = self._parser.next_event()
+            while isinstance(event, h11.Data):
+                content.append(event.data)
+                event = self._parser.next_event()
+        except h11.RemoteProtocolError:
+            self.keep_alive = False
+            raise RefusedError(400, "the request body is incomplete or malformed") from None
+        if isinstance(event, h11.EndOfMessage):
+            self.is_request_complete = True
+            rest, _ = self._parser.trailing_data
+            self.client.unread(rest)
+            data = data[: len(data) - len(rest)]
+        return data, b"".join(content)
+
+    def ignore_body(self) -> None:
+        """Treat the request as having no body. If it has one, no further request is read."""
+        if not self.is_request_complete:
+            self.is_request_complete = True
+            self.keep_alive = False
+
+    async def _discard_body(self) -> None:
+        if self.is_request_complete or not self.keep_alive:
+            return
+        if not self._parser.they_are_waiting_for_100_continue:
+            with contextlib.suppress(RefusedError, TimeoutError):
+                async with asyncio.timeout(DISCARD_SECONDS):
+                    await self.read_body()
+
+    # The response
+
+    def start_response(self) -> dict[str, str]:
+        """Mark the response as started, and return its ``Connection`` header if it needs one."""
+        self.is_response_started = True
+        if not self.is_request_complete:
+            self.keep_alive = False
+        if self.head.protocol == "1.0":
+            return {"Connection": "keep-alive"} if self.keep_alive else {}
+        return {} if self.keep_alive else {"Connection": "close"}
+
+    async def send(self, response: Response | StreamResponse) -> None:
+        """Send a handler's response. Raise ConnectionError if the client has gone."""
+        await self._discard_body()
+        if isinstance(response, StreamResponse):
+            await self._send_stream(response)
+        else:
+            await self._send_whole(response)
+
+    async def _send_whole(self, response: Response) -> None:
+        headers = response.headers | self.start_response()
+        if response.status not in NO_BODY_STATUSES:
+            headers["Content-Length"] = str(len(response.body))
+        body = b"" if self.head.method == "HEAD" else response.body
+        await self.client.write(_format_head(self.head.protocol, response.status, headers) + body)
+        self.is_response_complete = True
+
+    async def _send_stream(self, response: StreamResponse) -> None:
+        is_chunked = self.head.protocol != "1.0"
+        headers = {"Content-Type": response.content_type}
+        if is_chunked:
+            headers["Transfer-Encoding"] = "chunked"
+        else:
+            self.keep_alive = False
+        headers |= self.start_response()
+        await self.client.write(_format_head(self.head.protocol, 200, headers))
+
+        async def write(data: bytes) -> None:
+            if data and is_chunked:
+                data = b"%x\r\n%b\r\n" % (len(data), data)
+            async with self._write_lock:
+                await self.client.write(data)
+
+        async def wait_for_half_close() -> None:
+            await self.client.half_closed.wait()
+            await self._write_lock.acquire()  # End the stream between two chunks.
+
+        if response.follows:
+            await race(response.produce(write), wait_for_half_close())
+        else:
+            await response.produce(write)
+        if is_chunked:
+            await self.client.write(b"0\r\n\r\n")
+        self.is_response_complete = True
+
+
+def format_refusal(error: RefusedError) -> bytes:
+    """Serialise an error as the last response on a connection."""
+    response = answer(error.body, error.code)
+    headers = response.headers | {"Content-Length": str(len(response.body)), "Connection": "close"}
+    return _format_head("1.1", response.status, headers) + response.body
+
+
+def _format_head(protocol: str, status: int, headers: dict[str, str]) -> bytes:
+    lines = [f"HTTP/{protocol} {status} {reasons.get(status, '')}"]
+    for name, value in (_COMMON_HEADERS | headers).items():
+        lines.append(f"{name}: {value}")
+    lines.append(f"Date: {formatdate(usegmt=True)}")
+    return "\r\n".join(lines).encode() + b"\r\n\r\n"

@@ -1,0 +1,137 @@
+"""Reads and writes Unix sockets, and detects when a client hangs up."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import select
+import socket
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any, Final
+
+READ_SIZE: Final = 64 << 10
+
+
+class Stream:
+    """A non-blocking socket that reads only on demand.
+
+    An asyncio transport would read ahead, which prevents handing the socket to another process. It
+    would also discard an unread response when a write fails.
+    """
+
+    def __init__(self, sock: socket.socket) -> None:
+        sock.setblocking(False)
+        self.socket = sock
+        self._loop = asyncio.get_running_loop()
+        self._unread = b""
+
+    @property
+    def has_buffered_data(self) -> bool:
+        return bool(self._unread)
+
+    async def wait_readable(self) -> None:
+        """Wait for data or EOF, without consuming either."""
+        if not self._unread:
+            await self._wait(self._loop.add_reader, self._loop.remove_reader)
+
+    async def read(self) -> bytes:
+        """Return the next bytes, or ``b""`` at EOF. No data is lost if this is cancelled."""
+        await asyncio.sleep(0)  # A peer that always has data must not starve the others.
+        if self._unread:
+            data, self._unread = self._unread, b""
+            return data
+        while True:
+            try:
+                return self.socket.recv(READ_SIZE)
+            except BlockingIOError:
+                await self.wait_readable()
+            except ConnectionError:  # The peer closed the socket with unread input.
+                return b""
+
+    def unread(self, data: bytes) -> None:
+        """Push data back, so that the next read returns it."""
+        self._unread = data + self._unread
+
+    async def write(self, data: bytes) -> None:
+        """Send all of ``data``. Raise ConnectionError if the peer has closed the socket."""
+        unsent = memoryview(data)
+        while unsent:
+            try:
+                unsent = unsent[self.socket.send(unsent) :]
+            except BlockingIOError:
+                await self._wait(self._loop.add_writer, self._loop.remove_writer)
+
+    def write_eof(self) -> None:
+        with contextlib.suppress(OSError):
+            self.socket.shutdown(socket.SHUT_WR)
+
+    async def _wait(self, add: Callable[..., object], remove: Callable[[int], object]) -> None:
+        ready = asyncio.Event()
+        descriptor = self.socket.fileno()
+        add(descriptor, ready.set)
+        try:
+            await ready.wait()
+        finally:
+            remove(descriptor)
+
+
+class ClientStream(Stream):
+    """A stream to a client, with events that a :class:`HangUpWatcher` sets.
+
+    Attributes:
+        half_closed: the client will send nothing more, but may still read.
+        closed: the client has gone. This implies ``half_closed``.
+    """
+
+    def __init__(self, sock: socket.socket) -> None:
+        super().__init__(sock)
+        self.half_closed = asyncio.Event()
+        self.closed = asyncio.Event()
+
+
+class HangUpWatcher:
+    """Detects closed and half-closed sockets, even while nothing is read or written.
+
+    Reading cannot tell the two apart, and the event loop does not expose epoll's hang-up events.
+    """
+
+    def __init__(self) -> None:
+        self._epoll = select.epoll()
+        self._clients: dict[int, ClientStream] = {}
+        asyncio.get_running_loop().add_reader(self._epoll.fileno(), self._notify)
+
+    def close(self) -> None:
+        asyncio.get_running_loop().remove_reader(self._epoll.fileno())
+        self._epoll.close()
+
+    @contextlib.contextmanager
+    def watch(self, client: ClientStream) -> Iterator[None]:
+        descriptor = client.socket.fileno()
+        self._epoll.register(descriptor, select.EPOLLRDHUP | select.EPOLLET)
+        self._clients[descriptor] = client
+        try:
+            yield
+        finally:
+            del self._clients[descriptor]
+            self._epoll.unregister(descriptor)
+
+    def _notify(self) -> None:
+        for descriptor, events in self._epoll.poll(0):
+            client = self._clients[descriptor]
+            client.half_closed.set()
+            if events & (select.EPOLLHUP | select.EPOLLERR):
+                client.closed.set()
+
+
+async def race(*coroutines: Coroutine[Any, Any, object]) -> None:
+    """Run coroutines until one returns or raises. Then cancel the others, and wait for them."""
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        results = await asyncio.gather(*tasks, return_exceptions=True)
+    for result in results:
+        if isinstance(result, Exception):
+            raise result
