@@ -107,7 +107,7 @@ RETRY_AFTER_KEY: Final = "overswarm-retry-after"
 
 # Labels and driver options
 
-WORN_KEY_LABEL: Final = "overswarm.worn-key"
+EXHAUSTED_KEY_LABEL: Final = "overswarm.worn-key"
 """Engine label by which a node requests the rotation of an exhausted IPsec key.
 
 The value is the key's Lamport time.

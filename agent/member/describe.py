@@ -13,9 +13,9 @@ from swarm.contract import (
     AGENT_VERSION_LABEL,
     ENGINE_LOST_LABEL,
     ENGINE_PROBLEM_LABEL,
+    EXHAUSTED_KEY_LABEL,
     PROCESS_KIND,
     RUNTIME_PLUGIN,
-    WORN_KEY_LABEL,
 )
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.identity.certs import Credentials, certificates_untrusted, tls_info
@@ -115,7 +115,7 @@ def describe(
     if problem and is_engine_lost:
         labels[ENGINE_LOST_LABEL] = "true"
     if worn_key is not None:
-        labels[WORN_KEY_LABEL] = str(worn_key)
+        labels[EXHAUSTED_KEY_LABEL] = str(worn_key)
     labels[ROUTES_LABEL] = routes
     labels[FEATURES_LABEL] = SUPPORTED
     labels[AGENT_VERSION_LABEL] = version()

@@ -15,12 +15,12 @@ from datetime import timedelta
 from typing import Final
 
 from manager.store import Transaction
-from swarm.contract import IPSEC_KEYS, KEY_SUBSYSTEMS, KEYS_PER_SUBSYSTEM, WORN_KEY_LABEL
+from swarm.contract import EXHAUSTED_KEY_LABEL, IPSEC_KEYS, KEY_SUBSYSTEMS, KEYS_PER_SUBSYSTEM
 from swarm.model import Cluster, EncryptionKey, Node
 
 KEY_BYTES: Final = 16
 ROTATION_PERIOD: Final = timedelta(hours=12)
-WORN_KEY_PERIOD: Final = timedelta(minutes=5)
+EXHAUSTED_KEY_PERIOD: Final = timedelta(minutes=5)
 """The key rotation period while a node reports that the IPsec key is exhausted.
 
 No link carries 2^32 packets in this time.
@@ -63,7 +63,7 @@ def has_exposed_keys(cluster: Cluster) -> bool:
     return exposed > 0 and oldest < exposed + len(KEY_SUBSYSTEMS)
 
 
-def has_worn_key(cluster: Cluster, nodes: Iterable[Node]) -> bool:
+def has_exhausted_key(cluster: Cluster, nodes: Iterable[Node]) -> bool:
     """Return whether any node reports that the active IPsec key is nearly exhausted."""
     keys = cluster.network_bootstrap_keys
     times = sorted(key.lamport_time for key in keys if key.subsystem == IPSEC_KEYS)
@@ -72,7 +72,7 @@ def has_worn_key(cluster: Cluster, nodes: Iterable[Node]) -> bool:
     active_key = str(times[1])  # nodes encrypt with the middle one of the three keys
     for node in nodes:
         engine = node.description.engine if node.description else None
-        if engine is not None and engine.labels.get(WORN_KEY_LABEL) == active_key:
+        if engine is not None and engine.labels.get(EXHAUSTED_KEY_LABEL) == active_key:
             return True
     return False
 

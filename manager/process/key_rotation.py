@@ -18,10 +18,10 @@ import structlog
 
 from manager.cluster.changes import ChangeFeed
 from manager.cluster.network_keys import (
+    EXHAUSTED_KEY_PERIOD,
     GENERATION_PAUSE,
-    WORN_KEY_PERIOD,
+    has_exhausted_key,
     has_exposed_keys,
-    has_worn_key,
     rotate_network_keys,
 )
 from manager.process.leadership import transact_until_successful
@@ -93,9 +93,9 @@ async def rotate_keys(store: Store, age: KeyAge, period: float) -> None:
         exposed = has_exposed_keys(cluster)
         max_age = GENERATION_PAUSE.total_seconds() if exposed else period
         left = age.seconds_left(max_age)
-        exhausted = has_worn_key(cluster, store.view.nodes.all())
+        exhausted = has_exhausted_key(cluster, store.view.nodes.all())
         if exhausted:
-            left = min(left, age.seconds_left(WORN_KEY_PERIOD.total_seconds()))
+            left = min(left, age.seconds_left(EXHAUSTED_KEY_PERIOD.total_seconds()))
         if left > 0:
             await changes.next(min(left, MAX_SLEEP))
             continue

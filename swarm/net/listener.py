@@ -116,14 +116,14 @@ class ListenerLimits:
     """Timeout for a TLS handshake, in seconds."""
     first_byte: float = 15.0
     """Seconds after the handshake within which the client must send something."""
-    stranger: float = 60.0
+    unauthenticated_lifetime: float = 60.0
     """Maximum lifetime of an unauthenticated connection, in seconds.
 
     Joining a cluster takes less than one second.
     """
     handshakes: ConnectionLimits = _HANDSHAKES
     """Limits on concurrent TLS handshakes."""
-    strangers: ConnectionLimits = _UNAUTHENTICATED
+    unauthenticated: ConnectionLimits = _UNAUTHENTICATED
     """Limits on established connections from unauthenticated clients."""
     delay: float = 0.3
     """Queueing delay of TLS handshakes above which the listener stops accepting, in seconds.
@@ -204,7 +204,7 @@ class TlsListener:
             self.limits.handshakes
         )
         self._unauthenticated: ConnectionLimiter[RelayConnection] = ConnectionLimiter(
-            self.limits.strangers
+            self.limits.unauthenticated
         )
         self._members: dict[RelayConnection, str] = {}
         self._per_member: Counter[str] = Counter()
@@ -362,7 +362,9 @@ class TlsListener:
             self._reject(CloseReason.EVICTED, peer.address)
         client.on_data = functools.partial(self._unauthenticated.touch, client)
         try:
-            await self._relay(client, name, peer, Server.PUBLIC, lifetime=self.limits.stranger)
+            await self._relay(
+                client, name, peer, Server.PUBLIC, lifetime=self.limits.unauthenticated_lifetime
+            )
         finally:
             self._unauthenticated.leave(client)
 

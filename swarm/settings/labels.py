@@ -289,7 +289,7 @@ LABELS: Final = (
     _internal(FEATURES_LABEL, "the features that the node supports", Place.ENGINE),
     _internal(contract.ENGINE_LOST_LABEL, "the engine's outage is a long one", Place.ENGINE),
     _internal(contract.ENGINE_PROBLEM_LABEL, "why the container engine is down", Place.ENGINE),
-    _internal(contract.WORN_KEY_LABEL, "the IPsec key that should rotate early", Place.ENGINE),
+    _internal(contract.EXHAUSTED_KEY_LABEL, "the IPsec key that should rotate early", Place.ENGINE),
     _internal(ROUTES_LABEL, "the subnets that the host uses", Place.ENGINE),
     _internal(devices.DEVICES, "the devices that the node offers", Place.ENGINE),
     _internal(devices.PRIVILEGED, "the node allows privileged tasks", Place.ENGINE),

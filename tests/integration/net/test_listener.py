@@ -315,7 +315,7 @@ async def test_silent_clients_are_disconnected(serve: Serve, manager: Credential
         async with connect(served, plain_context()) as client:
             await client.until_closed()
         await until(lambda: served.listener.rejected.get("silent") == 1)
-        served.listener.limits = ListenerLimits(stranger=0.3)
+        served.listener.limits = ListenerLimits(unauthenticated_lifetime=0.3)
         async with connect(served, plain_context()) as client:
             client.writer.write(PREFACE)
             await client.until_closed()
@@ -326,7 +326,7 @@ async def test_silent_members_stay_connected(
     serve: Serve, manager: Credentials, worker: Credentials
 ) -> None:
     async with (
-        serve(manager, limits=ListenerLimits(stranger=0.1)) as served,
+        serve(manager, limits=ListenerLimits(unauthenticated_lifetime=0.1)) as served,
         connect(served, client_context(worker)) as member,
     ):
         await member.start_http()
@@ -340,7 +340,7 @@ async def test_silent_members_stay_connected(
 async def test_a_stranger_that_finds_no_place_replaces_the_one_idle_longest(
     serve: Serve, manager: Credentials, worker: Credentials, dial: Dial
 ) -> None:
-    limits = ListenerLimits(strangers=ConnectionLimits(total=2, address=2, subnet=2))
+    limits = ListenerLimits(unauthenticated=ConnectionLimits(total=2, address=2, subnet=2))
     async with serve(manager, limits=limits) as served, dial(worker) as dialer:
         async with (
             connect(served, plain_context()) as first,

@@ -7,13 +7,13 @@ import os
 from dataclasses import replace
 
 from manager.cluster.network_keys import (
+    has_exhausted_key,
     has_exposed_keys,
-    has_worn_key,
     next_keys,
     with_first_keys,
     with_rotated_keys,
 )
-from swarm.contract import IPSEC_KEYS, KEY_SUBSYSTEMS, WORN_KEY_LABEL
+from swarm.contract import EXHAUSTED_KEY_LABEL, IPSEC_KEYS, KEY_SUBSYSTEMS
 from swarm.model import Cluster, EncryptionKey, EngineDescription, Node, NodeDescription
 
 
@@ -53,11 +53,11 @@ def test_an_engine_gets_one_new_key_at_a_time() -> None:
                 assert old - new == {min(old)}
 
 
-def test_a_report_of_a_worn_key_causes_one_rotation() -> None:
+def test_a_report_of_an_exhausted_key_causes_one_rotation() -> None:
     cluster = with_first_keys(Cluster(id="c"), os.urandom)
     _, in_use, _ = (key for key in cluster.network_bootstrap_keys if key.subsystem == IPSEC_KEYS)
-    engine = EngineDescription(labels={WORN_KEY_LABEL: str(in_use.lamport_time)})
+    engine = EngineDescription(labels={EXHAUSTED_KEY_LABEL: str(in_use.lamport_time)})
     nodes = [Node(id="a"), Node(id="b", description=NodeDescription(engine=engine))]
-    assert not has_worn_key(cluster, nodes[:1])
-    assert has_worn_key(cluster, nodes)
-    assert not has_worn_key(with_rotated_keys(cluster, os.urandom), nodes)
+    assert not has_exhausted_key(cluster, nodes[:1])
+    assert has_exhausted_key(cluster, nodes)
+    assert not has_exhausted_key(with_rotated_keys(cluster, os.urandom), nodes)
