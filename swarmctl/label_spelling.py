@@ -11,8 +11,8 @@ from swarm.settings.labels import SETTINGS, Label
 from swarm.settings.policy import ALLOW, MODE, OUTBOUND
 
 _FAMILY: Final = "overswarm"
-_MAX_KEY: Final = 100  # characters that are compared
-_MAX_PREFIX: Final = 3  # words among which our name may be, as in com.example.overswarm
+_MAX_KEY: Final = 100  # maximum number of characters compared per key
+_MAX_PREFIX: Final = 3  # leading words searched for "overswarm", as in com.example.overswarm
 _RESTRICTIONS: Final = {
     **dict.fromkeys(("outbound", "egress"), OUTBOUND),
     **dict.fromkeys(("allow", "deny", "block", "inbound", "ingress", "rules"), ALLOW),
@@ -24,7 +24,7 @@ _SIMILARITY: Final = 0.8
 
 def meant_setting(key: str, value: str) -> Label | None:
     """Return the setting that a label names or resembles, or None."""
-    if "swa" not in key.lower() and "over" not in key.lower():  # spares most labels the search
+    if "swa" not in key.lower() and "over" not in key.lower():  # fast path for most labels
         return None
     name, _, inline = key[:_MAX_KEY].partition(":")
     words = re.findall("[a-z0-9]+", re.sub("over[-_. ]swarm", _FAMILY, name.lower()))

@@ -51,7 +51,7 @@ class Keeper:
         self._names = frozenset(names)
         self._clock = clock
         self._changed = asyncio.Event()
-        self._refused: dict[tuple[str, str], int] = {}  # (service, node) -> not before
+        self._refused: dict[tuple[str, str], int] = {}  # (service, node) -> earliest retry
 
     async def run(self) -> None:
         """Watch the cluster and schedule tasks until cancelled."""

@@ -179,7 +179,7 @@ class _Slot:
 
     @property
     def changing(self) -> bool:
-        """Whether the slot is between tasks, or its up-to-date task is not running yet.
+        """Whether the slot is waiting for a new task to be created or to start running.
 
         Such slots count against an update's parallelism, so an update whose tasks crash stalls.
         """
@@ -238,7 +238,7 @@ def _must_move(cluster: Mirror, task: Task) -> bool:
 
 
 def _restart_time(service: Service, ended: list[Task]) -> int | None:
-    """Return when the next task of a slot may start; None for never."""
+    """Return the earliest start time of a slot's next task, or None if it must not restart."""
     if not ended:
         return 0
     policy = restart_policy_of(service.spec.task)

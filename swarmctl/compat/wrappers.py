@@ -70,7 +70,7 @@ Placement.__name__ = TaskPlacement.__name__  # the codec finds a class's message
 
 
 class Fault(StrEnum):
-    """The deprecated form of :class:`CertFault`, whose members compare equal to these.
+    """Deprecated predecessor of :class:`CertFault`. Corresponding members compare equal.
 
     MALFORMED, WEAK and SUBJECT all equal ``CertFault.INVALID``.
     """

@@ -13,7 +13,7 @@ from swarmctl.diagnose.names import Names
 
 
 def explain(check: Check, names: Names, port: int, services: Iterable[Service]) -> Check:
-    """Return a more specific failure for a missing or unreachable target, or else ``check``."""
+    """Refine a failed trace check if a service's address settings explain the failure."""
     if check.fault not in {"unknown-name", "outside"}:
         return check
     addresses = list(_addresses([names.target]))

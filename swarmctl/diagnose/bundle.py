@@ -39,7 +39,7 @@ COMMAND_TIMEOUT: Final = 10.0
 HOST_COMMANDS: Final = {
     "system": "uname -a; cat /etc/os-release; uptime; free -m; df -h",
     "sockets": "ss -lntup",
-    "ipsec-policies": "ip xfrm policy",  # the list of associations would show their keys
+    "ipsec-policies": "ip xfrm policy",  # "ip xfrm state" would reveal the keys
 }
 LOG_COMMAND: Final = "journalctl --unit swarm --lines 10000 --no-pager --output cat"
 
@@ -146,7 +146,7 @@ def _log(run_dir: Path) -> str:
                 file.seek(max(0, log.stat().st_size - MAX_TEXT))
                 return file.read().decode(errors="replace")
     except (OSError, ValueError):
-        pass  # the daemon does not run
+        pass  # the daemon is not running
     return _run(LOG_COMMAND)
 
 

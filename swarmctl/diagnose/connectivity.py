@@ -165,7 +165,10 @@ def _manager(client: Client) -> str:
 
 
 def _choose(nodes: Nodes) -> tuple[dict[str, str], dict[str, str], list[str]]:
-    """Return the skipped and the broken nodes with their reasons, and the IDs of nodes to test."""
+    """Split the nodes into (skipped, broken, to be tested).
+
+    The first two map node names to reasons. The third is a list of node IDs.
+    """
     skipped: dict[str, str] = {}
     broken: dict[str, str] = {}
     chosen = []

@@ -213,7 +213,7 @@ def _known_by_gossip(client: Client) -> dict[str, NodeFacts]:
     """Return the other nodes' addresses from gossip, for use when they cannot be queried."""
     try:
         status = client.local.GossipStatus(local_pb2.GossipStatusRequest())
-    except SwarmError:  # gossip does not run; the node reports why
+    except SwarmError:  # gossip is not running; the node reports why
         return {}
     others = {}
     for member in status.members:

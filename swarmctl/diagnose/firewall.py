@@ -41,7 +41,7 @@ _DOCKERS_BRIDGE: Final = "docker_gwbridge"
 _DOCKERS_DEFAULT_MESH: Final = Interface(_DOCKERS_BRIDGE, MESH.address)
 _DEFAULT_OUTBOUND_POOL: Final = f"{MESH.address}/18"
 _MANAGED_TABLES: Final = ("inet firewalld", "ip docker-bridges")
-"""Tables that their programs rewrite, so that a manually added rule would be lost."""
+"""The nftables tables owned by firewalld and Docker, which overwrite manually added rules."""
 
 
 @dataclass(slots=True)
@@ -54,14 +54,14 @@ class _Host:
     dockers_mesh: Interface = _DOCKERS_DEFAULT_MESH
 
     def to_mesh(self, protocol: str = "tcp") -> list[InboundConnection]:
-        """Return a connection to the routing mesh for each uplink."""
+        """Return one simulated client connection to the routing mesh per uplink interface."""
         return [
             InboundConnection(uplink=uplink, mesh=MESH, protocol=protocol)
             for uplink in self.uplinks
         ]
 
     def admits(self, filters: Sequence[Filter], connections: Sequence[InboundConnection]) -> str:
-        """Return the most permissive verdict for any client of any of the connections."""
+        """Evaluate the connections for all possible clients; return the most permissive verdict."""
         return best_verdict(
             admits_anyone(filters, connection, self.local) for connection in connections
         )
@@ -144,7 +144,7 @@ def _judge_ports(
 
 
 def _judge_mesh(host: _Host, filters: Sequence[Filter]) -> Iterator[Check]:
-    """Yield a finding unless some client can certainly connect to some TCP port of the mesh."""
+    """Yield a finding if the firewall blocks, or may block, all TCP access to the routing mesh."""
     connections = host.to_mesh()
     result = host.admits(filters, connections)
     if result == UNKNOWN:
@@ -166,7 +166,10 @@ def _judge_mesh(host: _Host, filters: Sequence[Filter]) -> Iterator[Check]:
 
 
 def _judge_closing_filter(host: _Host, table: Filter) -> Check:
-    """Report a filter that closes the mesh, with a remedy that bypasses none of its rules."""
+    """Report a firewall chain that blocks the routing mesh.
+
+    The suggested remedy does not bypass any of the chain's rules.
+    """
     connections = host.to_mesh()
     ports = "ports" if host.admits([table], host.to_mesh("udp")) == DROP else "TCP ports"
     text = f"{_chain_name(table)} closes all {ports} of the routing mesh"
@@ -186,7 +189,7 @@ def _judge_closing_filter(host: _Host, table: Filter) -> Check:
 
 
 def _closes_both_meshes_by_name(host: _Host, table: Filter) -> bool:
-    """Return whether a filter has separate rules that drop our mesh and Docker Swarm's."""
+    """Return whether a filter blocks our routing mesh and Docker's, each with its own rules."""
     for connection in host.to_mesh():
         ours = next(connection.packets(table))
         dockers = next(replace(connection, mesh=host.dockers_mesh).packets(table))
@@ -208,7 +211,7 @@ def _dropping_rules(table: Filter, connections: Sequence[InboundConnection]) -> 
 
 
 def _with_mesh_accepted(table: Filter) -> Filter:
-    """Return a copy of a filter that accepts the mesh's packets just before its default applies."""
+    """Return a copy of a filter with accept rules for the routing mesh before its default rule."""
     chain = table.policy.chain
     rules = list(table.chains.get(chain, ()))
     index = len(rules) - len(final_refusals(table))
@@ -243,7 +246,7 @@ def _why_unknown(filters: Sequence[Filter], connections: Sequence[InboundConnect
 
 
 def _caveat(host: _Host, filters: Sequence[Filter]) -> str:
-    """Return the clause that qualifies a passed check if the mesh is not open to everyone."""
+    """Return a message suffix that describes any restrictions on access to the routing mesh."""
     admitting = set()
     for connection in host.to_mesh():
         if host.admits(filters, [connection]) == ACCEPT:

@@ -30,7 +30,7 @@ _OPTIONS: Final = {"iifname": "-i", "oifname": "-o", "saddr": "-s", "daddr": "-d
 
 @dataclass(frozen=True, slots=True)
 class _Flow:
-    """One direction of a client's connection, as a packet in each routing mesh."""
+    """A request or reply packet as it would appear in Docker's routing mesh and in ours."""
 
     dockers: Packet
     ours: Packet
@@ -108,7 +108,7 @@ def final_refusals(table: Filter) -> list[Rule]:
 
 
 def _bypassed_allowlist(table: Filter, packet: Packet) -> Iterator[Check]:
-    """Report an allowlist in FORWARD whose final refusal comes after the agent's rules.
+    """Warn about a FORWARD allowlist that is bypassed because the agent's rules accept first.
 
     Compatibility with 0.3 and earlier: a final jump to a refusing chain closed their routing mesh.
     """
@@ -165,7 +165,10 @@ def _differences(table: Filter, flow: _Flow) -> Iterator[Check]:
 def _unmatched(
     rules: Iterable[Rule], packet: Packet, other_rules: Collection[Rule], other: Packet
 ) -> list[Rule]:
-    """Return the rules for ``packet`` that neither match ``other`` nor have a substitute for it."""
+    """Return the rules that affect one routing mesh but have no equivalent for the other.
+
+    ``packet`` belongs to the first mesh, and ``other`` to the second.
+    """
     unmatched = []
     for rule in rules:
         if rule.may_match(other):
@@ -176,13 +179,13 @@ def _unmatched(
 
 
 def _is_substitute(candidate: Rule, other: Packet, rule: Rule, packet: Packet) -> bool:
-    """Return whether ``candidate`` treats ``other`` in the way that ``rule`` treats ``packet``."""
+    """Return whether ``candidate`` has the same effect on ``other`` as ``rule`` on ``packet``."""
     is_policy = not candidate.position
     if is_policy or candidate.target != rule.target:
         return False
     if not candidate.unknowns(other).issubset(rule.unknowns(packet)):
         return False
-    # A later rule for all packets is no substitute for an exception.
+    # A catch-all rule later in the chain does not replace a specific exception.
     return rule.target == ACCEPT or not candidate.may_match(packet)
 
 

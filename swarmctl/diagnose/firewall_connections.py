@@ -34,7 +34,7 @@ class InboundConnection:
 
     uplink: Interface
     mesh: Interface | None = None
-    """The interface to which the connection is forwarded, or None if it ends on the host."""
+    """The routing mesh interface for a forwarded connection, or None for a local one."""
     protocol: str = "tcp"
     client: str = ""
     port: str = ""
@@ -86,7 +86,7 @@ class InboundConnection:
         }
 
     def _packet(self, table: Filter, addressing: Packet, state: str, flags: str) -> Packet:
-        """Complete a packet, and omit the fields that are not known at the filter's hook."""
+        """Build a simulated packet with only the fields that are available at a filter's hook."""
         packet = {**addressing, "l4proto": self.protocol, "tcp_flags": flags, "pkttype": "host"}
         if self.mesh:
             packet["ipsec"] = "missing"
@@ -145,7 +145,9 @@ def best_verdict(verdicts: Iterable[str]) -> str:
 def admits_anyone(
     filters: Sequence[Filter], connection: InboundConnection, local: Sequence[str] = ()
 ) -> str:
-    """Search for a client, and a port unless it is given, that all filters accept.
+    """Determine whether the firewall accepts a connection from at least one remote client.
+
+    If the connection specifies no port, all ports are considered.
 
     Args:
         filters: the firewall.
@@ -188,7 +190,10 @@ def _size(table: Filter) -> int:
 def _narrow(
     filters: Sequence[Filter], connection: InboundConnection, excluded: Sequence[range]
 ) -> Iterator[InboundConnection]:
-    """Choose the port, or else the client. Yield one from each range that the rules distinguish."""
+    """Yield copies of a connection with sample ports or, if it has a port, sample clients.
+
+    There is one sample from each range of values that the rules distinguish.
+    """
     if not connection.port:
         ports = _listed_ranges(filters, connection, {"sport", "dport", "original_dport"})
         for port in _boundaries(ports, range(1, 2**16)):

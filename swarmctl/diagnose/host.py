@@ -59,7 +59,7 @@ def check_host(
         yield check_disk(platform.node(), disk.free, disk.total)
         yield _check_ports()
     if os.geteuid() == 0:
-        # A daemon tests its ports with real packets.
+        # If the daemon is running, its ports are tested with real packets instead.
         yield from check_firewall(() if daemon_runs else PORTS)
     else:
         yield unknown("firewall", "only root can read the firewall rules")

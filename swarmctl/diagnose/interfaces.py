@@ -12,7 +12,7 @@ Links = Sequence[Mapping[str, Any]]
 """Network interfaces in the format of :func:`swarmctl.diagnose.netstate.dump`."""
 
 LIKELY_VNIS: Final = range(4096, 8192)
-"""The VNIs of a swarm's first networks."""
+"""The VNIs that a swarm allocates first, which other VXLAN devices should avoid."""
 _EXTENSIONS: Final = {"vxlan_collect_metadata": "external", "vxlan_gbp": "gbp", "vxlan_gpe": "gpe"}
 _OUR_GROUP: Final = 0x6F76
 

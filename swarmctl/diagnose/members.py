@@ -35,7 +35,7 @@ def judge_problem(check: str, node: str, problem: str) -> Check:
 
 
 def judge_engine(node: str, problem: str) -> Check:
-    """Return the failure of a node whose container engine is down."""
+    """Return a failed check for a node whose container engine is down."""
     cause, _, remedy = problem.partition(". ")
     return failed("engine", f"{node} runs no images: {cause}", remedy or "start the engine")
 
@@ -117,7 +117,7 @@ def _judge_lost(facts: ClusterFacts, name: str, node: Node) -> Check:
 
 
 def _fate_of_tasks(facts: ClusterFacts, node: Node) -> Iterator[str]:
-    """Yield sentences about the tasks that were running when a node last reported."""
+    """Yield messages that describe what happened to the tasks of a lost node."""
     tasks = [
         task
         for task in facts.tasks

@@ -131,7 +131,7 @@ def _errors(answers: Iterable[Answer]) -> dict[str, str]:
 
 
 def _locate(nodes: Nodes, answers: Iterable[Answer]) -> list[Located]:
-    """Return the reported endpoints. Gossip records count only for nodes that did not answer."""
+    """Collect the endpoints from the nodes' answers, using gossip for nodes that gave none."""
     own: dict[tuple[str, str], Located] = {}
     gossiped: dict[tuple[str, str], Located] = {}
     hosts = {node.status.addr: node.id for node in nodes.all}
@@ -255,7 +255,10 @@ def _ask_path(nodes: Nodes, located: Located, address: str) -> PathFacts | None:
 def _follow(
     nodes: Nodes, names: Names, port: int, progress: Callable[[str], None]
 ) -> tuple[Check, ...]:
-    """Return the hops to the first unreachable target, or else those to the first target."""
+    """Trace the path to each target, and return the hops of the first path that fails.
+
+    If all paths work, return the hops of the first one.
+    """
     source, _ = names.pairs[0]
     targets = [target for start, target in names.pairs if start == source]
     source = _with_version_first(source, names.target)

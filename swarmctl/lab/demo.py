@@ -32,7 +32,7 @@ TRANSFER_RATE: Final = round(20_000_000 / TIMEOUT_FACTOR**2)
 It is lower on slow machines, to leave CPU time for the restart.
 """
 TRANSFER_PACKETS: Final = 50
-"""Number of packets that shows the transfer to be in progress.
+"""Number of packets to wait for before the demo's transfer is considered to be running.
 
 The kernel counts a large offloaded packet as one.
 """

@@ -48,7 +48,7 @@ def create_host(lab: LabState, host: Host) -> None:
     netns = lab.netns(host.name)
     lab.uts(host.name).parent.mkdir(parents=True, exist_ok=True)
     lab.log(host.name).parent.mkdir(parents=True, exist_ok=True)
-    # In memory, as on a real host. The lab's engines would not see a mount that the daemon adds.
+    # Use tmpfs, as on a real host. Mount it now: engines would not see a mount by the daemon.
     lab.run_dir(host.name).mkdir(parents=True, exist_ok=True)
     libc.mount_tmpfs(str(lab.run_dir(host.name)), "mode=711")
     _create_namespace(netns, libc.CLONE_NEWNET, links.prepare)
@@ -58,7 +58,7 @@ def create_host(lab: LabState, host: Host) -> None:
 
 
 def set_addresses(lab: LabState, host: Host) -> None:
-    """Give a host, and its NAT router if it has one, the addresses that ``host`` describes."""
+    """Configure the addresses and default routes of a lab host and any NAT router it has."""
     public = _on(SUBNET, host.number)
     if host.ipv6_only:
         addresses = [_on(SUBNET6, host.number)]

@@ -134,11 +134,11 @@ class LabState:
         return f"unix://{self.run_dir(host)}/{DAEMON_SOCKET}"
 
     def engine_socket(self, host: str) -> Path:
-        """Return the socket of a host's container engine, if it has one."""
+        """Return the socket path for a lab host's container engine, which need not exist."""
         return self.state_root / host / "docker.sock"  # engines have a /run of their own
 
     def podman_dir(self, host: str) -> Path:
-        """Return the directory with Podman's configuration for a host, its images and volumes."""
+        """Return the directory for a lab host's Podman configuration, images and volumes."""
         return self.state_root / host / "podman"
 
     def require(self, host: str) -> Host:

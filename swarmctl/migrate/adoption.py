@@ -64,7 +64,7 @@ def release_containers(host: Host, plan: Plan) -> None:
 
 
 def free_leaked_ports(host: Host, plan: Plan, config: Config) -> None:
-    """Restart Docker once more if a container with host ports ended while it had no network.
+    """Restart Docker again to free host ports leaked by containers that exited while offline.
 
     Docker then keeps the container's gateway endpoint, and nothing else frees its ports.
     """

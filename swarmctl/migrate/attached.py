@@ -141,7 +141,7 @@ def _is_dynamic(host: Host, container_id: str, network: str) -> bool:
 
 
 def _connect(host: Host, connection: dict[str, Any], *, is_ours: bool) -> str:
-    """Try to restore a connection. Return the thing to wait for, or "" when done."""
+    """Try to reconnect a container. Return a description of what is pending, or "" when done."""
     docker = host.docker
     network = connection["Network"]
     name = connection["Container"]

@@ -57,7 +57,7 @@ class Host:
         timeout: float | None = None,
         pause: float = POLL_SECONDS,
     ) -> None:
-        """Poll ``pending``, which describes the awaited event, until it returns an empty string.
+        """Poll ``pending`` until it returns "" instead of a description of what is still pending.
 
         Each new description is shown to the user. Transient errors, such as those during a leader
         election, are retried. Raises DeadlineError on timeout.

@@ -73,7 +73,7 @@ class Record:
 
 @dataclass(slots=True, kw_only=True)
 class Plan:
-    """The method of migrating a host, and its inventory beforehand.
+    """A host's migration plan, with a snapshot of its workloads before the migration.
 
     It is stored separately from the record, so that older releases can still read the record.
 

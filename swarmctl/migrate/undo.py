@@ -289,7 +289,7 @@ def _node_losses(host: Host, record: Record, *, force: bool) -> list[str]:
         )
     record.managers = [peer.addr for peer in info.managers] or record.managers
     risks = []
-    with contextlib.suppress(SwarmError):  # the drain reports it
+    with contextlib.suppress(SwarmError):  # the drain reports this error later
         risks = list(
             inspect(record.managers, worker_credentials(host.journal.aside), ()).drain_risks
         )

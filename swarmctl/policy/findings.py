@@ -313,7 +313,7 @@ def _labels_of_network(network: NetworkSpec) -> Iterator[Finding]:
 
 
 def _unchanged(wanted: NetworkSpec, present: NetworkSpec) -> Iterator[Finding]:
-    """Yield the policy settings in a stack file that an existing network does not have."""
+    """Report stack file policy settings that are ignored because the network already exists."""
     name = wanted.annotations.name
     subject = _Subject(NETWORK, name)
     labels = wanted.annotations.labels

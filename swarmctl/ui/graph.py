@@ -116,7 +116,7 @@ def _merge_verdicts(
 
 
 def _without_scans(flows: Iterable[Json]) -> list[Json]:
-    """Merge a client's flows to many ports of a server, so that port scans hide nothing else."""
+    """Merge a client's flows to many ports of one server, so port scans do not flood the graph."""
     groups: dict[tuple[str, ...], list[Json]] = defaultdict(list)
     for flow in flows:
         groups[flow["client"], flow["server"], flow["network"], flow["verdict"]].append(flow)

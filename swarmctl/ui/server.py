@@ -106,7 +106,7 @@ class UiServer:
             response = web.Response(status=302, headers=HEADERS | {"Location": home})
             response.set_cookie(COOKIE, self.secret, path=home, httponly=True, samesite="Strict")
             return response
-        # request.cookies keeps only the last of a name, which may be from an earlier run.
+        # request.cookies keeps only the last cookie per name, which may be from an earlier run.
         cookies = request.headers.get("Cookie", "").split(";")
         candidates = [cookie.strip().removeprefix(f"{COOKIE}=") for cookie in cookies]
         if not any(map(self._is_secret, candidates)):

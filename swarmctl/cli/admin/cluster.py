@@ -157,7 +157,7 @@ def join(client: Client, remote: tuple[str, ...], availability: str, **flags: An
 
 
 def print_address_notes(node: local_pb2.InfoResponse) -> None:
-    """Warn if the node cannot run tasks, or else report any NAT that it assumes.
+    """Warn if the node cannot run tasks. Otherwise, report addresses assumed to be behind NAT.
 
     This helps users notice a mistyped address.
     """
@@ -189,7 +189,7 @@ def leave(client: Client, force: bool) -> None:
 
 
 def _manager_address(client: Client) -> str:
-    """Return ``host:port`` of this manager, for nodes that join."""
+    """Return the ``host:port`` address that other nodes use to join through this manager."""
     info = client.info()
     for peer in info.managers:
         if peer.node_id == info.node_id:

@@ -285,7 +285,7 @@ def _rows(
     filters: Mapping[str, list[str]],
     form: str,
 ) -> list[Row]:
-    """Filter flows and convert them to rows. The table merges all addresses of a hostname."""
+    """Convert the matching flows to rows. In table format, flows to one hostname are merged."""
     from swarmctl.flows.collect import by_name
 
     recorded = [

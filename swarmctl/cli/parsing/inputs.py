@@ -19,7 +19,7 @@ _SURPRISES: Final = (
     (r"\s$", "the spaces at its end"),
     (r"\s#", "the text after '#'"),
 )
-"""Patterns for text that Docker keeps in a variable's value, but shells and Compose strip."""
+"""Patterns for env file syntax that shells and Compose interpret but Docker takes literally."""
 
 
 def variable(text: str) -> str:

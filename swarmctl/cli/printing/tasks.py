@@ -35,7 +35,7 @@ def print_tasks(
     *,
     resolve: bool = True,
 ) -> None:
-    """Print tasks grouped by slot, newest first. If ``resolve`` is false, show IDs for names."""
+    """Print tasks by slot, newest first. Without ``resolve``, show IDs instead of names."""
     rows = []
     seen = set()
     indents = options.form == "table" if compat_output.is_selected() else is_table(options.form)

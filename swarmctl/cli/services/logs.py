@@ -85,7 +85,7 @@ def _selected(api: Api, name: str) -> tuple[str, Any]:
 
 
 def _lines(answer: BinaryIO, *, tty: bool) -> Iterator[tuple[int, bytes]]:
-    """Yield the stream and the text of each line. With a terminal, there is only one stream."""
+    """Yield (stream number, text) for each log line. With a TTY, all lines count as stdout."""
     if tty:
         yield from ((1, line) for line in answer)
         return
