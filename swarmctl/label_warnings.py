@@ -37,7 +37,10 @@ def ignored_service_labels(spec: specs_pb2.ServiceSpec) -> Iterator[IgnoredLabel
     of_containers = spec.task.container.labels
     for ignored in unknown_labels(of_containers, None, "the container label"):
         is_copy = labels.get(ignored.key) == of_containers[ignored.key]
-        yield ignored._replace(is_mistake=False) if is_copy else ignored
+        if is_copy:
+            yield ignored._replace(is_mistake=False)
+        else:
+            yield ignored
 
 
 def ignored_container_labels(labels: Mapping[str, str]) -> Iterator[IgnoredLabel]:

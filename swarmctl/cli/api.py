@@ -103,10 +103,12 @@ class Api:
 def path(*parts: str, **query: object) -> str:
     """Build a URL path and query string. Dictionaries and lists are encoded as JSON."""
     text = "/" + "/".join(quote(os.fsencode(part), safe="") for part in parts)
-    values = {
-        name: value if isinstance(value, str | int) else json.dumps(value)
-        for name, value in query.items()
-    }
+    values = {}
+    for name, value in query.items():
+        if isinstance(value, str | int):
+            values[name] = value
+        else:
+            values[name] = json.dumps(value)
     return f"{text}?{urlencode(values, errors='surrogateescape')}" if values else text
 
 

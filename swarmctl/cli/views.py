@@ -44,26 +44,30 @@ def list_nodes(api: Api, options: ListOptions = _DEFAULT) -> None:
     nodes, about = api.get(path("nodes", filters=options.filters), info)
     own_id = about["Swarm"]["NodeID"]
     cluster = about["Swarm"].get("Cluster", {})
-    rows = [
-        {
-            "ID": f"{node['ID']} *" if node["ID"] == own_id and options.is_table else node["ID"],
-            "Self": node["ID"] == own_id,
-            "Hostname": hostname(node),
-            "Status": node["Status"]["State"].capitalize(),
-            "Availability": node["Spec"]["Availability"].capitalize(),
-            "ManagerStatus": _manager_status(node),
-            "TLSStatus": _tls_status(node, cluster),
-            "EngineVersion": _engine_version(node),
-            "OverswarmVersion": _overswarm_version(node),
-            "Message": node["Status"].get("Message", ""),
-        }
-        for node in sorted(nodes, key=lambda node: natural(hostname(node)))
-    ]
+    rows = []
+    for node in sorted(nodes, key=lambda node: natural(hostname(node))):
+        is_self = node["ID"] == own_id
+        marker = " *" if is_self and options.is_table else ""
+        rows.append(
+            {
+                "ID": node["ID"] + marker,
+                "Self": is_self,
+                "Hostname": hostname(node),
+                "Status": node["Status"]["State"].capitalize(),
+                "Availability": node["Spec"]["Availability"].capitalize(),
+                "ManagerStatus": _manager_status(node),
+                "TLSStatus": _tls_status(node, cluster),
+                "EngineVersion": _engine_version(node),
+                "OverswarmVersion": _overswarm_version(node),
+                "Message": node["Status"].get("Message", ""),
+            }
+        )
     explain = any(
         row["Status"] == "Disconnected" or row["Message"].startswith((REFUSED_PREFIX, CLONE_PREFIX))
         for row in rows
     )
-    options.print(rows, _NODE_COLUMNS | (columns("Message") if explain else {}))
+    extra_columns = columns("Message") if explain else {}
+    options.print(rows, _NODE_COLUMNS | extra_columns)
 
 
 def show_nodes(api: Api, names: Sequence[str], *, form: str = "", pretty: bool = False) -> None:
@@ -173,6 +177,7 @@ def swarm_networks(api: Api, filters: Mapping[str, Sequence[str]]) -> list[Row]:
 
 def list_services(api: Api, options: ListOptions = _DEFAULT) -> None:
     services = api.get(path("services", status=1, filters=options.filters))
+    by_name = sorted(services, key=lambda service: natural(service["Spec"]["Name"]))
     rows = [
         {
             "ID": options.id(service["ID"]),
@@ -184,7 +189,7 @@ def list_services(api: Api, options: ListOptions = _DEFAULT) -> None:
                 _with_addresses(service, service["Endpoint"].get("Ports", ())), "ingress"
             ),
         }
-        for service in sorted(services, key=lambda service: natural(service["Spec"]["Name"]))
+        for service in by_name
     ]
     options.print(rows, _SERVICE_COLUMNS)
 
@@ -269,11 +274,18 @@ def _runs(job: Row) -> Iterable[tuple[str, str]]:
     if "NextExecution" not in job and not job.get("Paused"):
         return
     started = go_time(job["LastExecution"]) if "LastExecution" in job else "never"
-    yield "Running since" if job.get("Running") else "Last run", started
+    if job.get("Running"):
+        yield "Running since", started
+    else:
+        yield "Last run", started
     yield "Last result", job.get("LastResult", "")
     yield "Last error", job.get("LastError", "")
-    yield "Next run", "paused" if job.get("Paused") else go_time(job["NextExecution"])
-    yield "Last success", go_time(job["LastSuccess"]) if "LastSuccess" in job else ""
+    if job.get("Paused"):
+        yield "Next run", "paused"
+    else:
+        yield "Next run", go_time(job["NextExecution"])
+    last_success = go_time(job["LastSuccess"]) if "LastSuccess" in job else ""
+    yield "Last success", last_success
 
 
 def _replicas(service: Row) -> str:
@@ -292,7 +304,8 @@ def _replicas(service: Row) -> str:
 def _mode(service: Row) -> str:
     """Return the service's mode as ``docker service ls`` shows it, such as ``replicated job``."""
     name = next(iter(service["Spec"]["Mode"]), "")
-    return re.sub("(?<=[a-z])(?=[A-Z])", "-" if compat_output.is_selected() else " ", name).lower()
+    separator = "-" if compat_output.is_selected() else " "
+    return re.sub("(?<=[a-z])(?=[A-Z])", separator, name).lower()
 
 
 def _image(service: Row) -> str:

@@ -88,7 +88,8 @@ def plan(
             if task.desired_state < TaskState.REMOVE and (number or _must_move(cluster, task))
         ]
     update = update_config_of(service.spec)
-    budget = (update.parallelism if service.spec.update else 1) or len(wanted)
+    parallelism = update.parallelism if service.spec.update else 1
+    budget = parallelism or len(wanted)
     chooser = _Chooser(cluster, service, nodes)
     states = [_Slot(cluster, service, slots.get(slot, ())) for slot in wanted]
     budget -= sum(state.changing for state in states)
@@ -219,7 +220,8 @@ class _Chooser:
 def _by_slot(tasks: Iterable[Task]) -> dict[Slot, list[Task]]:
     slots: dict[Slot, list[Task]] = {}
     for task in tasks:
-        slots.setdefault((task.slot, "" if task.slot else task.node_id), []).append(task)
+        global_node_id = "" if task.slot else task.node_id
+        slots.setdefault((task.slot, global_node_id), []).append(task)
     return slots
 
 

@@ -93,7 +93,8 @@ def _judge(services: Iterable[Service], number: int, client: IPAddress | None) -
 
 
 def _node_at(names: Names, nodes: Iterable[Node]) -> Node | None:
-    targets = {names.target, *(names.resolved.addresses if names.resolved else ())}
+    resolved = names.resolved.addresses if names.resolved else ()
+    targets = {names.target, *resolved}
     for node in nodes:
         if node.status.addr in targets or (
             node.description and node.description.hostname in targets

@@ -228,7 +228,8 @@ def _run(
     """Run all tests, retrying failed ones for up to ROUNDS attempts."""
     results: dict[_Case, Result] = {}
     for number in range(ROUNDS):
-        progress(f"Testing {len(cases)} connections" + (" again" if number else ""))
+        suffix = " again" if number else ""
+        progress(f"Testing {len(cases)} connections" + suffix)
         results |= dict(_run_once(nodes, cases))
         cases = [case for case in cases if results[case].error]
         if not cases:

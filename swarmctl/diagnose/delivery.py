@@ -38,7 +38,8 @@ def _prefix_length(prefix: str) -> int:
 
 def judge_delivery(source: Located, facts: PathFacts, delivery: DeliveryFacts) -> Iterator[Check]:
     """Yield checks of how the source's node routes or replicates the packets."""
-    if wrong := [difference.text for difference in facts.differences]:
+    wrong = [difference.text for difference in facts.differences]
+    if wrong:
         yield failed(
             "router",
             f"on {source.node}, {'; '.join(wrong[:5])}",
@@ -93,7 +94,8 @@ def _judge_group(source: Located, delivery: DeliveryFacts) -> Iterator[Check]:
 
 
 def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"
+    suffix = "" if number == 1 else "s"
+    return f"{number} {noun}{suffix}"
 
 
 def _judge_route(source: Located, delivery: DeliveryFacts) -> Check:

@@ -80,10 +80,11 @@ def examine(
         yield judge_problem("daemon", "this node", info.problem)
     elif info.lifecycle in _STATES:
         locked = info.lifecycle == local_pb2.NODE_LIFECYCLE_LOCKED
+        remedy = "swarm unlock" if locked else "see 'journalctl -u swarm'"
         yield failed(
             "daemon",
             f"this node {_STATES[info.lifecycle]}: {info.error or 'it is starting'}",
-            "swarm unlock" if locked else "see 'journalctl -u swarm'",
+            remedy,
         )
     else:
         yield passed("daemon", f"version {info.version} is running and connected to a manager")

@@ -198,7 +198,8 @@ def _copy_advice(table: Filter, rule: Rule, packet: Packet) -> str:
         field = condition.field
         if table.program == "nft":
             old = rf"\b{field.removesuffix('name')}(name)? (!= )?(\{{.*?\}}|(?!vmap)\S+)"
-            new = f"{field} {OWN_DEVICES if packet[field] == MESH_DEVICE else packet[field]}"
+            replacement = OWN_DEVICES if packet[field] == MESH_DEVICE else packet[field]
+            new = f"{field} {replacement}"
         else:
             old = rf"(! )?{_OPTIONS[field]} \S+"
             new = f"{_OPTIONS[field]} {packet[field]}"

@@ -60,7 +60,8 @@ def check_host(
         yield _check_ports()
     if os.geteuid() == 0:
         # If the daemon is running, its ports are tested with real packets instead.
-        yield from check_firewall(() if daemon_runs else PORTS)
+        untested_ports = () if daemon_runs else PORTS
+        yield from check_firewall(untested_ports)
     else:
         yield unknown("firewall", "only root can read the firewall rules")
 
@@ -99,7 +100,8 @@ def check_programs(path: str) -> list[Check]:
     """Return a warning for each command whose programs are not in the directories of ``path``."""
     warnings = []
     for command, programs in PROGRAMS.items():
-        if missing := [name for name in programs if shutil.which(name, path=path) is None]:
+        missing = [name for name in programs if shutil.which(name, path=path) is None]
+        if missing:
             text = f"'{command}' does not work without {', '.join(missing)}"
             warnings.append(warning("programs", text, how_to_install(*missing)))
     names = ", ".join(name for programs in PROGRAMS.values() for name in programs)

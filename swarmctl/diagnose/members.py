@@ -27,7 +27,8 @@ def judge_problem(check: str, node: str, problem: str) -> Check:
 
     Docker's node status has a single text field, so the message ends with the remedy.
     """
-    cause, separator, remedy = problem.rpartition(". " if ". " in problem else ": ")
+    delimiter = ". " if ". " in problem else ": "
+    cause, separator, remedy = problem.rpartition(delimiter)
     if not separator:
         cause = problem
         remedy = "see 'journalctl -u swarm' on that node"
@@ -101,7 +102,8 @@ def _judge_lost(facts: ClusterFacts, name: str, node: Node) -> Check:
     engine = node.description.engine if node.description else None
     unit = "docker" if engine and AGENT_VERSION_LABEL not in engine.labels else "swarm"
     start = f"check that {status.hostname} is up, and run 'systemctl start {unit}' there"
-    if needed := [home for home in homes if facts.is_in_use(home)]:
+    needed = [home for home in homes if facts.is_in_use(home)]
+    if needed:
         slots = listed(map(_slot_name, needed))
         fix = f"{start}. Removing the node would not start {slots}"
         if status.successor:
@@ -126,7 +128,9 @@ def _fate_of_tasks(facts: ClusterFacts, node: Node) -> Iterator[str]:
     fates: dict[str, set[str]] = {}
     for task in tasks:
         if fate := _fate(facts, task):
-            name = task.service_annotations.name + (f".{task.slot}" if task.slot else "")
+            name = task.service_annotations.name
+            if task.slot:
+                name += f".{task.slot}"
             fates.setdefault(fate, set()).add(name)
     if any(task.spec.attachment is not None for task in tasks):
         fates.setdefault("Not replaced", set()).add("its standalone containers")
@@ -142,8 +146,12 @@ def _fate(facts: ClusterFacts, task: Task) -> str:
     has_data = bool(unprotected_data(service.spec))
     tasks = facts.tasks_of(service)
     if task.slot and any(other.slot == task.slot and facts.is_running(other) for other in tasks):
-        return "Running elsewhere" + (", without the data on this node" if has_data else "")
-    return "Not replaced" + (", with data on this node" if has_data else "")
+        if has_data:
+            return "Running elsewhere, without the data on this node"
+        return "Running elsewhere"
+    if has_data:
+        return "Not replaced, with data on this node"
+    return "Not replaced"
 
 
 def _slot_name(home: SlotHome) -> str:

@@ -36,7 +36,8 @@ def judge_outbound(facts: PolicyFacts, address: str, port: int, name: str = "") 
         return passed("policy", f"allowed by this outbound rule of {facts.client}: {facts.rule}")
     name = name.lower().removesuffix(".")
     by_name = is_host_name(name) and can_be_named(ip_address(address))
-    rule = f"{port or 'icmp'} to {name if by_name else address}"
+    destination = name if by_name else address
+    rule = f"{port or 'icmp'} to {destination}"
     if facts.is_service:
         fix = f"swarm service update --outbound-add '{rule}' {facts.client}"
     else:

@@ -189,13 +189,15 @@ def _try_outside(nodes: Nodes, names: Names, port: int) -> Iterator[Check]:
     if names.resolved and names.resolved.addresses:
         address = names.resolved.addresses[0]
     policy = _ask_policy(nodes, source, address, port)
-    target = Target(protocol="tcp" if port else "icmp", host=names.target, port=port)
+    protocol = "tcp" if port else "icmp"
+    target = Target(protocol=protocol, host=names.target, port=port)
 
     def attempt() -> ConnectionFacts:
         return _ask_source(nodes, source, target)[0] or ConnectionFacts(error="not tested")
 
     if policy is not None and policy.mode == INGRESS_MODE:
-        yield judge_ingress(policy, address, None if policy.outbound else attempt())
+        outcome = None if policy.outbound else attempt()
+        yield judge_ingress(policy, address, outcome)
         return
     if policy is not None and policy.outbound:
         yield judge_outbound(policy, address, port, names.target)
@@ -238,7 +240,8 @@ def _follow_delivery(client: Client, nodes: Nodes, names: Names, port: int) -> l
         hops.append(verdict)
         if first_failure([verdict]) or not (port or policy.ping):
             return hops
-    target = Target(protocol="tcp" if port else "icmp", host=address, port=port)
+    protocol = "tcp" if port else "icmp"
+    target = Target(protocol=protocol, host=address, port=port)
     tried = _ask_source(nodes, source, target)[0] or ConnectionFacts(error="not tested")
     return [*hops, delivery.judge_destination(address, port, route, tried)]
 
@@ -328,21 +331,22 @@ def _collect(nodes: Nodes, source: Located, target: Located, port: int) -> Path:
             (target, Question(probe=ProbeQuestion(vteps=(sender.vtep,)))),
         ]
     calls = [_ask(nodes, located, question) for located, question in questions]
-    answers = [answer for call in calls for answer in call]
+    answers: list[Answer] = []
+    for call in calls:
+        answers.extend(call)
     there, connections, back, *probes = answers
     results = dict(zip(tests, connections.connections(len(tests)), strict=True))
     probe = probe_back = None
     if probes:
         probe, probe_back = map(_first_probe, probes)
+    engines = frozenset(end.node for end in (source, target) if nodes.is_docker_engine(end.node_id))
     return Path(
         source=source,
         target=target,
         port=port,
         errors=_errors(answers),
         unasked={answer.node: answer.error for answer in answers if answer.unasked},
-        engines=frozenset(
-            end.node for end in (source, target) if nodes.is_docker_engine(end.node_id)
-        ),
+        engines=engines,
         there=there.facts.path,
         back=back.facts.path,
         probe=probe,

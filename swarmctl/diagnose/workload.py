@@ -98,9 +98,10 @@ def workload(
             service = _create(client, name)
             _place(client, service, {node_id: nodes.name(node_id) for node_id in node_ids})
             errors = _wait_until_running(client, service)
+            published_port = service.endpoint.ports[0].published_port if service.endpoint else 0
             yield Workload(
                 service=name,
-                port=service.endpoint.ports[0].published_port if service.endpoint else 0,
+                port=published_port,
                 endpoints=_find_endpoints(nodes, name),
                 errors=errors,
             )

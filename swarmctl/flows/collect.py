@@ -91,7 +91,8 @@ class Collector:
         nodes = Nodes(client)
         now = time.monotonic()
         is_full = now >= self._next_full
-        question = FlowsQuestion(within=0 if is_full else now - self._last_poll + _OVERLAP)
+        within = 0 if is_full else now - self._last_poll + _OVERLAP
+        question = FlowsQuestion(within=within)
         unable = {node.id for node in nodes.all if not _has(node, Feature.POLICY)}
         able = [node.id for node in nodes.all if node.id not in unable] or [nodes.local]
         answers = list(nodes.ask(Question(flows=question), *able, timeout=timeout))
@@ -214,7 +215,8 @@ def _recording_gaps(node: str, recording: RecordingFacts, network: str) -> Itera
         yield Gap(text=text, network_id=recording.network_id)
     if recording.last_lost:
         when = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(recording.last_lost // 10**9 + 1))
-        count = f"{recording.lost} connection{'' if recording.lost == 1 else 's'}"
+        noun = "connection" if recording.lost == 1 else "connections"
+        count = f"{recording.lost} {noun}"
         if recording.lost:
             what = f"reached a limit, and has no record of {count}"
         else:

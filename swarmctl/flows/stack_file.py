@@ -62,7 +62,8 @@ def lines(suggestion: Suggestion, version: str = "") -> Iterator[str]:
 def _service(service: ServiceLabels) -> Iterator[str]:
     name = service.service.removeprefix(f"{service.stack}_")
     is_plain = name[0].isalpha() and name.lower() not in _YAML_WORDS
-    yield f"  {name if is_plain else json.dumps(name)}:"
+    yaml_key = name if is_plain else json.dumps(name)
+    yield f"  {yaml_key}:"
     yield "    deploy:"
     yield "      labels:"
     for label, text in service.labels.items():

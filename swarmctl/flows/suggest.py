@@ -196,7 +196,8 @@ class _Writer:
             texts[ALLOW] = self._allow(name, present.get(ALLOW, "none"), incoming, stack)
         if OUTBOUND in present:
             texts[OUTBOUND] = self._outbound(name, present[OUTBOUND], outgoing)
-        if labels := {label: text for label, text in texts.items() if text}:
+        labels = {label: text for label, text in texts.items() if text}
+        if labels:
             replaces = {
                 key: present[key] for key in labels if present.get(key, labels[key]) != labels[key]
             }

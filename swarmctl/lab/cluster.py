@@ -98,12 +98,8 @@ class Lab:
                 self._progress(f"Creating {len(names)} hosts")
                 hosts.create_underlay(lab)
                 for name in names:
-                    self._add(
-                        lab,
-                        name,
-                        "manager" if name.startswith("m") else "worker",
-                        ipv6_only=ipv6_only,
-                    )
+                    role = "manager" if name.startswith("m") else "worker"
+                    self._add(lab, name, role, ipv6_only=ipv6_only)
                 self._progress(f"Starting {len(names)} daemons")
                 for name in names:
                     self._start_daemon(lab, name)

@@ -234,8 +234,12 @@ class Demo:
         self.console.print(self.tree())
         self.swarm("w1", "rm", "-f", "web", "both", "source")
         self.swarm("w2", "rm", "-f", "client", "db")
+
+        def are_endpoints_gone() -> bool:
+            return not any(self.json_lines(host, "endpoints") for host in ("w1", "w2"))
+
         wait_until(
-            lambda: not any(self.json_lines(host, "endpoints") for host in ("w1", "w2")),
+            are_endpoints_gone,
             seconds=STEP_TIMEOUT,
             what="there are still endpoints after all containers were removed",
         )

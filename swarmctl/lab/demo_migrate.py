@@ -130,10 +130,12 @@ class MigrateDemo(Demo):
         return running
 
     def await_replicas(self, count: int) -> None:
+        def has_all_replicas() -> bool:
+            replicas = [name for _, name, _ in self.containers() if name.startswith("web.")]
+            return len(replicas) == count
+
         wait_until(
-            lambda: sum(name.startswith("web.") for _, name, _ in self.containers()) == count,
-            seconds=STEP_TIMEOUT,
-            what=f"web does not have {count} replicas",
+            has_all_replicas, seconds=STEP_TIMEOUT, what=f"web does not have {count} replicas"
         )
 
     def await_ping(self) -> None:

@@ -80,11 +80,11 @@ def nft_commands(faults: Iterable[Fault]) -> str:
 
 def _rules(fault: Fault) -> list[str]:
     if isinstance(fault, Partition):
-        return [
-            f'iifname "{port_name(source)}" oifname "{port_name(target)}"'
-            for source in fault.sources
-            for target in fault.targets
-        ]
+        conditions = []
+        for source in fault.sources:
+            for target in fault.targets:
+                conditions.append(f'iifname "{port_name(source)}" oifname "{port_name(target)}"')
+        return conditions
     port = port_name(fault.host)
     limit = round(fault.percent / 100 * _PRECISION)
     return [

@@ -43,6 +43,7 @@ def environment(lab: LabState, host: str) -> dict[str, str]:
         "CONTAINERS_CONF": str(podman / "containers.conf"),
         "CONTAINERS_STORAGE_CONF": str(podman / "storage.conf"),
     }
+    podman_variables = podman_files if podman.is_dir() else {}
     return {
         **os.environ,
         HOST_VARIABLE: f"{lab.name}/{host}",
@@ -51,7 +52,7 @@ def environment(lab: LabState, host: str) -> dict[str, str]:
         SWARM_CONFIG: str(lab.config(host)),
         SWARM_LAB: lab.name,
         "PATH": path,
-        **(podman_files if podman.is_dir() else {}),
+        **podman_variables,
     }
 
 

@@ -171,6 +171,21 @@ class LabState:
 
     def describe(self) -> dict[str, Any]:
         """Return the output of ``swarm lab status --format json``."""
+        hosts = [
+            {
+                "name": host.name,
+                "netns": self.netns(host.name).name,
+                "address": host.address,
+                "address6": host.address6 if host.nat is Nat.NONE else "",
+                "local_address": host.local_address,
+                "nat": host.nat.value,
+                "socket": self.socket(host.name) if host.role != "bare" else "",
+                "state_dir": str(self.state_dir(host.name)) if host.role != "bare" else "",
+                "role": host.role,
+                "pid": host.pid,
+            }
+            for host in self.hosts.values()
+        ]
         return {
             "name": self.name,
             "underlay": {
@@ -180,21 +195,7 @@ class LabState:
                 "subnet6": str(SUBNET6),
                 "mtu": self.mtu,
             },
-            "hosts": [
-                {
-                    "name": host.name,
-                    "netns": self.netns(host.name).name,
-                    "address": host.address,
-                    "address6": host.address6 if host.nat is Nat.NONE else "",
-                    "local_address": host.local_address,
-                    "nat": host.nat.value,
-                    "socket": self.socket(host.name) if host.role != "bare" else "",
-                    "state_dir": str(self.state_dir(host.name)) if host.role != "bare" else "",
-                    "role": host.role,
-                    "pid": host.pid,
-                }
-                for host in self.hosts.values()
-            ],
+            "hosts": hosts,
         }
 
 

@@ -24,11 +24,8 @@ def serve(port: int) -> int:
     """Serve a web page that shows the server's hostname and the client's address, until killed."""
     # Listen before the slow import, so that early clients are queued instead of refused.
     dual_stack = socket.has_dualstack_ipv6()
-    listener = socket.create_server(
-        ("", port),
-        family=socket.AF_INET6 if dual_stack else socket.AF_INET,
-        dualstack_ipv6=dual_stack,
-    )
+    family = socket.AF_INET6 if dual_stack else socket.AF_INET
+    listener = socket.create_server(("", port), family=family, dualstack_ipv6=dual_stack)
     import http.server
 
     class Page(http.server.BaseHTTPRequestHandler):

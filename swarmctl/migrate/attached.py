@@ -36,13 +36,12 @@ def dropped_on_leave(docker: Docker) -> set[str]:
     Docker assumes that every attachable network belongs to the swarm, but Compose 1 also makes its
     bridge networks attachable.
     """
-    return {
-        network["Name"]
-        for network in docker.call("GET", "/networks")
-        if network["Attachable"]
-        and network["Scope"] == "local"
-        and network["Driver"] not in _OVERLAY_DRIVERS
-    }
+    names = set()
+    for network in docker.call("GET", "/networks"):
+        is_local_attachable = network["Attachable"] and network["Scope"] == "local"
+        if is_local_attachable and network["Driver"] not in _OVERLAY_DRIVERS:
+            names.add(network["Name"])
+    return names
 
 
 def remember(host: Host, record: Record) -> None:

@@ -171,7 +171,8 @@ class Dockerd:
         pairs = (entry.partition("=") for entry in read_strings(self._proc / "environ"))
         environment = {name: value for name, _, value in pairs}
         log = self._proc / "fd/2"
-        output = stack.enter_context((log if log.is_file() else Path(os.devnull)).open("ab"))
+        output_path = log if log.is_file() else Path(os.devnull)
+        output = stack.enter_context(output_path.open("ab"))
 
         def start() -> None:
             subprocess.run(

@@ -64,7 +64,8 @@ def migrate(host: Host, *, drain: bool, force: bool, accept: bool = False) -> Re
                 promise = Promise.AWAIT_PROMOTION
             ask_manager = partial(takeover.tasks, host, record)
             ask_as_worker = partial(worker.tasks, host.journal, record, plan.before)
-            verify(host, plan.before, promise, ask_manager if record.manager else ask_as_worker)
+            read_tasks = ask_manager if record.manager else ask_as_worker
+            verify(host, plan.before, promise, read_tasks)
         record.finished = True
         host.journal.save(record)
     if plan.awaits_promotion and not worker.awaits_promotion(host, record):
@@ -86,7 +87,8 @@ def next_steps(nodes: list[Node], record: Record) -> list[tuple[str, str, str]]:
 
 
 def name_of(node: Node) -> str:
-    return (node.description.hostname if node.description else "") or node.id
+    hostname = node.description.hostname if node.description else ""
+    return hostname or node.id
 
 
 def runs_our_agent(node: Node) -> bool:

@@ -90,9 +90,8 @@ class Host:
 
         An empty string clears it.
         """
-        request = local_pb2.SetMigrationRequest(
-            notice=notice, timeout=int(self.timeout) if notice else 0
-        )
+        timeout = int(self.timeout) if notice else 0
+        request = local_pb2.SetMigrationRequest(notice=notice, timeout=timeout)
 
         def pending() -> str:
             self.daemon.local.SetMigration(request)

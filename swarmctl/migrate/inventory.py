@@ -133,12 +133,12 @@ def docker_tasks(docker: Docker, node_id: str) -> tuple[dict[str, int], dict[str
         for service in docker.call("GET", "/services")
         if "JobStatus" not in service
     }
-    running = [
-        (task["ID"], names[task["ServiceID"]], task["NodeID"])
-        for task in docker.call("GET", "/tasks")
-        if task.get("ServiceID") in names
-        and task["Status"]["State"] == task["DesiredState"] == "running"
-    ]
+    running = []
+    for task in docker.call("GET", "/tasks"):
+        if task.get("ServiceID") not in names:
+            continue
+        if task["Status"]["State"] == "running" and task["DesiredState"] == "running":
+            running.append((task["ID"], names[task["ServiceID"]], task["NodeID"]))
     return _counted(running, node_id)
 
 

@@ -46,15 +46,12 @@ def redirect(docker: Docker, *, on: bool) -> None:
     The ``docker`` client is updated so that it keeps talking to the engine.
     """
     if Path(MOVED_SOCKET).exists() != on:
-        command = [
-            sys.executable,
-            "-P",
-            "-m",
-            "swarmctl.cli.main",
-            "docker-socket",
-            "on" if on else "off",
-        ]
+        setting = "on" if on else "off"
+        command = [sys.executable, "-P", "-m", "swarmctl.cli.main", "docker-socket", setting]
         result = subprocess.run(command, capture_output=True, text=True, check=False)
         if result.returncode:
             raise HostError(result.stderr.strip().removeprefix("Error: "))
-    docker.path = Path(MOVED_SOCKET if Path(MOVED_SOCKET).exists() else DEFAULT_SOCKET)
+    if Path(MOVED_SOCKET).exists():
+        docker.path = Path(MOVED_SOCKET)
+    else:
+        docker.path = Path(DEFAULT_SOCKET)

@@ -46,13 +46,21 @@ def with_answers(docker: Docker, plan: Plan, address: str) -> Inventory:
     kept = [
         container for container in plan.before.containers if plan.adopts or not container.task_id
     ]
-    hosts = [f"[{ip}]" if ":" in ip else ip for ip in (address, *probes.mesh_nodes(docker))]
+    hosts = []
+    for ip in (address, *probes.mesh_nodes(docker)):
+        if ":" in ip:
+            hosts.append(f"[{ip}]")
+        else:
+            hosts.append(ip)
     own_host = hosts[0]
     targets = []
     for container in kept:
         for target in container.listens:
             is_wildcard = target.startswith(":")
-            targets.append(own_host + target if is_wildcard else target)
+            if is_wildcard:
+                targets.append(own_host + target)
+            else:
+                targets.append(target)
     for port in leftovers.mesh_ports():
         targets += [f"{host}:{port}" for host in hosts]
     paths: tuple[OverlayPath, ...] = ()
@@ -75,11 +83,13 @@ def announce(plan: Plan) -> Iterator[str]:
             f" Meanwhile {plan.config.path} has live-restore; it is put back afterwards."
         )
         holders = [container for container in containers if container.has_socket]
-        if names := _names(holder for holder in holders if holder.task_id):
+        names = _names(holder for holder in holders if holder.task_id)
+        if names:
             yield (
                 f"These tasks hold Docker's socket, and get a new container on this host: {names}."
             )
-        if names := _names(holder for holder in holders if not holder.task_id):
+        names = _names(holder for holder in holders if not holder.task_id)
+        if names:
             yield f"These containers hold Docker's socket, and are restarted: {names}."
         if plan.awaits_promotion:
             yield (
@@ -111,7 +121,9 @@ def _obstacles(docker: Docker, before: Inventory) -> Iterator[str]:
     temporary = _names(container for container in before.containers if container.is_temporary)
     if temporary and version < KEEPS_TEMPORARY:
         yield f"a restart of Docker {text} would remove containers that run with --rm ({temporary})"
-    used = {name for task in before.tasks for name in task.networks}
+    used: set[str] = set()
+    for task in before.tasks:
+        used.update(task.networks)
     for network in docker.call("GET", "/networks"):
         if (
             network["Name"] in used
@@ -126,5 +138,8 @@ def _names(containers: Iterable[Container]) -> str:
     names = []
     for container in containers:
         without_task_id, _, _ = container.name.rpartition(".")
-        names.append(without_task_id if container.task_id else container.name)
+        if container.task_id:
+            names.append(without_task_id)
+        else:
+            names.append(container.name)
     return ", ".join(sorted(names))

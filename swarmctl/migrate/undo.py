@@ -147,12 +147,14 @@ def _local_tasks(host: Host) -> set[str]:
 def _local_losses(host: Host) -> list[str]:
     containers = read_containers(host.docker)
     lines = []
-    if services := sorted({container.service for container in containers if container.task_id}):
+    services = sorted({container.service for container in containers if container.task_id})
+    if services:
         lines.append(
             "the tasks on this host are stopped now, and replaced without their unnamed volumes:"
             f" {', '.join(services)}"
         )
-    if names := sorted(container.name for container in containers if not container.task_id):
+    names = sorted(container.name for container in containers if not container.task_id)
+    if names:
         lines.append(
             "containers lose their overlay networks now, and restart with Docker:"
             f" {', '.join(names)}"
@@ -267,7 +269,8 @@ def _prepare_swarm(host: Host, record: Record, *, force: bool) -> None:
     if not host.is_member(record):
         return
     host.progress.step("Reading Docker's files")
-    _, state = convert(host.journal.aside, host.unlock_key() if record.autolock else "", state=True)
+    unlock_key = host.unlock_key() if record.autolock else ""
+    _, state = convert(host.journal.aside, unlock_key, state=True)
     try:
         rewind_keys(host, state)
     except SwarmError as error:

@@ -116,7 +116,8 @@ def tasks(
 
     The second result, the tasks on other nodes, is always empty because a worker cannot list them.
     """
-    credentials = worker_credentials(journal.aside if journal.aside.exists() else journal.swarm_dir)
+    directory = journal.aside if journal.aside.exists() else journal.swarm_dir
+    credentials = worker_credentials(directory)
     service_ids = {task.service_id for task in before.tasks}
     answer = inspect(record.managers, credentials, service_ids)
     # The managers omit a service once its last task on this node has been deleted.

@@ -269,7 +269,8 @@ class Specs:
     ) -> Iterator[Finding]:
         is_known = self._unknown.isdisjoint(networks)
         attachable = not is_known or any(self.networks[name].attachable for name in networks)
-        for client in dict.fromkeys(client for rule in rules for client in rule.clients):
+        clients = [client for rule in rules for client in rule.clients]
+        for client in dict.fromkeys(clients):
             if why := self._clients.unmatched(client, stack, networks, attachable=attachable):
                 text = f"{str(client)!r} in the rules of {server} matches {why.matches}"
                 yield subject.finding(
@@ -342,7 +343,9 @@ def _not_enforced(
     """
     service = subject.name
     for network, mode in modes.items():
-        fix = f"{_UNCHANGED if in_stack else ''}{_enforce(network)}"
+        fix = _enforce(network)
+        if in_stack:
+            fix = _UNCHANGED + fix
         if network in planned:
             fix = f"create it with the label {policy.MODE}=enforce, or later {_enforce(network)}"
         if mode is Mode.AUDIT:
@@ -363,7 +366,10 @@ def _published(
     subject: _Subject, ports: Iterable[PortConfig], rules: Sequence[Rule], *, restricted: bool
 ) -> Iterator[Finding]:
     """Yield a finding if published ports bypass the policy, unless a rule allows any client."""
-    public = [rule for rule in rules if any(client.kind is Kind.ANY for client in rule.clients)]
+    public = []
+    for rule in rules:
+        if any(client.kind is Kind.ANY for client in rule.clients):
+            public.append(rule)
     uncovered = [port for port in ports if not _has(public, port, port.target_port)]
     exposed = sorted({_ports(port, port.target_port) for port in uncovered})
     if exposed:

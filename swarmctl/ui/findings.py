@@ -67,15 +67,23 @@ def _describe(check: Check, names: frozenset[str]) -> Json:
 
     title, _, effect = check.text.partition(": ")
     if check.title:
-        title, effect = check.title, check.text
+        title = check.title
+        effect = check.text
     elif title.partition(",")[0] in names:
-        title, effect = check.text, ""
+        title = check.text
+        effect = ""
     fix = check.fix
     if check.command:
         fix = "" if fix == check.command else fix.replace(f"'{check.command}'", "this command")
+    if effect:
+        effect = sentence(effect).rstrip(".") + "."
+    if fix:
+        fix = sentence(fix)
+        if not fix.endswith(("?", ".")):
+            fix += "."
     optional = {
-        "effect": effect and f"{sentence(effect).rstrip('.')}.",
-        "fix": fix and sentence(fix) + ("" if fix.endswith(("?", ".")) else "."),
+        "effect": effect,
+        "fix": fix,
         "command": check.command,
         "service": check.service,
         "hosts": [check.node] if check.node else [],

@@ -180,7 +180,8 @@ def _suggest_rule(state: Json, client: str, server: str, port: str) -> Json:
 
 def _containers(state: Json, host_id: str) -> str:
     count = sum(container["host"] == host_id for container in state["containers"].values())
-    return f"{count} container{'' if count == 1 else 's'}"
+    noun = "container" if count == 1 else "containers"
+    return f"{count} {noun}"
 
 
 def _full_name(state: Json, container_id: str) -> str:

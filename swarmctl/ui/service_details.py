@@ -32,7 +32,8 @@ def details_of(facts: ClusterFacts, service: Service) -> dict[str, Any]:
 
 
 def task_name(task: Task) -> str:
-    return task.service_annotations.name + (f".{task.slot}" if task.slot else "")
+    name = task.service_annotations.name
+    return f"{name}.{task.slot}" if task.slot else name
 
 
 def _task(facts: ClusterFacts, task: Task) -> dict[str, Any]:

@@ -104,7 +104,10 @@ def _read(file: Path) -> bytes:
     try:
         with file.open("rb") as opened:  # it may be a pipe
             data = bytearray()
-            while len(data) < _MAX_FILE and (chunk := opened.read(1 << 20)):
+            while len(data) < _MAX_FILE:
+                chunk = opened.read(1 << 20)
+                if not chunk:
+                    break
                 data += chunk
     except OSError as error:
         raise HostError(f"cannot read {file}: {error.strerror}") from error

@@ -151,7 +151,8 @@ def _print_progress(old: tuple[str, ...], new: tuple[str, ...]) -> None:
     if new == old:
         return
     if sys.stdout.isatty():
-        click.echo(f"\x1b[{len(old)}A" if old else "", nl=False)
+        cursor_up = f"\x1b[{len(old)}A" if old else ""
+        click.echo(cursor_up, nl=False)
         for line in new:
             click.echo(f"\x1b[2K{line}")
         return

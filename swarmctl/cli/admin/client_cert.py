@@ -85,17 +85,18 @@ def ls(client: Client, options: ListOptions) -> None:
     """List client certificates."""
     request = scheduler_pb2.ListClientCertificatesRequest()
     answer = client.client_certificates.ListClientCertificates(request)
-    rows = [
-        {
-            "Name": certificate.name,
-            "ID": certificate.cn,
-            "Created": f"{since(certificate.issued_at.ToNanoseconds())} ago",
-            "Expires": rfc3339(certificate.expiry.ToNanoseconds()),
-            "Deploy": "yes" if certificate.deploy else "no",
-            "Docker": certificate.docker or "no",
-        }
-        for certificate in sorted(answer.clients, key=lambda certificate: certificate.name)
-    ]
+    rows = []
+    for certificate in sorted(answer.clients, key=lambda certificate: certificate.name):
+        rows.append(
+            {
+                "Name": certificate.name,
+                "ID": certificate.cn,
+                "Created": f"{since(certificate.issued_at.ToNanoseconds())} ago",
+                "Expires": rfc3339(certificate.expiry.ToNanoseconds()),
+                "Deploy": "yes" if certificate.deploy else "no",
+                "Docker": certificate.docker or "no",
+            }
+        )
     options.print(rows, _COLUMNS, key="Name")
 
 

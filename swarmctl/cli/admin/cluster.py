@@ -152,7 +152,8 @@ def join(client: Client, remote: tuple[str, ...], availability: str, **flags: An
     )
     with spinner(f"Joining the swarm at {remote[0]}"):
         answer = client.local.Join(request, timeout=JOIN_TIMEOUT)
-    click.echo(f"This node joined a swarm as a {'manager' if answer.manager else 'worker'}.")
+    role = "manager" if answer.manager else "worker"
+    click.echo(f"This node joined a swarm as a {role}.")
     print_address_notes(answer.info)
 
 

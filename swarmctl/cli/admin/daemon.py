@@ -70,7 +70,10 @@ def daemon(ctx: click.Context, /, **flags: Any) -> None:
             continue
         key = name.replace("_", "-")
         if isinstance(value, bool):
-            arguments.append(f"--{key}" if value else f"--no-{key}")
+            if value:
+                arguments.append(f"--{key}")
+            else:
+                arguments.append(f"--no-{key}")
         elif isinstance(value, tuple):
             arguments += [f"--{key}={item}" for item in value]
         # An empty address overrides the one in the configuration file.

@@ -162,9 +162,8 @@ def check(
         require_active(swarm)
         plan = make_plan(docker, drain=drain)
         if swarm["ControlAvailable"]:
-            report = check_swarm(
-                docker, ask_key if key_file else docker.unlock_key, plan, force=force
-            )
+            get_key = ask_key if key_file else docker.unlock_key
+            report = check_swarm(docker, get_key, plan, force=force)
         else:
             risks = worker.check(journal, worker.manager_addresses(swarm), plan, force=force)
             findings = list(firewall_findings(docker))
@@ -209,7 +208,10 @@ def undo(daemon: str | None, /, yes: bool, force: bool, accept: bool, **flags: A
     """
 
     def confirm(losses: list[str]) -> None:
-        click.echo("Going back to Docker will lose:" if losses else "No changes will be lost.")
+        if losses:
+            click.echo("Going back to Docker will lose:")
+        else:
+            click.echo("No changes will be lost.")
         for line in losses:
             click.echo(f"  {printable(line)}")
         if yes:
@@ -352,7 +354,8 @@ def _print_swarm(report: Report) -> list[str]:
     others = sorted(node["Hostname"] for node in managers if node["ID"] != report["NodeID"])
     click.echo(f"Swarm {printable(report['ClusterID'])}: {', '.join(counts)}")
     click.echo(printable(f"Managers: {', '.join(['this host', *others])}"))
-    click.echo(f"Autolock: {'on; have the unlock key ready' if report['Autolock'] else 'off'}\n")
+    autolock = "on; have the unlock key ready" if report["Autolock"] else "off"
+    click.echo(f"Autolock: {autolock}\n")
     return others
 
 

@@ -71,7 +71,10 @@ def absent_managers(nodes: Iterable[Node]) -> list[str]:
         manager = node.manager_status
         is_reachable = manager is not None and manager.reachability is Reachability.REACHABLE
         if node.status.state is not NodeState.READY or not is_reachable:
-            names.append(node.description.hostname if node.description else node.id)
+            if node.description:
+                names.append(node.description.hostname)
+            else:
+                names.append(node.id)
     return sorted(names)
 
 

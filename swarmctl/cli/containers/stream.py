@@ -56,7 +56,8 @@ def run_stream(
     requests: _Requests = queue.SimpleQueue()
     requests.put(local_pb2.StreamRequest(open=first))
     stop = threading.Event()
-    window = threading.Semaphore(INPUT_WINDOW if remote else sys.maxsize)
+    window_size = INPUT_WINDOW if remote else sys.maxsize
+    window = threading.Semaphore(window_size)
     responses = call(iter(requests.get, None))
     with _forwarded_signals(requests, first, remote=remote):
         try:

@@ -75,10 +75,9 @@ def endpoints_on(
     endpoints: local_pb2.ListEndpointsResponse, network_id: str
 ) -> local_pb2.ListEndpointsResponse:
     """Return the endpoints on one network."""
-    return local_pb2.ListEndpointsResponse(
-        local=[endpoint for endpoint in endpoints.local if endpoint.network_id == network_id],
-        remote=[endpoint for endpoint in endpoints.remote if endpoint.network_id == network_id],
-    )
+    local = [endpoint for endpoint in endpoints.local if endpoint.network_id == network_id]
+    remote = [endpoint for endpoint in endpoints.remote if endpoint.network_id == network_id]
+    return local_pb2.ListEndpointsResponse(local=local, remote=remote)
 
 
 @click.command()
@@ -183,6 +182,9 @@ def disconnect_network(client: Client, name: str, container: str, force: bool) -
 @pass_client
 def update_network(client: Client, name: str, **flags: Any) -> None:
     """Add subnets to a network or change its policy, even while it is in use."""
+    configs = ipam_configs(
+        flags["subnet"], flags["ip_range"], flags["gateway"], flags["aux_address"]
+    )
     subnets = [
         types_pb2.IPAMConfig(
             subnet=config["Subnet"],
@@ -190,9 +192,7 @@ def update_network(client: Client, name: str, **flags: Any) -> None:
             gateway=config.get("Gateway", ""),
             reserved=config.get("AuxiliaryAddresses", {}),
         )
-        for config in ipam_configs(
-            flags["subnet"], flags["ip_range"], flags["gateway"], flags["aux_address"]
-        )
+        for config in configs
     ]
     targets = _targets(flags["allow"], flags["allow_rm"])
     if not subnets and not targets and not flags["policy"]:

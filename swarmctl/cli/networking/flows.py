@@ -164,9 +164,9 @@ def suggest(
                 f"{name} is open, so its connections are not recorded: {_audit(name)}"
             )
         _warn(observed.only([selected.id], first), set())
+        period = f"since {start}" if start else "yet"
         raise PreconditionError(
-            f"no connections were recorded on {name}{f' since {start}' if start else ' yet'}:"
-            " use its services, and try again"
+            f"no connections were recorded on {name} {period}: use its services, and try again"
         )
     result = suggest_rules(
         selected, services, observed, include_refused=include_refused, since=first
@@ -311,8 +311,9 @@ def _row(flow: FlowFacts, network: str) -> Row:
     from swarmctl.flows.collect import port_text, server_text
 
     key = flow.key
+    network_name = (network or key.network_id) if key.network_id else "(outbound)"
     return {
-        "Network": (network or key.network_id) if key.network_id else "(outbound)",
+        "Network": network_name,
         "NetworkID": key.network_id,
         "Client": key.client,
         "ClientKind": key.client_kind,

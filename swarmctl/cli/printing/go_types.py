@@ -156,12 +156,18 @@ def _zeros(form: str, message: str) -> Iterator[tuple[str, Any]]:
         if field is None:
             yield key, NIL
         elif field.is_repeated or (field.type == field.TYPE_BYTES and "~" not in entry):
-            yield key, _NilMap() if _is_map(field) else _NilSlice()
+            if _is_map(field):
+                yield key, _NilMap()
+            else:
+                yield key, _NilSlice()
         elif field.message_type is not None and field.message_type.name in FORMS and "!" in entry:
             yield key, _struct(field.message_type.name, "", {})
         elif field.message_type is not None:
             is_duration = field.message_type.name == "Duration"
-            yield key, _Duration(0) if is_duration and form not in _OPTIONAL_DURATIONS else NIL
+            if is_duration and form not in _OPTIONAL_DURATIONS:
+                yield key, _Duration(0)
+            else:
+                yield key, NIL
         elif field.enum_type is not None or "~" in entry:
             yield key, ""
         else:

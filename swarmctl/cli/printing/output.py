@@ -34,7 +34,9 @@ def go_time(text: str) -> str:
 
 def natural(name: str) -> list[Any]:
     """Return a key for natural sorting, in which ``w2`` precedes ``w10``."""
-    return swarmctl.text.natural(name.lower() if compat_output.is_selected() else name)
+    if compat_output.is_selected():
+        return swarmctl.text.natural(name.lower())
+    return swarmctl.text.natural(name)
 
 
 def columns(*names: str, **headings: str) -> dict[str, str]:
@@ -61,7 +63,8 @@ def print_list(
             print(json.dumps(row, separators=(",", ":"), sort_keys=True))
     elif form in {"", "table"}:
         table = [list(columns.values())]
-        table.extend([_cell(row[name]) for name in columns] for row in rows)
+        for row in rows:
+            table.append([_cell(row[name]) for name in columns])
         _print_table(table)
     else:
         _print_with_template(rows, columns, form)
@@ -121,7 +124,8 @@ def print_objects(objects: Sequence[Row], *, form: str, kind: str = "") -> None:
     For Docker API objects, ``kind`` names the Go type that the template sees.
     """
     if form in {"", "json"}:
-        print(json.dumps(list(objects), indent=None if form else 4))
+        indent = None if form else 4
+        print(json.dumps(list(objects), indent=indent))
         return
     if kind and not compat_output.is_selected():
         from swarmctl.cli.printing.go_types import typed
@@ -167,7 +171,10 @@ def print_warning(text: str) -> None:
 def _echo(text: str) -> None:
     """Print a string, neutralising control codes if stdout is a terminal."""
     text = text.encode(errors="replace").decode()  # a template may cut a character in two
-    print(harmless(text.encode()).decode() if sys.stdout.isatty() else text)
+    if sys.stdout.isatty():
+        print(harmless(text.encode()).decode())
+    else:
+        print(text)
 
 
 def _cell(value: object) -> str:
@@ -263,9 +270,13 @@ def show_task_ports(ports: Iterable[Row]) -> str:
 
 
 def _addresses(port: Row) -> list[str]:
-    return [
-        f"[{address}]" if ":" in address else address for address in port.get("Addresses", ["*"])
-    ]
+    addresses = []
+    for address in port.get("Addresses", ["*"]):
+        if ":" in address:
+            addresses.append(f"[{address}]")
+        else:
+            addresses.append(address)
+    return addresses
 
 
 def _ranges(ports: Iterable[Row]) -> Iterator[tuple[str, list[int], list[int]]]:
@@ -338,4 +349,5 @@ class ListOptions(NamedTuple):
 
     def print(self, rows: Sequence[Row], columns: Mapping[str, str], *, key: str = "ID") -> None:
         """Print the rows, or only their ``key`` field if ``--quiet`` was given."""
-        print_list(rows, columns, form=self.form, quiet=key if self.quiet else "")
+        only_field = key if self.quiet else ""
+        print_list(rows, columns, form=self.form, quiet=only_field)

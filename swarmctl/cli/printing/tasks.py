@@ -45,7 +45,8 @@ def print_tasks(
         node = node_names.get(node_id) or node_id
         if matches(options.filters, _filter_tests(task, node)):
             shown = f" \\_ {name}" if name in seen and indents else name
-            rows.append(_row(task, shown, node if resolve else node_id, options))
+            shown_node = node if resolve else node_id
+            rows.append(_row(task, shown, shown_node, options))
             seen.add(name)
     options.print(rows, _COLUMNS)
 
@@ -82,13 +83,16 @@ def _row(task: Row, name: str, node: str, options: ListOptions) -> dict[str, Any
     if not options.no_trunc and len(error) > MAX_ERROR:
         error = f"{error[: MAX_ERROR - 1]}…"
     image = task["Spec"].get("ContainerSpec", {}).get("Image", "")
+    shown_image = image if options.no_trunc else short_image(image)
+    current_state = f"{state} {since(time).lower()} ago" if time > 0 else state
+    quoted_error = f'"{error}"' if error else ""
     return {
         "ID": options.id(task["ID"]),
         "Name": name,
-        "Image": image if options.no_trunc else short_image(image),
+        "Image": shown_image,
         "Node": node,
         "DesiredState": task["DesiredState"].capitalize(),
-        "CurrentState": f"{state} {since(time).lower()} ago" if time > 0 else state,
-        "Error": f'"{error}"' if error else "",
+        "CurrentState": current_state,
+        "Error": quoted_error,
         "Ports": show_task_ports(status["PortStatus"].get("Ports", ())),
     }

@@ -106,10 +106,12 @@ def _stays(spec: Json, port: Port, text: str) -> bool:
     if not given:
         return False
     current = published_on(spec.get("Labels") or {}, port)
-    if unknown := [address for address in given if address not in current]:
+    unknown = [address for address in given if address not in current]
+    if unknown:
         where = ", ".join(current) or "all addresses"
         raise click.BadParameter(f"{text!r}: the port is published on {where}, not on {unknown[0]}")
-    if rest := [address for address in current if address not in given]:
+    rest = [address for address in current if address not in given]
+    if rest:
         _change_labels(spec, {_label(port): ",".join(rest)})
     return bool(rest)
 

@@ -41,5 +41,6 @@ def edit_devices(spec: dict[str, Any], flags: Mapping[str, Any], suffix: str) ->
             raise click.BadParameter(f"the service has no device {path}", param_hint="--device-rm")
         current = kept
     new = devices.parse_devices(",".join(added))
-    if by_target := {device.target: device for device in (*current, *new)}:
+    by_target = {device.target: device for device in (*current, *new)}
+    if by_target:
         labels[devices.DEVICES] = devices.format_devices(by_target.values())

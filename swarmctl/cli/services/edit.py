@@ -54,10 +54,9 @@ _HEADINGS: Final = {
 
 def _options(*, for_update: bool) -> list[Any]:
     """Return the option decorators that ``create`` and ``update`` share."""
+    default_note = "" if for_update else " (default 1)"
     options = [
-        option(
-            "--replicas", "Number of tasks" + ("" if for_update else " (default 1)"), type=COUNT
-        ),
+        option("--replicas", "Number of tasks" + default_note, type=COUNT),
         option("--max-concurrent", "Number of a job's tasks that run at a time", type=COUNT),
         *_collection_options(for_update=for_update),
         *label_options(),

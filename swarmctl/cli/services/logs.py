@@ -58,7 +58,8 @@ def logs(
     kind, source = _selected(api, name)
     task_spec = source["Spec"].get("TaskTemplate", source["Spec"])
     tty = task_spec.get("ContainerSpec", {}).get("TTY", False)
-    prefixes = _Prefixes(api, None if no_trunc else ID_LENGTH)
+    id_length = None if no_trunc else ID_LENGTH
+    prefixes = _Prefixes(api, id_length)
     with api.stream(path(kind, source["ID"], "logs", **query)) as response:
         for stream, line in _lines(response, tty=tty):
             if stream == ERROR_STREAM:
@@ -69,7 +70,10 @@ def logs(
             if stream == _STDERR:
                 sys.stdout.flush()  # keeps the order of the two streams
             text = line if raw else prefixes.replace(line, timestamps=timestamps)
-            output.buffer.write(harmless(text) if output.isatty() else text)
+            if output.isatty():
+                output.buffer.write(harmless(text))
+            else:
+                output.buffer.write(text)
             if follow or stream == _STDERR:
                 output.flush()
 
@@ -89,7 +93,10 @@ def _lines(answer: BinaryIO, *, tty: bool) -> Iterator[tuple[int, bytes]]:
     if tty:
         yield from ((1, line) for line in answer)
         return
-    while len(head := answer.read(_FRAME.size)) == _FRAME.size:
+    while True:
+        head = answer.read(_FRAME.size)
+        if len(head) != _FRAME.size:
+            return
         stream, length = _FRAME.unpack(head)
         yield stream, answer.read(length)
 
@@ -123,7 +130,9 @@ class _Prefixes:
             node = hostname(self._api.get(path("nodes", node_id))) or node_id
         with contextlib.suppress(NotFoundError):
             task = self._api.get(path("tasks", task_id))
-            slot = task.get("Slot") or (node_id if compat_output.is_selected() else 0)
+            slot = task.get("Slot") or 0
+            if not slot and compat_output.is_selected():
+                slot = node_id
             name = f"{task['ServiceAnnotations']['Name']}.{slot}.{name}"
         return f"{name}@{node}    | "
 

@@ -25,7 +25,8 @@ def policy_options(*, for_update: bool) -> list[Any]:
     options = []
     for name, noun, example in (_ALLOW, _OUTBOUND):
         text = f"Add {noun}, such as '{example}'"
-        options.append(repeatable(f"{name}-add" if for_update else name, text, "RULE"))
+        option_name = f"{name}-add" if for_update else name
+        options.append(repeatable(option_name, text, "RULE"))
         if for_update:
             options.append(repeatable(f"{name}-rm", f"Remove {noun}", "RULE"))
     return options

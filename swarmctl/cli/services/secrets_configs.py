@@ -60,7 +60,9 @@ def _group(kind: str) -> Group:
     def create(
         api: Api, name: str, file: BinaryIO, label: Any, template_driver: str, updatable: bool
     ) -> None:
-        labels = dict(label) | (_UPDATABLE if updatable else {})
+        labels = dict(label)
+        if updatable:
+            labels.update(_UPDATABLE)
         spec = {"Name": name, "Labels": labels, "Data": _read(file, kind)}
         if template_driver:
             spec["Templating"] = {"Name": template_driver}

@@ -135,7 +135,8 @@ def rebalance(api: Api, client: Client, name: str, dry_run: bool, wait: bool, qu
 
 
 def _hostnames(client: Client) -> dict[str, str]:
-    return {
-        node.id: (node.description.hostname if node.description else "") or node.id
-        for node in client.nodes()
-    }
+    names = {}
+    for node in client.nodes():
+        hostname = node.description.hostname if node.description else ""
+        names[node.id] = hostname or node.id
+    return names

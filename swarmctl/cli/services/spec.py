@@ -168,7 +168,10 @@ class _Editor:
         self, option: str, collection: Collection, added: Sequence[str], removed: Sequence[str]
     ) -> None:
         current = self._get(option, collection.path) or {}
-        entries = list(current.items() if collection.is_map else current)
+        if collection.is_map:
+            entries = list(current.items())
+        else:
+            entries = list(current)
         key = collection.key
         removes = collection.removes or (lambda entry, text: key(entry) == text)
         for text in removed:
@@ -187,7 +190,10 @@ class _Editor:
             # A bare name only serves to unset a variable that an image defines.
             entries = [entry for entry in entries if "=" in entry]
         if entries or current:  # an empty parent object would restart the tasks
-            self.set(option, collection.path, dict(entries) if collection.is_map else entries)
+            if collection.is_map:
+                self.set(option, collection.path, dict(entries))
+            else:
+                self.set(option, collection.path, entries)
 
     def _insert_id(self, path: str, entry: Any) -> None:
         if path == "Task.Networks":

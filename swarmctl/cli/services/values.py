@@ -32,7 +32,8 @@ def words(text: str) -> list[str]:
 
 def host(text: str) -> str:
     """Convert ``HOST:IP`` or ``HOST=IP`` to a line of a hosts file."""
-    name, _, rest = text.partition("=" if "=" in text else ":")
+    separator = "=" if "=" in text else ":"
+    name, _, rest = text.partition(separator)
     if not name or not rest:
         raise click.BadParameter(f"{text!r} is not HOST:IP")
     target = rest if rest == "host-gateway" else address(rest.strip("[]"))

@@ -87,20 +87,21 @@ def connectivity(client: Client, outbound: str, form: str) -> int:
             client, outbound=outbound, progress=progress.step, warn=progress.warn
         )
     if form:
+        results = [
+            {
+                "Source": result.source,
+                "Target": result.target,
+                "Test": str(result.test),
+                "Error": result.error,
+            }
+            for result in report.results
+        ]
         fields = {
             "Works": report.works,
             "Nodes": list(report.nodes),
             "Skipped": dict(report.skipped),
             "Broken": dict(report.broken),
-            "Results": [
-                {
-                    "Source": result.source,
-                    "Target": result.target,
-                    "Test": str(result.test),
-                    "Error": result.error,
-                }
-                for result in report.results
-            ],
+            "Results": results,
             "Cause": list(map(as_json, report.cause)),
             "Encryption": list(map(as_json, report.encryption)),
         }

@@ -103,7 +103,10 @@ def down(name: str) -> None:
     with ProgressLine() as progress:
         progress.step("Removing the lab")
         existed = Lab(name).down()
-    click.echo("Removed the lab." if existed else "There is no lab.")
+    if existed:
+        click.echo("Removed the lab.")
+    else:
+        click.echo("There is no lab.")
 
 
 @lab.command("exec", context_settings={"allow_interspersed_args": False})
@@ -137,7 +140,8 @@ def _print_status(lab: Lab) -> None:
     rows = []
     for row, host in zip(state.describe()["hosts"], state.hosts.values(), strict=True):
         running = f"pid {host.pid}" if processes.is_running(host.pid, host.started) else "stopped"
-        rows.append({**row, "daemon": "-" if host.role == "bare" else running})
+        daemon_state = "-" if host.role == "bare" else running
+        rows.append({**row, "daemon": daemon_state})
     print_list(rows, _COLUMNS, form="table")
 
 
@@ -285,7 +289,8 @@ def demo(name: str, *, encrypted: bool) -> int:
     from swarmctl.lab.demo import Demo
     from swarmctl.lab.demo_encrypted import EncryptedDemo
 
-    return _run_demo(EncryptedDemo if encrypted else Demo, name or "demo")
+    demo_class = EncryptedDemo if encrypted else Demo
+    return _run_demo(demo_class, name or "demo")
 
 
 @lab.command("demo-docker")
