@@ -16,12 +16,14 @@ from support.docker.docker_clients import DockerLab
 from support.lab.labs import clean_lab
 from support.waiting import eventually
 
+from swarm.api.overswarm.v1 import local_pb2
 from swarmctl.lab import processes
 from swarmctl.lab.engine import destroy_engines, require_engine, start_engines
 from swarmctl.lab.image import IMAGE
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
 
+TCP_PORTS = (2377, 7946, processes.API_PORT, processes.METRICS_PORT)
 SWARM_GROUP = "staff"
 """Stands for the group ``swarm``, which only the packages create."""
 
@@ -111,6 +113,53 @@ def test_other_users_have_access_to_the_sockets_only(lab) -> None:
         ("docker.sock", 0o660, 0, "docker"),
         ("swarm.sock", 0o660, 0, SWARM_GROUP),
     }
+
+
+def listening(lab, *enter: str) -> set[tuple[str, str]]:
+    """Return the kind and address of every socket that accepts packets or connections."""
+    result = lab.run("m1", *enter, "ss", "-Hlntuwx")
+    assert result.returncode == 0, result.stderr
+    rows = [line.split() for line in result.stdout.splitlines()]
+    return {(row[0], row[4]) for row in rows if row[4] != "*"}
+
+
+def enter_box(lab) -> tuple[str, ...]:
+    """Return the command prefix that enters the network namespace of the container."""
+    with lab.client("m1") as client:
+        request = local_pb2.ListContainersRequest(container="box")
+        (box,) = client.local.ListContainers(request, timeout=30).containers
+    return "nsenter", f"--net=/proc/{box.pid}/ns/net"
+
+
+def test_every_open_port_is_in_the_threat_model(lab) -> None:
+    """The ESP socket needs another kernel, so ``tests/kernel`` covers it."""
+
+    def ports():
+        sockets = listening(lab)
+        return {(kind, name.rpartition(":")[2]) for kind, name in sockets if kind[:2] != "u_"}
+
+    eventually(ports, {("udp", "4789"), ("udp", "7946"), *(("tcp", str(n)) for n in TCP_PORTS)})
+    in_container = listening(lab, *enter_box(lab))
+    assert {name.rpartition(":")[0] for _, name in in_container} == {"127.0.0.11"}
+    routers = list((lab.state.run_dir("m1") / "netns").iterdir())
+    assert routers
+    for router in routers:
+        assert listening(lab, "nsenter", f"--net={router}") <= in_container
+
+
+def test_only_the_metrics_port_answers_in_plain_text(lab) -> None:
+    lab.add_bare("outside")
+    address = lab.state.require("m1").address
+    for client in (("outside",), ("m1", *as_member("nogroup")), ("m1", *enter_box(lab))):
+        for port in TCP_PORTS:
+            path = "/metrics" if port == processes.METRICS_PORT else "/info"
+            script = (
+                f"exec 3<>/dev/tcp/{address}/{port} && echo connected; "
+                f"printf 'GET {path} HTTP/1.0\\r\\n\\r\\n' >&3; head -c 20 <&3 | cat -v"
+            )
+            answer = lab.run(*client, "bash", "-c", script).stdout
+            assert answer.startswith("connected"), (client, port)
+            assert (" 200 " in answer) == (port == processes.METRICS_PORT), (client, answer)
 
 
 def test_a_containers_files_have_the_usual_modes(lab) -> None:
