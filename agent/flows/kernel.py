@@ -42,8 +42,8 @@ class Reading:
     """A snapshot of the kernel's connection counters for one verdict.
 
     Attributes:
-        total: all connections since the table was created.
-        counts: the elements; None if the total has not changed.
+        total: the number of connections since the table was created.
+        counts: the count of each set element, or None if the total has not changed.
         pruned: elements of ``counts`` that were deleted afterwards.
     """
 
@@ -59,7 +59,7 @@ def read_table(
 
     Args:
         nft: the nftables context of the table's namespace.
-        table: family and name.
+        table: the table's family and name.
         marker: identifies the instance of the table that ``cursors`` belong to.
         cursors: the previous readings, by verdict. They are not modified.
     """

@@ -11,40 +11,40 @@ class Timing:
     """Gossip timing, in seconds. Members may use different values.
 
     Attributes:
-        probe_interval: one member is probed per interval; the time to detect a failure scales with
-            it.
-        probe_timeout: wait for a direct ack before indirect pings; at least the network's 99th
-            percentile round trip.
-        indirect_checks: members asked to ping on our behalf.
+        probe_interval: the interval between probes, each of one member. The time to detect a
+            failure scales with it.
+        probe_timeout: how long to wait for a direct ack before sending indirect pings. It should be
+            at least the network's 99th percentile round-trip time.
+        indirect_checks: the number of members that are asked to send an indirect ping.
         suspicion_mult: minimum suspicion timeout = mult * max(1, log10 n) * probe_interval.
         suspicion_max_mult: maximum suspicion timeout = this * the minimum.
         awareness_max: upper limit (exclusive) of the health score; 1 disables longer probe
             intervals.
-        gossip_interval: pause between two rounds of membership gossip.
-        gossip_nodes: members that each round sends to.
+        gossip_interval: the interval between rounds of membership gossip.
+        gossip_nodes: the number of members that receive gossip in each round.
         gossip_to_dead: how long dead members still get gossip and stay in the member list.
         retransmit_mult: a broadcast is sent mult * ceil(log10(n + 1)) times, or more often in small
             clusters.
-        push_pull_interval: pause between two push/pulls; longer above 32 members.
-        stream_timeout: for one stream, from connecting to the end of the reply.
+        push_pull_interval: the interval between push/pulls. It grows above 32 members.
+        stream_timeout: the timeout of a TCP request, from connecting to the end of the reply.
         packet_size: maximum payload of a datagram in bytes.
-        table_interval: pause between two rounds of table gossip.
-        flush_interval: minimum pause between two direct transmissions of local changes.
-        flush_nodes: peers that get a local change directly.
-        bulk_sync_interval: pause between two periodic bulk syncs of a network.
-        bulk_sync_timeout: wait for the reply to a bulk sync; nothing is blocked by it.
-        defer_timeout: how long events are kept whose node is not yet known or attached.
-        reap_interval: pause between two searches for expired entries, attachments and nodes.
+        table_interval: the interval between rounds of table gossip.
+        flush_interval: the minimum interval between direct transmissions of local changes.
+        flush_nodes: the number of peers that receive a local change directly.
+        bulk_sync_interval: the interval between periodic bulk syncs of a network.
+        bulk_sync_timeout: how long to wait for a bulk sync reply. Waiting blocks no other work.
+        defer_timeout: how long to keep events from a node that is not yet known or attached.
+        reap_interval: the interval between purges of expired entries, attachments and nodes.
         tombstone_age: how long deleted and hidden entries are kept; 1800 in every engine.
         network_age: how long a network that was left is remembered; above ``tombstone_age``.
-        reconnect_interval: pause between two attempts to reach failed nodes.
-        node_age: failed and left nodes are forgotten after this time.
-        rejoin_interval: pause between two checks that all seeds are members.
+        reconnect_interval: the interval between attempts to reach failed nodes.
+        node_age: how long failed and departed nodes are remembered.
+        rejoin_interval: the interval between checks that all seeds are members.
         rejoin_jitter: each attempt to join a seed is delayed by up to this time.
         reannounce_delay: requests to announce everything again are coalesced within this time.
-        republish_backoff: first pause between two repairs of a network's entries that a peer lacks;
-            doubles while entries keep getting lost, up to ``republish_max``.
-        republish_max: the longest pause between two such repairs.
+        republish_backoff: the initial delay between republications of entries that a peer lacks. It
+            doubles while entries keep getting lost.
+        republish_max: the upper limit of that delay.
     """
 
     probe_interval: float = 1.0

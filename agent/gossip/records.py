@@ -49,16 +49,18 @@ class EndpointRecord:
         service_name: DNS name of the service; empty if there is none.
         service_id: empty if there is no service.
         virtual_ip: the service's virtual IP, without prefix length; "" if it has none.
-        endpoint_ip: without prefix length.
-        ingress_ports: only in records on the ingress network.
+        endpoint_ip: the endpoint's IP address, without a prefix length.
+        ingress_ports: the service's published ports. Set only on the ingress network.
         aliases: additional names of the service on this network.
         task_aliases: additional names of this endpoint.
-        service_disabled: draining: it gets no new connections, but still exists.
-        balancing: None for the default; engines neither write nor read it.
-        restricted_ports: further ingress ports, which nodes that do not know this field leave
-            closed.
-        named_ports: for SRV records.
-        starting: the task does not serve yet, but has names; ``service_disabled`` is set too.
+        service_disabled: whether the endpoint is draining, and so gets no new connections.
+        balancing: the load-balancing settings, or None for the defaults. Docker engines neither
+            write nor read this field.
+        restricted_ports: ingress ports that are limited to certain host addresses. Nodes that do
+            not support this field leave them closed.
+        named_ports: the ports that are published as SRV records.
+        starting: whether the task has DNS names but is not serving yet. If so, ``service_disabled``
+            is set too.
     """
 
     name: str
@@ -129,10 +131,11 @@ class PeerRecord:
     """Maps an endpoint's IP and MAC addresses to the VXLAN tunnel address of its host.
 
     Attributes:
-        endpoint_ip: with prefix length.
+        endpoint_ip: the endpoint's IP address, with its prefix length.
         tunnel_endpoint_ip: data path address of the endpoint's host.
-        owner: None in the records of engines and of release 0.1.0.
-        esp_in_udp: the host uses this format with all others that announce it.
+        owner: the service or container that owns the address. Docker engines and release 0.1.0 omit
+            it.
+        esp_in_udp: whether the host encapsulates ESP in UDP for peers that also set this flag.
     """
 
     endpoint_ip: str

@@ -57,7 +57,7 @@ class Gossip:
     """The gossip service of one node. :meth:`run` owns its sockets and tasks.
 
     Attributes:
-        members_changed: set when a member has come or gone; the caller clears it.
+        members_changed: an event that is set when a member joins or departs. The caller clears it.
         on_direct: called with what a member has passed to :meth:`send_direct`. It may raise
             WireError.
     """
@@ -74,8 +74,8 @@ class Gossip:
 
         Args:
             config: addresses and timing.
-            keys: exactly three; the middle one by Lamport time encrypts.
-            rng: for random choices, but not for nonces.
+            keys: exactly three gossip keys. The middle one by Lamport time is used to encrypt.
+            rng: the random number generator for the protocol. It is never used for nonces.
             on_change: called in :meth:`run` for each change of a visible entry. It must not block,
                 and an exception ends ``run``.
 

@@ -48,11 +48,11 @@ class NetworkStatus:
     """The gossip status of a network that this node has joined.
 
     Attributes:
-        peers: active nodes on it besides this one.
-        in_sync: the first bulk syncs are done.
+        peers: the number of other active nodes on the network.
+        in_sync: whether the initial bulk syncs are complete.
         syncs: bulk syncs that were answered since this node joined.
-        own_queue: events of this node that wait to be gossiped.
-        relay_queue: events of others that wait to be gossiped.
+        own_queue: the number of local events waiting to be gossiped.
+        relay_queue: the number of other nodes' events waiting to be relayed.
     """
 
     id: str
@@ -74,8 +74,8 @@ class GossipStats:
         refused: rejected input by :class:`~agent.gossip.rejects.GossipReject`.
         health: Lifeguard's health score; 0 is healthy.
         keys: fingerprints of the previous, the current and the next key.
-        entries: including tombstones and hidden ones.
-        pending_syncs: bulk syncs whose reply is awaited.
+        entries: the number of table entries, including tombstones and hidden entries.
+        pending_syncs: the number of bulk syncs that are waiting for a reply.
         stalled: seconds in which this process should have run but did not.
         dropped: events dropped because a queue was full.
         trimmed: push/pulls that had no room for all network events.

@@ -57,7 +57,7 @@ class GossipStreams:
 
         Args:
             node: handles requests and replies.
-            traffic: shared with the datagrams.
+            traffic: the traffic counters, which are also used for datagrams.
             spawn: starts a task, or returns None when gossip is about to end.
             node_changed: called after a request or reply has been passed to the node.
         """

@@ -88,7 +88,7 @@ class Message(NamedTuple):
 
     Attributes:
         kind: message type.
-        flags: besides NLM_F_REQUEST and NLM_F_ACK.
+        flags: flags to set in addition to NLM_F_REQUEST and NLM_F_ACK.
         body: the family's header and the attributes.
         accepted: errors that count as success, such as NOT_FOUND for a deletion.
     """

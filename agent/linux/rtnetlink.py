@@ -498,8 +498,9 @@ class RouteEntry(NamedTuple):
     """A route as reported by the kernel.
 
     Attributes:
-        ifindex: 0 without a link; of the first next hop if there are several.
-        direct: its targets are on the link, not behind a gateway.
+        ifindex: the index of the outgoing link, or 0 if there is none. For a multipath route, this
+            is the link of the first next hop.
+        direct: whether the destination is reachable without a gateway.
     """
 
     target: IPNetwork

@@ -122,8 +122,8 @@ def subscribe(
     Args:
         protocol: the netlink family.
         groups: its multicast groups.
-        clauses: the first that matches decides, and other datagrams are discarded. Empty: accept
-            all.
+        clauses: the filter rules. The first match decides, and datagrams that match none are
+            dropped. Without rules, all datagrams are accepted.
         peers: also receive the notifications of namespaces that have an id (nsid) in this one.
 
     Raises:

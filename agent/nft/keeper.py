@@ -45,7 +45,7 @@ class TableKeeper:
         state_dir: where the rules that users add to a table are saved.
 
     Attributes:
-        repairs: how often a table was restored, by its owner.
+        repairs: the number of table repairs, keyed by the component that owns the table.
         problems: why a table cannot be restored, by place and name.
     """
 

@@ -197,8 +197,8 @@ class Policies:
 
         Args:
             network: the latest network object from the managers.
-            service_id: empty for a standalone container.
-            limited: its service had outbound rules when the task was created.
+            service_id: the ID of the container's service, or empty for a standalone container.
+            limited: whether the service had outbound rules when the task was created.
 
         Raises:
             UnavailableError: it would be unprotected or unlimited, because the managers have not

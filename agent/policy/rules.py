@@ -160,7 +160,7 @@ def layout(
 
     Args:
         mode: ``audit`` or ``enforce``.
-        generation: below :data:`GENERATIONS`.
+        generation: the policy's generation number, which must be below :data:`GENERATIONS`.
         classes: the :func:`class_id` for the profile of each server.
         prefixes: the rules for addresses that are not those of containers.
     """

@@ -19,9 +19,9 @@ class LogLine(NamedTuple):
 
     Attributes:
         stream: ``stdout`` or ``stderr``.
-        seconds: since the epoch.
+        seconds: the line's timestamp, in whole seconds since the epoch.
         nanos: nanoseconds within that second.
-        attributes: what an engine's log driver adds, by name.
+        attributes: the extra attributes from an engine's log driver, by name.
     """
 
     stream: str

@@ -312,7 +312,7 @@ class Runtime:
 
         Args:
             reference: the container.
-            force: kill it if it runs.
+            force: whether to kill the container if it is running.
 
         Raises:
             PreconditionError: it is running, and ``force`` is not set.
@@ -368,8 +368,8 @@ class Runtime:
         Args:
             reference: the container.
             argv: the command.
-            tty: give it a terminal.
-            stdin: give it an input.
+            tty: whether to allocate a terminal.
+            stdin: whether to connect the command's standard input.
             env: added to the container's environment.
             cwd: its working directory; the container's if empty.
             user: ``NAME|UID[:GROUP|GID]``; the container's if empty.

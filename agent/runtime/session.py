@@ -73,8 +73,8 @@ class AttachSession(CommandSession):
 
     Args:
         bundle: the container's directory; no socket is there if the command could not be executed.
-        tty: the command has a terminal.
-        ended: waits for the container's end and returns its exit code.
+        tty: whether the command has a terminal.
+        ended: waits for the container to exit, and returns its exit code.
         send_signal: sends a signal to the command.
     """
 

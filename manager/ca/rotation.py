@@ -49,8 +49,8 @@ class RotationStep:
     Attributes:
         renew: nodes to ask for a renewal, at most :data:`BATCH_SIZE`.
         remaining: number of nodes that do not report a certificate of the new root.
-        check_at: when to check again without any change, in nanoseconds of wall-clock time; None
-            for never.
+        check_at: the wall-clock time of the next check if nothing changes before, in nanoseconds,
+            or None if no check is needed.
     """
 
     renew: tuple[str, ...] = ()

@@ -70,7 +70,7 @@ class EtcdRefusedError(PreconditionError):
     """Etcd refused the call.
 
     Attributes:
-        first: no earlier attempt at this call can have had an effect.
+        first: True if no earlier attempt at this call can have taken effect.
     """
 
     def __init__(self, text: str, *, first: bool) -> None:

@@ -39,14 +39,15 @@ class EtcdLog:
     """A :class:`manager.replication.Log` that stores its entries in etcd.
 
     Args:
-        state: identity and access; :meth:`lock` writes it to ``directory``.
+        state: this manager's identity and etcd settings, which :meth:`lock` writes to
+            ``directory``.
         directory: where the state is stored.
         addr: ``host:port`` of this manager.
         machine: applies the entries.
         has_ended: see :class:`manager.etcd.group.Group`.
-        snapshot_entries: applied entries after which a snapshot replaces them; a function if that
-            can change.
-        force_new_group: disaster recovery: continue without the other managers.
+        snapshot_entries: the number of applied entries that triggers a snapshot, or a function that
+            returns it.
+        force_new_group: whether to remove all other managers, for disaster recovery.
     """
 
     def __init__(

@@ -267,7 +267,7 @@ class RaftCore:
         """Start a leadership transfer and return the Raft ID of its target.
 
         Args:
-            to: a voter; by default the one with the most complete log.
+            to: the Raft ID of a voter. The default is the one with the most complete log.
 
         Raises:
             NotLeaderError: this member is not the leader.
@@ -359,8 +359,8 @@ class RaftCore:
             to: the recipient; may be this member.
             body: the content.
             term: overrides the current term, for pre-votes.
-            after_sync: the message claims entries or a snapshot that are not on disk yet. Unsaved
-                terms and votes need no flag.
+            after_sync: whether the message must wait until unsaved entries or a snapshot are on
+                disk. Unsaved terms and votes are handled without this flag.
         """
         message: RaftMessage = RaftMessage(
             cluster=self.config.cluster_id,

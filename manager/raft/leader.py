@@ -68,8 +68,8 @@ class RaftLeader:
     """The leader's state for one term.
 
     Attributes:
-        progress: what is known about each other member in the membership in force.
-        transfer: set during a leadership transfer.
+        progress: the replication progress of every other current member.
+        transfer: the leadership transfer in progress, or None.
         uncommitted_bytes: size of the entries after the commit index.
     """
 
@@ -86,7 +86,7 @@ class RaftLeader:
 
         Args:
             config: this member's configuration.
-            log: shared with the core.
+            log: the Raft log, which is shared with the core.
             term: the term in which this member leads.
             send: sends a message to a member, which may be this one.
             report: called with each event.

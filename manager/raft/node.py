@@ -470,7 +470,7 @@ class RaftNode:
         """Transfer leadership, and return the ID of the new leader.
 
         Args:
-            to: a voter; by default the one with the most complete log.
+            to: the Raft ID of a voter. The default is the one with the most complete log.
 
         Raises:
             NotLeaderError: this member is not the leader.

@@ -113,7 +113,7 @@ class RaftTransport:
         """Create a transport; ``run`` starts it.
 
         Args:
-            raft_id: this member.
+            raft_id: this member's Raft ID.
             addr: host:port where the others reach this member.
             connect: opens streams.
             addresses: other managers' addresses, for a new member that does not have the membership
@@ -147,9 +147,9 @@ class RaftTransport:
         """Send and deliver Raft messages until cancelled.
 
         Args:
-            deliver: gets each incoming message.
-            unreachable: gets the Raft ID of a member to which a message could not be delivered.
-            disconnected: gets the Raft ID of a member whose connection to this one has ended.
+            deliver: called with each incoming message.
+            unreachable: called with a member's Raft ID when a message to it cannot be delivered.
+            disconnected: called with a member's Raft ID when its incoming connection closes.
         """
         self._unreachable = unreachable
         self._disconnected = disconnected
@@ -305,7 +305,7 @@ class RaftTransport:
 
         Args:
             messages: the stream.
-            node_id: from the caller's certificate, if there is one.
+            node_id: the node ID in the caller's certificate, if there is one.
 
         Raises:
             WireError: a message is malformed, or the caller is not the manager that it names.

@@ -154,7 +154,7 @@ class AddressPool:
         low, high: first and last address (as integers) that are allocated automatically. They
             respect the configured range and exclude the network and broadcast addresses.
         size: number of addresses from ``low`` to ``high``.
-        holders: address (as integer) to its holder.
+        holders: the owner of each allocated address, keyed by the address as an integer.
         used: how many of ``holders`` are between ``low`` and ``high``.
         cursor: the last address that was allocated in order, or None.
     """

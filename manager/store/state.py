@@ -53,10 +53,11 @@ class StoreState:
     """All of the cluster's objects, and the resources allocated to them.
 
     Attributes:
-        pools: network ID to its address pools, one per subnet.
+        pools: the address pools of each network, one per subnet, keyed by network ID.
         subnets: the subnets of all networks.
         last_vni: the last VNI that was allocated in order, or 0.
-        last_ports: protocol (``tcp``) to the last published port that was allocated in order.
+        last_ports: the last sequentially allocated published port for each protocol, such as
+            ``tcp``.
         format: the highest format that the log has had.
     """
 
@@ -106,7 +107,7 @@ class StoreState:
             old: the object before.
             new: the object after.
             now: the transaction's time, in nanoseconds since the epoch.
-            undo: gets the steps that undo the change.
+            undo: the log in which to record how to undo the change.
 
         Raises:
             ConflictError: another object has the name, VNI, port, subnet or address.

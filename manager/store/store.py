@@ -122,8 +122,10 @@ class Store:
         repeat it with the same ``request_id``.
 
         Args:
-            build: reads and changes its transaction; may run several times.
-            request_id: the same for all attempts at one request; at most MAX_ID_BYTES bytes.
+            build: a function that reads and writes through the transaction. It may run several
+                times.
+            request_id: an idempotency key of at most MAX_ID_BYTES bytes, shared by all attempts at
+                one request.
 
         Raises:
             RepeatedError: the request was already carried out.

@@ -229,9 +229,10 @@ class Transaction(View):
         """Reserve a free address for an object that this transaction will write.
 
         Args:
-            pool: the pool that contains it.
+            pool: the pool that contains the address.
             number: the address as an integer.
-            in_order: it was allocated automatically, so the next allocation continues after it.
+            in_order: whether the address was chosen automatically. If so, the next allocation
+                continues after it.
 
         Raises:
             ConflictError: the address is in use.

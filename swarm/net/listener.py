@@ -169,11 +169,11 @@ class TlsListener:
     Call :meth:`bind`, then start :meth:`run` as a task. Cancel the task to stop.
 
     Args:
-        directory: for the sockets of the gRPC servers; see :func:`server_socket`.
+        directory: the directory with the gRPC servers' sockets. See :func:`server_socket`.
         credentials: certificate, key and roots.
         listen: (address, port) pairs; an empty address stands for 0.0.0.0 and [::].
         sockets: the bound sockets, if another process has bound them.
-        limits: the defaults if None.
+        limits: the timeouts and connection limits, or None for the defaults.
 
     Attributes:
         on_busy: called repeatedly while connections are queued because there are too many

@@ -20,7 +20,7 @@ def configure(*, level: str = "info", stream: TextIO | None = None) -> None:
 
     Args:
         level: one of :data:`LEVELS`.
-        stream: the default is standard error.
+        stream: the stream to write to. The default is standard error.
     """
     out = sys.stderr if stream is None else stream
     renderer: structlog.types.Processor

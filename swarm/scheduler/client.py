@@ -73,9 +73,9 @@ class SchedulerClient:
     Create one with :func:`connect` or :func:`connect_local`.
 
     Args:
-        targets: managers, tried in turn.
+        targets: the addresses of the managers, which are tried in turn.
         open_channel: opens a channel to one of them.
-        call_timeout: seconds a call is retried for.
+        call_timeout: the deadline for a call and its retries, in seconds.
     """
 
     @renamed_arguments(open_="open_channel", patience="call_timeout")
@@ -102,7 +102,7 @@ class SchedulerClient:
         """Create tasks on the chosen nodes, at most :data:`MAX_PLACEMENTS` per call.
 
         Args:
-            placements: the tasks.
+            placements: the tasks to create, each with its node.
             atomic: create either all of them or none.
             request_id: pass the same id after a restart of the scheduler to repeat a request
                 safely.
@@ -162,7 +162,7 @@ class SchedulerClient:
 
         Args:
             since: yield only changes after this version, if the managers still have them.
-            kinds: kinds of objects; all if empty.
+            kinds: the kinds of objects to watch, or empty for all.
             services: yield only tasks of services with these ids.
 
         Raises:
@@ -295,8 +295,8 @@ async def connect(
     Args:
         targets: ``host:port`` of one or more managers.
         credentials: created by ``swarm client-cert create``; see :func:`load_credentials`.
-        directory: for sockets; no other client may use it.
-        call_timeout: seconds a call is retried for.
+        directory: the directory for the client's unix sockets. No other client may use it.
+        call_timeout: the deadline for a call and its retries, in seconds.
 
     Raises:
         HostError: the credentials cannot be loaded.

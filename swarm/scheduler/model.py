@@ -71,12 +71,12 @@ class TaskPlacement:
     """A scheduler's request to create a task on a particular node.
 
     Attributes:
-        node_id: the node that runs it.
+        node_id: the ID of the node on which to run the task.
         service_id: the service that defines what the task runs.
         slot: number of the replica, from 1; 0 for tasks of global services.
-        networks: addresses on networks of the service.
-        annotations: name and labels; a name begins with the service's and a dot. The default is
-            ``service.slot.id``.
+        networks: specific addresses to request on the service's networks.
+        annotations: the task's name and labels. The name must begin with the service's name and a
+            dot, and defaults to ``service.slot.id``.
         desired_state: RUNNING, or READY to only prepare the task.
     """
 
@@ -108,7 +108,7 @@ class Refusal:
         node_id, service_id, network_id, task_id: the object that is the cause, if any.
         pool: a subnet (CIDR) or an address.
         port, protocol: a published port.
-        holder: who uses the address or port, such as ``task abc``.
+        holder: the current owner of the address or port, such as ``task abc``.
     """
 
     reason: RefusalReason
@@ -189,9 +189,10 @@ class WatchUpdate:
     """A batch of cluster changes, delivered by a watch stream.
 
     Attributes:
-        version: a watch can resume from here; 0 if more changes of the same version follow.
-        reset: forget all objects. This and the following updates, up to the first one with a
-            version, contain the complete state.
+        version: the version from which a watch can resume, or 0 if more changes of the same version
+            follow.
+        reset: whether the client must discard all objects. This update and the following ones, up
+            to the first with a version, then contain the complete state.
     """
 
     version: int = 0

@@ -77,7 +77,7 @@ class NetworkOptions:
 
     Attributes:
         explicit: whether the user chose the scope, directly or through floating addresses.
-        rate: packets per second, for each container and IP version.
+        rate: the rate limit in packets per second, for each container and IP version.
     """
 
     scope: Scope = Scope.LOCAL

@@ -80,7 +80,7 @@ class PendingSync:
         sent: this node's entries, with their times.
         received: this node's entries that the reply contains, with their times.
         time: the Lamport time of the request, once it is sent. A reply has a later time.
-        replied: the reply has begun to arrive.
+        replied: whether the first message of the reply has arrived.
     """
 
     node: str

@@ -67,8 +67,8 @@ class NetworkDB:
     """One node's replica of the gossip tables. It is the delegate of the node's :class:`Swim`.
 
     Attributes:
-        publisher: for this node's own networks and entries.
-        trimmed: push/pulls that had no room for all network events.
+        publisher: publishes this node's network memberships and entries.
+        trimmed: the number of push/pulls that had no room for all network events.
     """
 
     def __init__(

@@ -42,8 +42,9 @@ class PublishedEntry:
     """An entry that this node publishes. The table may hold another node's version of it.
 
     Attributes:
-        published: when it was published last.
-        contested: another version is known, and this one will be published again shortly.
+        published: the time at which the entry was last published.
+        contested: whether a conflicting version was seen, so that the entry is due to be
+            republished.
     """
 
     value: bytes
@@ -60,14 +61,15 @@ class ThisNodeNetwork:
     Attributes:
         time: Lamport time of the last announced join or leave.
         changed: when this node joined or left.
-        in_sync: the first bulk syncs are done; events of other nodes are relayed from then on.
-        awaited_syncs: how many of the first bulk syncs are not done.
-        syncs: bulk syncs answered since the join.
-        entries: what this node publishes.
-        local_events: this node's events to be gossiped, which go first.
+        in_sync: whether the initial bulk syncs are complete. Other nodes' events are relayed only
+            after that.
+        awaited_syncs: the number of initial bulk syncs that are still pending.
+        syncs: the number of bulk syncs answered since the join.
+        entries: the entries that this node publishes.
+        local_events: this node's queued events, which are sent before relayed ones.
         relayed_events: events of other nodes to be gossiped.
-        repair_at: when entries may be published again next because a peer lacks them.
-        repair_pause: the pause after that; doubles as long as entries get lost.
+        repair_at: the earliest time at which entries that a peer lacks may be republished.
+        repair_pause: the delay between such repairs. It doubles while entries keep getting lost.
     """
 
     time: int

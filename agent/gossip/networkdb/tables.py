@@ -50,8 +50,9 @@ class TableEntry:
 
     Attributes:
         time: Lamport time at which the owner wrote it.
-        deleted: a tombstone; ``value`` is the last one.
-        hidden: its owner failed: kept and synchronized, but not shown to readers.
+        deleted: whether the entry is a tombstone. If so, ``value`` is its last value.
+        hidden: whether the entry is hidden from readers because its owner has failed. It is still
+            kept and synchronized.
         reap_at: when a tombstone or hidden entry is forgotten.
         encoded: the event that a bulk sync carries, kept while the entry is visible.
     """

@@ -88,10 +88,11 @@ class Swim:
     """The SWIM membership and failure detection protocol for one node.
 
     Attributes:
-        delegate: set by NetworkDB before the start.
-        packet_room: bytes of messages that fit a datagram.
-        leaving: this node has announced that it leaves, and no longer refutes.
-        changes: how often a member has come or gone.
+        delegate: the receiver of callbacks. NetworkDB sets it before the protocol starts.
+        packet_room: the space for messages in one datagram, in bytes.
+        leaving: whether this node has announced its departure. It then stops refuting reports about
+            itself.
+        changes: the number of times that a member has joined or departed.
     """
 
     delegate: Delegate

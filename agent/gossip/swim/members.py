@@ -51,8 +51,8 @@ class SwimMember:
     """The local view of a SWIM member: its address, incarnation and state.
 
     Attributes:
-        addr: 4 or 16 bytes.
-        incarnation: raised only by the member itself.
+        addr: the packed IP address, of 4 or 16 bytes.
+        incarnation: the member's incarnation number, which only the member itself increments.
         changed: when ``state`` changed last.
     """
 

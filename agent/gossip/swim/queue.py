@@ -74,10 +74,10 @@ class TransmitLimitedQueue:
 
         Args:
             room: bytes available.
-            overhead: bytes that each message takes besides its own.
+            overhead: the framing overhead per message, in bytes.
             limit: transmissions after which a broadcast is removed.
             count: maximum number of messages.
-            charge: transmissions to count for each.
+            charge: the number of transmissions to count for each selected broadcast.
         """
         taken: list[_Broadcast] = []
         transmits = 0

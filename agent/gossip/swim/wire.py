@@ -127,8 +127,8 @@ class Alive:
     """An announcement that member ``node`` is alive at the given address.
 
     Attributes:
-        addr: 4 or 16 bytes.
-        vsn: protocol version minimum, maximum and current, then the same of the delegate.
+        addr: the packed IP address, of 4 or 16 bytes.
+        vsn: the minimum, maximum and current version of the protocol, then of the delegate.
     """
 
     incarnation: int
