@@ -36,6 +36,8 @@ class Feature(StrEnum):
     BOOLEANS = "booleans"
     """Support for other spellings of boolean label values, such as ``yes`` and ``True``."""
     CLIENT_LISTS = "client-lists"
+    HANDOVER = "handover"
+    """Support, as a manager, for keeping a task until its replacement is prepared."""
 
 
 SUPPORTED: Final = ",".join(sorted(Feature))

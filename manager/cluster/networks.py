@@ -22,6 +22,7 @@ from manager.cluster.removed_networks import check_released, explain_down_nodes
 from manager.cluster.requirements import use_features
 from manager.cluster.service_spec import service_networks
 from manager.cluster.subnets import allocate_subnets, allocate_vnis, requested_subnets
+from manager.cluster.tasks import is_on_down_node
 from manager.store import (
     Transaction,
     View,
@@ -97,7 +98,10 @@ def remove_network(tx: Transaction, network_id: str) -> None:
         raise PreconditionError(f"network {network_id} is in use by service {service.id}")
     tasks = [task for task in tx.tasks.by_network(network_id) if holds_addresses(task)]
     for task in tasks:
-        is_ending = task.service_id and task.service_id not in tx.services
+        # A service's task on a node that is down will be updated when the node returns.
+        is_ending = task.service_id and (
+            task.service_id not in tx.services or is_on_down_node(tx, task)
+        )
         if task.desired_state <= TaskState.RUNNING and not is_ending:
             remedy = explain_down_nodes(tx, [task])
             raise PreconditionError(f"network {network_id} is in use by task {task.id}{remedy}")

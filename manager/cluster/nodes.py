@@ -43,6 +43,9 @@ TOO_MANY_MANAGERS: Final = (
     f"the swarm already has {MAX_VOTERS} managers; more would only slow down every write"
 )
 
+MASS_LOSS: Final = "heartbeat failure on many nodes at once; its tasks are not replaced yet"
+"""Status message of a node that is down, but is probably only cut off from the managers."""
+
 log = structlog.get_logger(__name__)
 
 
@@ -135,6 +138,11 @@ def set_node_state(tx: Transaction, node_id: str, state: NodeState, message: str
     node = tx.nodes.get(node_id)
     if node is not None:
         tx.update(replace(node, status=replace(node.status, state=state, message=message)))
+
+
+def is_presumed_alive(node: Node) -> bool:
+    """Return whether a node is down, but its tasks must not be replaced yet."""
+    return node.status.state is NodeState.DOWN and node.status.message == MASS_LOSS
 
 
 def update_node(

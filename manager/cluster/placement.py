@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final, TypeAlias
 
 from manager.cluster.addresses import AddressTakenError, allocate_addresses, assign_load_balancer
@@ -22,7 +23,7 @@ from manager.cluster.policy import why_unfit
 from manager.cluster.requirements import unsupported
 from manager.cluster.service_addressing import addressing_of
 from manager.cluster.service_spec import check_networks, service_networks
-from manager.cluster.tasks import job_iteration
+from manager.cluster.tasks import PULL_ONLY_LABEL, job_iteration
 from manager.store import Address, Transaction, holds_addresses, name_of
 from swarm.errors import (
     ConflictError,
@@ -152,14 +153,26 @@ class Placer:
         *,
         slot_state: SlotState | None = None,
         resources: Sequence[GenericResource] = (),
+        predecessor: Task | None = None,
     ) -> Task:
-        """Create a task on a node, or assign a pending one.
+        """Create a task, or assign a pending one.
 
-        On failure, raise PlacementError and leave the transaction unchanged.
+        ``predecessor`` is a task that will end before this one starts, so both may have the same
+        host ports. If its address is needed too, the new task is a pull-only task.
+
+        Raises:
+            PlacementError: the placement is not possible. Nothing was changed.
         """
+        place = partial(self._place, placement, task_id, slot_state, resources, predecessor)
         try:
+            try:
+                with self._tx.part():
+                    return place(pull_only=False)
+            except PlacementError as error:
+                if predecessor is None or not _frees_address(predecessor, error.refusal):
+                    raise
             with self._tx.part():
-                return self._place(placement, task_id, slot_state, resources)
+                return place(pull_only=True)
         except (InvalidArgumentError, ConflictError) as error:
             raise _refused(RefusalReason.INVALID, str(error), "correct the placement") from error
 
@@ -169,6 +182,9 @@ class Placer:
         task_id: str,
         slot_state: SlotState | None,
         resources: Sequence[GenericResource],
+        predecessor: Task | None,
+        *,
+        pull_only: bool,
     ) -> Task:
         tx = self._tx
         node_id = placement.node_id
@@ -180,10 +196,14 @@ class Placer:
         if placement.desired_state not in _START_STATES:
             raise InvalidArgumentError("a new task must have the desired state READY or RUNNING")
         for port in template.host_ports:
-            self._check_host_port(node_id, port)
+            self._check_host_port(node_id, port, predecessor)
         service = template.service
         self._check_features(node_id, template)
         fixed = addressing_of(service.spec).slots.get(placement.slot, ())
+        annotations = _annotations(placement, service, task_id)
+        if pull_only:
+            template = replace(template, attachments=())
+            annotations = replace(annotations, labels={PULL_ONLY_LABEL: "true"})
         task = Task(
             id=task_id,
             meta=tx.fresh,
@@ -191,7 +211,7 @@ class Placer:
             service_id=placement.service_id,
             slot=placement.slot,
             node_id=node_id,
-            annotations=_annotations(placement, service, task_id),
+            annotations=annotations,
             service_annotations=annotations_for_tasks(service.spec),
             status=self._status,
             desired_state=placement.desired_state,
@@ -381,7 +401,7 @@ class Placer:
             pool=", ".join(str(pool.subnet) for pool in full),
         )
 
-    def _check_host_port(self, node_id: str, port: PortConfig) -> None:
+    def _check_host_port(self, node_id: str, port: PortConfig, predecessor: Task | None) -> None:
         """Check that no other task on the node publishes the same host-mode port.
 
         The node checks this again when the task starts.
@@ -390,6 +410,8 @@ class Placer:
             if task.desired_state > TaskState.RUNNING or not holds_addresses(task):
                 continue
             if task.endpoint is None:
+                continue
+            if predecessor is not None and task.id == predecessor.id:
                 continue
             for other in task.endpoint.ports:
                 if other.publish_mode is not PublishMode.HOST:
@@ -407,6 +429,13 @@ class Placer:
                         protocol=port.protocol,
                         holder=f"task {task.id}",
                     )
+
+
+def _frees_address(task: Task, refusal: Refusal) -> bool:
+    """Return whether a placement was refused for lack of an address that a task holds."""
+    if refusal.reason is RefusalReason.POOL_EXHAUSTED:
+        return any(attachment.network.id == refusal.network_id for attachment in task.networks)
+    return refusal.reason is RefusalReason.ADDRESS_TAKEN and refusal.holder == f"task {task.id}"
 
 
 def _refused(reason: RefusalReason, message: str, help_: str, **about: object) -> PlacementError:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from manager.cluster.tasks import is_current
+from manager.cluster.tasks import is_current, is_on_down_node
 from manager.store import View
 from swarm.docker.jobs import job_size
 from swarm.model import NodeState, Task, TaskState
@@ -46,7 +46,9 @@ def count_tasks(view: View, service_id: str) -> TaskCounts:
         desired = job_size(service.spec).concurrent
     else:
         desired = sum(
-            task.desired_state is TaskState.RUNNING and task.status.state is not TaskState.COMPLETE
+            task.desired_state is TaskState.RUNNING
+            and task.status.state is not TaskState.COMPLETE
+            and not is_on_down_node(view, task)
             for task in tasks
         )
     running = 0

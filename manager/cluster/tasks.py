@@ -36,6 +36,7 @@ from swarm.model import (
     NetworkAttachmentSpec,
     Node,
     NodeAvailability,
+    NodeState,
     Service,
     Task,
     TaskSpec,
@@ -46,6 +47,9 @@ from swarm.model import (
 from swarm.scheduler.constraints import satisfies
 from swarm.specs import container_of
 from swarm.util.caching import bytes_cache
+
+PULL_ONLY_LABEL: Final = "overswarm.pull-only"
+"""Task label that marks the tasks described in :func:`is_pull_only`."""
 
 _OWN_ENDS: Final = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})
 
@@ -118,6 +122,20 @@ def is_live(task: Task) -> bool:
 def is_active(task: Task) -> bool:
     """Return whether a task's desired state is at most RUNNING, so it is not being stopped."""
     return task.desired_state <= TaskState.RUNNING
+
+
+def is_on_down_node(view: View, task: Task) -> bool:
+    """Return whether a task's node is down, so that the task's status may be out of date."""
+    node = view.nodes.get(task.node_id)
+    return node is not None and node.status.state is NodeState.DOWN
+
+
+def is_pull_only(task: Task) -> bool:
+    """Return whether a task only makes its node pull the image, and must never start.
+
+    It stands in for a task that needs the address of a predecessor that is still running.
+    """
+    return PULL_ONLY_LABEL in task.annotations.labels
 
 
 def ended_by_itself(task: Task) -> bool:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from manager.cluster.devices import annotations_for_tasks
 from manager.cluster.homes import homes_of, set_homes
 from manager.cluster.placement import PlacementError, Placer
-from manager.cluster.services import roll_back_service
+from manager.cluster.services import UpdateKind, roll_back_service
 from manager.cluster.tasks import (
     ended_by_itself,
     has_ended,
@@ -99,7 +99,13 @@ def write_slots(
                     slot=slot.key.number,
                     desired_state=new.desired_state,
                 )
-                placer.place(placement, task_id, slot_state=slot.state, resources=new.resources)
+                placer.place(
+                    placement,
+                    task_id,
+                    slot_state=slot.state,
+                    resources=new.resources,
+                    predecessor=new.predecessor,
+                )
                 continue
             except PlacementError as error:
                 reason = f"{error.refusal.message}; {error.refusal.help}"
@@ -115,13 +121,14 @@ def write_slots(
 
 
 def write_status(tx: Transaction, service: Service, status: UpdateStatus) -> bool:
-    """Store the outcome of a service update, or start its rollback.
+    """Store the status of a service update, or start its rollback.
 
     Return False if the service has changed since it was planned.
     """
     if tx.services.get(service.id) != service:
         return False
-    if status.state is UpdateState.ROLLBACK_STARTED:
+    is_rolling_back = UpdateKind.of(service) is UpdateKind.ROLLBACK
+    if status.state is UpdateState.ROLLBACK_STARTED and not is_rolling_back:
         try:
             with tx.part():
                 roll_back_service(tx, service, failure=status.message)
@@ -164,6 +171,12 @@ def _is_stale(slot: Slot, tasks: Sequence[Task]) -> bool:
     """Return whether a slot's tasks have changed in a way that invalidates its plan."""
     if _active(tasks) - _active(slot.tasks):
         return True  # an earlier write was committed after all
+    for task in tasks:
+        planned = slot.changes.get(task.id)
+        if planned is None or planned.desired_state is not TaskState.SHUTDOWN:
+            continue
+        if task.status.state is TaskState.RUNNING and planned.status.state < TaskState.RUNNING:
+            return True  # it has begun to serve, so it may have to stay
     # A task that has ended meanwhile, such as a job's, may need no replacement.
     head = slot.head
     return (

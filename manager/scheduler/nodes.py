@@ -84,6 +84,11 @@ def has_engine_outage(node: Node | None) -> bool:
     return node is not None and ENGINE_PROBLEM_LABEL in engine_of(node.description).labels
 
 
+def lacks_resources(explanation: str) -> bool:
+    """Return whether a pending task's error names a node with too few resources left."""
+    return _TOO_SMALL.format("") in explanation
+
+
 class NodeChooser:
     """Chooses nodes for the tasks of a service.
 
@@ -172,8 +177,8 @@ class NodeChooser:
             node: the node of the predecessors.
             stopping: ids of tasks that end before the new one starts, so it can have what they
                 reserve.
-            kept: ids of tasks that end after it has started; they do not count against the limit
-                per node.
+            kept: ids of tasks that have not been told to stop yet; they do not count against the
+                limit per node.
         """
         # Compatibility with 0.1: it binds host ports before a task starts.
         if runs_first_release(node):
@@ -274,6 +279,7 @@ class NodeChooser:
         if self._spread_keys:
             groups = tuple(self._by_group[group] for group in self._groups(node))
         total = self._view.tasks.count_active(node.id) + self._added[node.id]
+        total -= self._replaced[node.id]
         return self._failures.get(node.id, 0), groups, self._share(node.id), total, node.id
 
     def _groups(self, node: Node) -> list[tuple[str, ...]]:

@@ -14,12 +14,14 @@ from functools import cached_property
 from itertools import chain, count, islice
 from typing import Final
 
-from manager.cluster.devices import has_lost_access
+from manager.cluster.devices import has_lost_access, why_not_offered
+from manager.cluster.features import lacks
 from manager.cluster.homes import homes_of
 from manager.cluster.nodes import can_run
 from manager.cluster.service_addressing import addressing_of, has_stable_slots
 from manager.cluster.tasks import (
     ended_by_itself,
+    has_run,
     is_active,
     is_assigned,
     is_current,
@@ -27,15 +29,17 @@ from manager.cluster.tasks import (
     runtime_of,
 )
 from manager.scheduler.capacity import Capacity
+from manager.scheduler.handover import Handover
 from manager.scheduler.nodes import NodeChooser, has_engine_outage, runs_first_release
 from manager.scheduler.plan import ServicePlan
-from manager.scheduler.restarts import after_restart, delay_start, ended_unstarted
+from manager.scheduler.restarts import SECOND, after_restart, delay_start, ended_unstarted
 from manager.scheduler.runs import Runs
 from manager.scheduler.slots import Slot, SlotKey, group_by_slot, is_global
 from manager.scheduler.starts import Starter
 from manager.scheduler.updates import Update
 from manager.store import View
 from swarm.docker.jobs import job_size
+from swarm.features import Feature
 from swarm.model import Node, NodeAvailability, NodeState, Service, SlotState, Task, TaskState
 from swarm.reports.writers import must_stop_first
 from swarm.scheduler.constraints import is_well_formed, satisfies
@@ -46,6 +50,12 @@ MAX_NEW_SLOTS: Final = 2000
 """Maximum number of slots that one plan adds, including those still waiting for a node.
 
 This bounds the cost of a plan, however many replicas are requested.
+"""
+
+RETURN_GRACE: Final = 30 * SECOND
+"""How long a returning node has to report that a task ended while it was down, in nanoseconds.
+
+Such a task is replaced like one on a lost node: its exit code is ignored, and no attempt is used.
 """
 
 
@@ -103,6 +113,15 @@ class _Planner:
         return any(map(runs_first_release, self._view.nodes.managers()))
 
     @cached_property
+    def _can_hand_over(self) -> bool:
+        """Whether tasks may be kept until their replacements are prepared.
+
+        Compatibility with 0.4: as leader, it would start a pull-only task.
+        """
+        managers = self._view.nodes.managers()
+        return not any(lacks(node.description, Feature.HANDOVER) for node in managers)
+
+    @cached_property
     def _awaits_nodes(self) -> bool:
         """Whether some nodes have not yet reconnected after a change of leader."""
         return any(
@@ -124,6 +143,8 @@ class _Planner:
         for slot in slots:
             self._update.observe(slot)
             self._maintain(slot)
+        if any(slot.kept or slot.state.vacated for slot in slots):
+            return None
         self._start(slots)
         if not self._plan.is_waiting:
             self._plan.steady = frozenset(numbers)
@@ -145,6 +166,8 @@ class _Planner:
             wanted, frozen = self._global_slots(slots)
         else:
             wanted = self._numbered_slots(slots)
+        for slot in wanted:
+            self._reinstate(slot)
         is_last = not any(slot.is_outdated for slot in wanted)
         for slot in (*wanted, *frozen):
             self._update.observe(slot, is_last=is_last)
@@ -158,16 +181,20 @@ class _Planner:
             self._maintain(slot, replaces=False)
         if not is_global(service):
             wanted += self._add_slots(slots, wanted)
-        self._roll(wanted)
+        handover = Handover(self._view, service, self._update, wanted, self._now)
+        handover.stop_predecessors(plan, start_first=self._start_first)
+        self._roll(wanted, handover)
         self._start([*wanted, *frozen])
         plan.status = self._update.completion(wanted, plan)
+        if plan.status is None and self._update.is_active:
+            plan.status = self._update.waiting_for(handover.obstacle())
         if self._runs.is_running:
             self._runs.plan_end(slots.values(), awaits_nodes=self._awaits_nodes)
         if (
             service.spec.replicated is not None
             and len(wanted) == service.spec.replicated.replicas
             and not (self._update.is_active or plan.is_waiting)
-            and not any(slot.is_outdated for slot in wanted)
+            and not any(slot.is_outdated or slot.kept for slot in wanted)
         ):
             plan.steady = frozenset(slot.key.number for slot in wanted)
         return self._finish(slots.values())
@@ -222,7 +249,12 @@ class _Planner:
             head = slot.head
             node_id = head.node_id if head is not None else ""
             seen[node_id] += 1
-            runs = slot.is_running and head is not None and not self._is_lost(head)
+            runs = any(
+                task.status.state is TaskState.RUNNING
+                and is_active(task)
+                and not self._is_lost(task)
+                for task in slot.tasks
+            )
             ranks[slot.key] = not runs, not slot.is_occupied, not node_id, seen[node_id], slot.key
         if self._is_sticky:
             used.sort(key=lambda slot: slot.key)
@@ -299,15 +331,24 @@ class _Planner:
         return wanted, frozen
 
     def _vacate(self, slot: Slot) -> None:
-        """Stop the tasks of a global service on a node that is down, drained or excluded."""
+        """Stop the tasks of a global service on a node that is drained, excluded or removed.
+
+        A node that is only down keeps the tasks that it was told to run.
+        """
         for task in filter(is_active, slot.tasks):
-            if (task.desired_state < TaskState.RUNNING and is_live(task)) or not is_assigned(task):
+            if self._is_stranded(task) and self._allows(self._view.nodes.require(task.node_id)):
+                if task is slot.head:
+                    slot.is_stranded = True
+                    slot.remember(vacated=True)
+            elif (task.desired_state < TaskState.RUNNING and is_live(task)) or not is_assigned(
+                task
+            ):
                 slot.remove([task])  # it never started
             elif task is not slot.head:
                 slot.retire(task)
             elif not _is_done(task):
                 slot.change(task, desired_state=TaskState.SHUTDOWN)
-                slot.remember(vacated=is_live(task))
+                slot.remember(vacated=slot.state.vacated or is_live(task))
 
     def _end_earlier_iterations(self, slots: Collection[Slot]) -> None:
         keeps_history = not is_global(self._service)
@@ -325,6 +366,33 @@ class _Planner:
     def _fill(self, slot: Slot) -> None:
         slot.add_task(self._first_state)
 
+    def _reinstate(self, slot: Slot) -> None:
+        """Return to a kept task whose replacement has not started, and is no longer wanted.
+
+        Either the task's node is back, or a resumed update is going to make a new attempt.
+        """
+        head = slot.head
+        if head is None or _is_started(head) or _is_done(head):
+            return
+        for task in slot.tasks:
+            if task is head or not is_active(task):
+                continue
+            was_lost = task.slot_state is not None and task.slot_state.vacated
+            is_back = was_lost and (_is_done(task) or (is_live(task) and not self._is_lost(task)))
+            is_retried = self._update.must_retry(slot) and self._is_serving(task)
+            if (is_back and task.id == slot.state.moved_task) or is_retried:
+                node = self._view.nodes.get(task.node_id)
+                slot.revert_to(task, is_outdated=not is_current(self._service, task, node))
+                return
+
+    def _end_return_grace(self, slot: Slot, head: Task) -> None:
+        """Trust a task's status again once its node has been back for long enough."""
+        changed_at = self._view.nodes.require(head.node_id).meta.updated_at or 0
+        if abs(self._now - changed_at) < RETURN_GRACE:  # the clock may have been set back
+            self._plan.wake(changed_at + RETURN_GRACE)
+        else:
+            slot.remember(vacated=False)
+
     def _maintain(self, slot: Slot, *, replaces: bool = True) -> None:
         """Replace a slot's current task if it has ended or must move, and stop its predecessors."""
         head = slot.head
@@ -340,12 +408,17 @@ class _Planner:
             return
         if is_active(head) and head.status.state <= TaskState.RUNNING:
             if not is_assigned(head):
-                if slot.is_outdated and replaces:
+                # A task that was created under start-first cannot be told to wait any more.
+                must_wait = slot.kept is not None and not self._start_first
+                cannot_wait = must_wait and head.desired_state is TaskState.RUNNING
+                if (slot.is_outdated or cannot_wait) and replaces:
                     self._replace(slot, head, slot.state)
                 return
             if self._must_leave(head):
                 slot.state = replace(slot.state, evicted_task=head.id)
             elif not self._is_lost(head) and slot.home in {"", head.node_id}:
+                if slot.state.vacated:
+                    self._end_return_grace(slot, head)
                 return
         state = self._successor(slot, head) if replaces else None
         if state is not None:
@@ -353,7 +426,10 @@ class _Planner:
             return
         if replaces and slot.state.update is not None and slot.state.settled_at is None:
             slot.state = replace(slot.state, settled_at=self._now)  # no task will run here
-        if is_active(head) or head.slot_state is not None:
+        if self._is_stranded(head):
+            slot.is_stranded = True
+            slot.remember(vacated=True)
+        elif is_active(head) or head.slot_state is not None:
             slot.change(head, desired_state=TaskState.SHUTDOWN, slot_state=slot.state)
 
     def _successor(self, slot: Slot, head: Task) -> SlotState | None:
@@ -369,7 +445,7 @@ class _Planner:
             if has_engine_outage(self._view.nodes.get(head.node_id)):  # as if it were down
                 return slot.state
             return replace(slot.state, start_at=delay_start(head, slot.state) + policy.delay)
-        return replace(slot.state, vacated=False)
+        return slot.state
 
     def _restart(self, slot: Slot, head: Task, state: SlotState) -> None:
         """Replace a slot's current task.
@@ -402,21 +478,31 @@ class _Planner:
         if self._is_serving(head) and self._may_linger(head):
             slot.change(head, slot_state=None)
             state = replace(state, moved_task=head.id)
+        elif slot.kept is None and self._is_stranded(head) and self._may_keep(slot, head):
+            slot.remember(vacated=True)
+            slot.kept = head
+            state = replace(state, moved_task=head.id)
         else:
             slot.retire(head)
+            if slot.kept is None and has_run(head):  # the history may not keep this fact
+                state = replace(state, moved_task=head.id)
         slot.add_task(state)
 
     def _retire_others(self, slot: Slot, head: Task) -> None:
         """Stop all tasks of a slot except the current one, ``head``.
 
-        With start-first, one running task stays until ``head`` is running.
+        One task is kept until ``head`` can take over. With start-first, that is when ``head`` is
+        running. With stop-first, :class:`Handover` decides.
         """
-        may_stay = self._start_first and head.status.state is not TaskState.RUNNING
+        if self._start_first:
+            may_stay = head.status.state is not TaskState.RUNNING
+        else:
+            may_stay = not _is_started(head)
         for task in slot.tasks:
             if task is head or task.id in slot.changes or task.desired_state >= TaskState.REMOVE:
                 continue
-            if may_stay and self._is_serving(task):
-                may_stay = False
+            if may_stay and slot.kept is None and self._may_keep(slot, task):
+                slot.kept = task
             elif (is_active(task) or task.slot_state is not None) and not _is_done(task):
                 slot.retire(task)
 
@@ -435,23 +521,29 @@ class _Planner:
         if task is not None and is_live(task):
             return
         if task is not None and task.status.state is TaskState.SHUTDOWN:
+            node = self._view.nodes.get(task.node_id)
+            error = "assigned node no longer meets constraints"
+            if node is not None and (shortage := _shortage(node, task)):
+                error += f": it {shortage}"
             status = replace(
                 task.status,
                 state=TaskState.REJECTED,
                 message="task rejected by constraint enforcer",
-                err="assigned node no longer meets constraints",
+                err=error,
             )
             slot.change(task, status=status)
         slot.remember(evicted_task="")
 
     # Updates
 
-    def _roll(self, slots: list[Slot]) -> None:
+    def _roll(self, slots: list[Slot], handover: Handover) -> None:
         """Update as many outdated slots as the parallelism allows, starting with idle ones."""
         outdated = [slot for slot in slots if slot.is_outdated and self._may_update(slot)]
         if not outdated:
             return
-        outdated.sort(key=lambda slot: (slot.is_running, not self._is_reachable(slot)))
+        outdated.sort(
+            key=lambda slot: (slot.is_running, not slot.state.vacated, not self._is_reachable(slot))
+        )
         # Count the slots that an earlier update took down and whose nodes have not reconnected.
         stalled = 0
         for slot in slots:
@@ -463,19 +555,31 @@ class _Planner:
                 and not self._may_update(slot)
             ):
                 stalled += 1
-        room = max(self._update.room(slots, self._plan) - stalled, 0)
-        for slot in outdated[:room]:
-            may_stay = self._start_first
-            for task in slot.tasks:
-                if may_stay and self._is_serving(slot.planned(task)):
-                    may_stay = False
-                elif is_active(task) or task.slot_state is not None:
-                    slot.retire(task)
-            if slot.move_to and slot.head is not None:
-                slot.change(slot.head, slot_state=None)
-                slot.add_task(self._update.moved_state(slot.state, slot.head.id))
-            else:
-                slot.add_task(self._update.first_state(paced=True))
+        room = repair_room = self._update.room(slots, self._plan) - stalled
+        if not self._start_first:
+            # Slots that wait for a broken one must not keep it from being repaired.
+            not_waiting = [slot for slot in slots if slot.kept is None or slot.is_outdated]
+            repair_room = self._update.room(not_waiting, self._plan) - stalled
+        for updated, slot in enumerate(outdated):
+            is_serving = handover.is_serving(slot)
+            if updated >= (room if is_serving else repair_room):
+                break
+            if is_serving and not self._start_first and not handover.reserve(slot):
+                break
+            self._update_slot(slot)
+
+    def _update_slot(self, slot: Slot) -> None:
+        slot.kept = None
+        for task in slot.tasks:
+            if slot.kept is None and self._may_keep(slot, slot.planned(task)):
+                slot.kept = task
+            elif is_active(task) or task.slot_state is not None:
+                slot.retire(task)
+        if slot.move_to and slot.head is not None:
+            slot.change(slot.head, slot_state=None)
+            slot.add_task(self._update.moved_state(slot.state, slot.head.id))
+        else:
+            slot.add_task(self._update.first_state(paced=True))
 
     def _may_update(self, slot: Slot) -> bool:
         if not slot.is_occupied and not self._update.is_active:
@@ -496,6 +600,28 @@ class _Planner:
             and (not self._is_lost(task) or self._may_linger(task))
             and not self._must_leave(task)
         )
+
+    def _is_stranded(self, task: Task) -> bool:
+        """Return whether a task may still be running on a node that is down, but not drained."""
+        node = self._view.nodes.get(task.node_id)
+        return (
+            _is_started(task)
+            and node is not None
+            and node.status.state is NodeState.DOWN
+            and node.spec.availability is not NodeAvailability.DRAIN
+            and self._can_hand_over
+        )
+
+    def _may_keep(self, slot: Slot, task: Task) -> bool:
+        """Return whether a task may keep running until its replacement can take over."""
+        if self._is_stranded(task):
+            return slot.home in {"", task.node_id}
+        if not self._is_serving(task):
+            return False
+        if self._start_first:
+            return True
+        node = self._view.nodes.require(task.node_id)
+        return self._can_hand_over and not runs_first_release(node)
 
     def _may_linger(self, task: Task) -> bool:
         """Return whether a task may stay on its drained node until its replacement is running."""
@@ -530,12 +656,8 @@ class _Planner:
         node = self._view.nodes.get(task.node_id)
         if node is None or _is_gone(node) or node.spec.availability is NodeAvailability.PAUSE:
             return False
-        if has_lost_access(node.description, task):
+        if _shortage(node, task):
             return True
-        if task.spec.resources and node.description and node.description.resources:
-            reserved = replace(resources_of(task.spec).reservations, generic=())
-            if Capacity(node, ()).select(reserved) is None:
-                return True
         if self._allows(node):
             return False
         # New constraints apply as the rolling update proceeds.
@@ -543,8 +665,24 @@ class _Planner:
         return not (is_updating and satisfies(task.spec.placement, node))
 
 
+def _shortage(node: Node, task: Task) -> str:
+    """Describe what a node no longer provides for a task; empty if nothing is missing."""
+    if has_lost_access(node.description, task):
+        return why_not_offered(node.description, task.service_annotations.labels) or ""
+    if task.spec.resources and node.description and node.description.resources:
+        reserved = replace(resources_of(task.spec).reservations, generic=())
+        if Capacity(node, ()).select(reserved) is None:
+            return "has less CPU or memory than the task reserves"
+    return ""
+
+
 def _is_gone(node: Node) -> bool:
     return node.status.state is NodeState.DOWN or node.spec.availability is NodeAvailability.DRAIN
+
+
+def _is_started(task: Task) -> bool:
+    """Return whether a task's node was told to run it, and has not reported its end."""
+    return task.desired_state is TaskState.RUNNING and is_live(task)
 
 
 def _is_done(task: Task) -> bool:

@@ -65,14 +65,15 @@ class Runs:
     def plan_end(self, slots: Collection[Slot], *, awaits_nodes: bool) -> None:
         """End the run if its tasks are done or its time is up.
 
-        Pending tasks keep the run open until the next run is due and all nodes have reconnected to
-        the leader.
+        Tasks that are pending or on a node that is down keep the run open until the next run is due
+        and all nodes have reconnected to the leader.
         """
         spec = self._service.spec
         status = self._status
         drops_pending = self._is_next_due and not awaits_nodes
         is_busy = any(
             self._has_live_task(slot)
+            or (slot.is_stranded and not drops_pending)
             or (slot.is_occupied and not (drops_pending and _is_pending(slot)))
             for slot in slots
         )

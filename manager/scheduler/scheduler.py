@@ -278,9 +278,10 @@ def _planning_inputs(item: StoreObject | None) -> object:
     match item:
         case Task(status=status):
             preparing = TaskState.ASSIGNED <= status.state < TaskState.RUNNING
-            return item.node_id, item.desired_state, preparing or status.state
+            is_prepared = status.state is item.desired_state is TaskState.READY
+            return item.node_id, item.desired_state, preparing or status.state, is_prepared
         case Node():
-            return item.spec, item.role, item.status.state, item.status.addr, item.description
+            return item.spec, item.role, item.status, item.description
         case Service():
             return item.spec, item.endpoint, item.update_status, item.job_status
         case Cluster():

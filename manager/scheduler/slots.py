@@ -39,6 +39,7 @@ class NewTask:
         node_id: the node to assign it to; empty if it is to be pending.
         error: why it has no node.
         resources: the generic resources that it gets.
+        predecessor: a task that keeps running while this one is prepared, and then stops.
     """
 
     task_id: str = ""
@@ -46,6 +47,7 @@ class NewTask:
     node_id: str = ""
     error: str = ""
     resources: tuple[GenericResource, ...] = ()
+    predecessor: Task | None = None
 
 
 class Slot:
@@ -53,6 +55,8 @@ class Slot:
 
     Attributes:
         head: the slot's current task, which carries its state. None if the slot is empty.
+        kept: an earlier task that keeps running until its replacement can take over.
+        is_stranded: the head is kept on a node that is down, and gets no replacement.
         is_outdated: the head does not match the service's spec, or is waiting to be moved by a
             rebalance.
         is_backing_off: the head could not start, and is replaced after the restart delay.
@@ -72,6 +76,8 @@ class Slot:
         "home",
         "is_backing_off",
         "is_outdated",
+        "is_stranded",
+        "kept",
         "key",
         "move_to",
         "new",
@@ -86,6 +92,8 @@ class Slot:
         self.changes: dict[str, Task] = {}
         self.new: NewTask | None = None
         self.head: Task | None = None
+        self.kept: Task | None = None
+        self.is_stranded = False
         self.home = self.move_to = ""
         self.stored_home: SlotHome | None = None
         self.is_outdated = self.is_backing_off = self.has_new_home = False
@@ -162,6 +170,15 @@ class Slot:
         """Shut a task down and keep it as history, or remove it if it never had a node."""
         state = TaskState.SHUTDOWN if is_assigned(task) else TaskState.REMOVE
         self.change(task, desired_state=max(state, task.desired_state), slot_state=None)
+        if task is self.kept:
+            self.kept = None
+
+    def revert_to(self, task: Task, *, is_outdated: bool) -> None:
+        """Discard the current task, and make an earlier one that was kept current again."""
+        if self.head is not None:
+            self.retire(self.head)
+        self.head, self.is_outdated, self.move_to = task, is_outdated, ""
+        self.state = task.slot_state or EMPTY_STATE
 
     def remove(self, tasks: Iterable[Task]) -> None:
         """Shut tasks down and delete them."""
@@ -170,7 +187,9 @@ class Slot:
 
     def add_task(self, state: SlotState) -> None:
         """Plan a new task for the slot, which takes over the slot's state."""
-        self.state = replace(state, move_to="") if state.move_to else state
+        if state.move_to or state.vacated:
+            state = replace(state, move_to="", vacated=False)
+        self.state = state
         self.new = NewTask()
         self.is_outdated = False
         self.is_backing_off = False
@@ -189,7 +208,7 @@ class Slot:
         if self.new is not None or self.is_backing_off:
             return True
         head = self.head
-        if head is None or head.status.state > TaskState.RUNNING:
+        if head is None or self.is_stranded or head.status.state > TaskState.RUNNING:
             return False
         return self.planned(head).desired_state <= TaskState.RUNNING
 
@@ -233,9 +252,11 @@ def _rank(task: Task, *, matches: bool, is_moved: bool) -> tuple[object, ...]:
     """Return a sort key for the tasks of a slot. The highest is the slot's current task."""
     active = is_active(task)
     has_state = task.slot_state is not None
+    # A task on a lost node becomes the current one again only through Slot.revert_to.
+    is_superseded = is_moved and (task.slot_state or EMPTY_STATE).vacated
     return (
         matches and (active or has_state),
-        active,
+        active and not is_superseded,
         not is_moved,
         active and task.status.state is TaskState.RUNNING,
         has_state,

@@ -8,13 +8,16 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, replace
 
-from manager.cluster.tasks import is_active, is_assigned, is_live
+from manager.cluster.nodes import is_presumed_alive
+from manager.cluster.tasks import is_active, is_assigned, is_live, is_on_down_node, is_pull_only
+from manager.scheduler.handover import needs_predecessors_room
 from manager.scheduler.nodes import Choice, NodeChooser
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import NewTask, Slot
 from manager.scheduler.volumes import why_not_home, why_wait
-from manager.store import View
+from manager.store import View, name_of
 from swarm.model import NodeState, Service, Task, TaskState
+from swarm.specs import placement_of
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,25 +49,58 @@ class Starter:
                 if not is_assigned(head):
                     slot.new = NewTask(task_id=head.id, desired_state=head.desired_state)
                 elif head.desired_state < TaskState.RUNNING and self._may_start(slot, head):
-                    slot.change(head, desired_state=TaskState.RUNNING)
-                    slot.remember(start_at=self.now)
+                    self._start(slot, head)
             if slot.new is not None:
                 unassigned.append((slot, slot.new))
         if not unassigned:
             return
         for slot in slots:
-            if not slot.changes and slot.new is None:
+            if not slot.changes and slot.new is None and slot.kept is None:
                 continue
             for task in slot.tasks:
                 stops = not is_active(slot.planned(task))
-                if is_active(task) and is_live(task) and (stops or slot.new):
+                if is_active(task) and is_live(task) and (stops or slot.new or task is slot.kept):
                     self.chooser().discount(task, stops=stops)
         # Room that an update has freed goes to the slot that it was taken from.
         # Slots with a home come first, so that the others spread around them.
         unassigned.sort(key=lambda entry: (not entry[0].home, not entry[0].state.paced))
         obstacles = why_wait(self.view, self.service, self._may_be_running)
+        are_returning = any(slot.state.vacated and not slot.is_stranded for slot in slots)
         for slot, new in unassigned:
-            self._assign(slot, new, obstacles.get(None) or obstacles.get(slot.key.number, ""))
+            obstacle = (
+                obstacles.get(None)
+                or obstacles.get(slot.key.number)
+                or self._why_expected_back(slot, are_returning=are_returning and bool(new.task_id))
+            )
+            self._assign(slot, new, obstacle)
+
+    def _start(self, slot: Slot, head: Task) -> None:
+        if not is_pull_only(head):
+            slot.change(head, desired_state=TaskState.RUNNING)
+            slot.remember(start_at=self.now)
+        elif not slot.is_outdated:
+            slot.change(head, desired_state=TaskState.REMOVE, slot_state=None)
+            slot.add_task(slot.state)
+
+    def _why_expected_back(self, slot: Slot, *, are_returning: bool) -> str:
+        """Return why a task on a node that is down is not replaced yet, or an empty string.
+
+        ``are_returning`` is true if another node of the service has just returned. The first node
+        to reconnect after a partition must not take over the tasks of all the others.
+        """
+        if slot.kept is None or slot.home or not is_on_down_node(self.view, slot.kept):
+            return ""
+        node = self.view.nodes.require(slot.kept.node_id)
+        if is_presumed_alive(node):
+            cause = "the managers lost many nodes at once"
+        elif are_returning:
+            cause = "other nodes are just returning"
+        else:
+            return ""
+        return (
+            f"waiting for node {name_of(node) or node.id}, which may still run this replica,"
+            f" because {cause}; drain the node to replace its tasks now"
+        )
 
     def _may_start(self, slot: Slot, own: Task | None) -> bool:
         start_at = slot.state.start_at or 0
@@ -73,13 +109,17 @@ class Starter:
             return False
         earlier = [task for task in slot.tasks if task is not own and self._may_be_running(task)]
         if not self.start_first:
-            return not earlier
+            return not earlier and slot.kept is None
         # A task that was prepared under stop-first may have the ports or resources of a stopping
         # one.
         is_prepared = own is not None and is_assigned(own)
-        return not is_prepared or all(map(is_active, earlier))
+        if is_prepared and needs_predecessors_room(self.view, slot):
+            return False
+        return not is_prepared or all(is_active(slot.planned(task)) for task in earlier)
 
     def _may_be_running(self, task: Task) -> bool:
+        if is_pull_only(task):
+            return False
         node = self.view.nodes.get(task.node_id)
         return is_live(task) and node is not None and node.status.state is not NodeState.DOWN
 
@@ -91,6 +131,8 @@ class Starter:
         # A desired state cannot be lowered again, so a task whose desired state is RUNNING must
         # stay unassigned for as long as it has to wait.
         may_prepare = self.may_prepare and slot.key.number not in self.fixed
+        if slot.kept is not None and not self.start_first:
+            may_prepare, new.predecessor = True, slot.kept
         if obstacle:
             new.error = obstacle
         elif may_start or (may_prepare and new.desired_state is TaskState.READY):
@@ -125,16 +167,24 @@ class Starter:
             choice = chooser.choose_only(target)
             if choice is not None:
                 return choice
+        # Prefer the node that has pulled the image, or that only the predecessor makes look full.
+        pulling = [task for task in slot.tasks if is_pull_only(task) and is_live(task)]
+        earlier = pulling + [task for task in slot.tasks if self._may_be_running(task)]
+        has_limit = placement_of(self.service.spec.task).max_replicas > 0
+        if pulling or (has_limit and slot.kept is not None and not self.start_first):
+            choice = self._choose_in_place(slot, earlier)
+            if choice is not None:
+                return choice
         choice = chooser.choose() if only is None else chooser.choose_only(only)
-        if choice is not None:
-            return choice
-        earlier = [task for task in slot.tasks if self._may_be_running(task)]
+        return choice or self._choose_in_place(slot, earlier)
+
+    def _choose_in_place(self, slot: Slot, earlier: list[Task]) -> Choice | None:
+        """Choose the node of the first of a slot's earlier tasks, counting their room as free."""
         earlier = [task for task in earlier if slot.home in {"", task.node_id}]
-        if not earlier:
+        node = self.view.nodes.get(earlier[0].node_id) if earlier else None
+        if node is None:
             return None
-        node = nodes.require(earlier[0].node_id)
         ids = [task.id for task in earlier if task.node_id == node.id]
-        if not self.start_first:
-            return chooser.choose_in_place(node, stopping=ids, kept=())
         kept = [task.id for task in earlier if task.id in ids and is_active(slot.planned(task))]
-        return chooser.choose_in_place(node, stopping=(), kept=kept)
+        stopping = () if self.start_first else ids
+        return self.chooser().choose_in_place(node, stopping=stopping, kept=kept)

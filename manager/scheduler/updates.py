@@ -11,6 +11,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Final
 
 from manager.cluster.services import ACTIVE, PAUSED, UpdateKind
 from manager.cluster.tasks import ended_by_itself, status_time
@@ -19,12 +20,16 @@ from manager.scheduler.slots import Slot
 from swarm.model import Service, SlotState, TaskState, UpdateState, UpdateStatus
 from swarm.specs import update_config_of
 
+_WAITING: Final = "; waiting for "
+"""Separates an update's status message from the description of what holds it up."""
+
 
 class Update:
     """The latest update or rollback of a service, whether in progress or finished.
 
     Attributes:
         config: the settings that apply.
+        is_rollback: it is an unfinished rollback.
         is_active: it is in progress.
         is_paused: it has failed, and replaces no more tasks until the service is updated again.
     """
@@ -35,8 +40,8 @@ class Update:
         self._status = service.update_status or UpdateStatus()
         self._id = self._status.started_at or 0
         self._kind = UpdateKind.of(service)
-        self._is_rollback = self._kind is UpdateKind.ROLLBACK
-        self.config = update_config_of(service.spec, rollback=self._is_rollback)
+        self.is_rollback = self._kind is UpdateKind.ROLLBACK
+        self.config = update_config_of(service.spec, rollback=self.is_rollback)
         self.is_active = self._status.state in ACTIVE
         self.is_paused = self._status.state in PAUSED
 
@@ -66,7 +71,7 @@ class Update:
         state = slot.state
         if head is None or state.update is None or slot.is_outdated:
             return
-        failed = ended_by_itself(head)
+        failed = ended_by_itself(head) and not state.vacated
         if state.settled_at is None:
             if failed or head.status.state is TaskState.RUNNING:
                 slot.remember(
@@ -88,7 +93,7 @@ class Update:
             return None
         last = max(failed, key=lambda state: state.settled_at or 0)
         cause = f"due to failure or early termination of task {last.failed_task}"
-        state = UpdateState.ROLLBACK_PAUSED if self._is_rollback else UpdateState.PAUSED
+        state = UpdateState.ROLLBACK_PAUSED if self.is_rollback else UpdateState.PAUSED
         message = f"{self._kind} paused {cause}"
         can_roll_back = self._kind is UpdateKind.UPDATE and self._service.previous_spec is not None
         if can_roll_back and self.config.failure_action == "rollback":
@@ -111,6 +116,34 @@ class Update:
                 plan.wake(free_at)
         return max((self.config.parallelism or len(slots)) - busy, 0)
 
+    def is_delaying(self, slots: Sequence[Slot], plan: ServicePlan) -> bool:
+        """Return whether a slot was updated less than the update delay ago."""
+        for slot in slots:
+            if slot.state.paced and slot.state.settled_at is not None and slot.kept is None:
+                free_at = slot.state.settled_at + self.config.delay
+                if free_at > self._now:
+                    plan.wake(free_at)
+                    return True
+        return False
+
+    def has_failed_in(self, slot: Slot) -> bool:
+        """Return whether a slot's update to the current spec has failed."""
+        state = slot.state
+        return bool(state.failed_task) and state.settled_at is not None and not slot.is_outdated
+
+    def must_retry(self, slot: Slot) -> bool:
+        """Return whether a slot failed in an earlier update, which this one resumes."""
+        return self.is_active and bool(slot.state.failed_task) and not self._is_member(slot)
+
+    def waiting_for(self, obstacle: str) -> UpdateStatus | None:
+        """Return a status that names the obstacle, if any. Return None if nothing changes."""
+        message, _, _ = self._status.message.partition(_WAITING)
+        if obstacle:
+            message += _WAITING + obstacle
+        if message == self._status.message:
+            return None
+        return replace(self._status, message=message)
+
     def completion(self, slots: Sequence[Slot], plan: ServicePlan) -> UpdateStatus | None:
         """Return the completed status once all slots are updated and monitoring has ended."""
         if not self.is_active or any(slot.is_outdated for slot in slots):
@@ -123,7 +156,7 @@ class Update:
         if end > self._now:
             plan.wake(end)
             return None
-        state = UpdateState.ROLLBACK_COMPLETED if self._is_rollback else UpdateState.COMPLETED
+        state = UpdateState.ROLLBACK_COMPLETED if self.is_rollback else UpdateState.COMPLETED
         return replace(
             self._status, state=state, completed_at=self._now, message=f"{self._kind} completed"
         )

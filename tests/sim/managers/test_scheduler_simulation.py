@@ -1,18 +1,25 @@
 """The scheduler under random updates and faults; ``make soak SCHEDULER=1`` runs more seeds."""
 
+from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
 from support.harness import seeds
-from support.managers.scheduling import scenario
+from support.managers.scheduling import outages, scenario
 
 from manager.cluster import file_versions, schedules
 from manager.process import task_reaper
-from manager.scheduler import planner, slots, starts
+from manager.scheduler import planner, slots, starts, updates
+from manager.scheduler.handover import Handover
 from manager.scheduler.runs import Runs
 from manager.scheduler.slots import Slot
 from manager.scheduler.starts import Starter
 from manager.scheduler.updates import Update
+from swarm.specs import update_config_of
+
+
+def without_parallelism(spec, *, rollback):
+    return replace(update_config_of(spec, rollback=rollback), parallelism=0)
 
 
 @pytest.mark.parametrize("block", seeds.blocks(quick=10, long=50, size=25))
@@ -25,7 +32,10 @@ def test_the_scheduler_keeps_its_rules(block):
     ("owner", "name", "bug", "rule"),
     [
         (Starter, "_may_be_running", lambda *_: False, "a slot runs twice"),
-        (Update, "room", lambda *_: 99, "parallelism is exceeded"),
+        (updates, "update_config_of", without_parallelism, "parallelism|too many replicas"),
+        (planner._Planner, "_is_stranded", lambda *_: False, outages.GIVEN_UP),
+        (Handover, "_is_prepared", lambda *_: True, outages.UNPREPARED),
+        (Handover, "reserve", lambda *_: True, outages.TOO_FEW),
         (Update, "failure", lambda *_: None, "completed although a task has failed"),
         (Update, "completion", lambda *_: None, "an update never ends"),
         (planner, "after_restart", lambda _, state, now: state, "restart|too fast"),

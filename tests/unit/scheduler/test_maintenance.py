@@ -83,6 +83,10 @@ def test_an_update_takes_over_moves_that_are_under_way(world):
     world.rebalance("web")
     world.run(1)
     deploy(world, world.spec("web", replicas=4, update_delay=20))
+    assert sum(task.spec.force_update == 0 for task in running(world)) == 4
+    world.reconnect("n2")
+    world.reconnect("n3")
+    world.run(5)
     assert sum(task.spec.force_update == 0 for task in running(world)) == 3
 
 

@@ -75,7 +75,7 @@ def test_one_node_does_not_hold_up_a_global_job(world, obstacle):
     if obstacle == "no room":
         deploy(world, world.spec("other", gpus=1))
     deploy(world, labelled(world.spec("web", "global job", gpus=1), {SCHEDULE_LABEL: OFTEN}))
-    for _ in range(120):
+    for _ in range(160):
         world.run(0.5)
         for task in running(world):
             if task.node_id == "n1" and task.id in world.agents.containers:

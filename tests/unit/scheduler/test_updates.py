@@ -87,7 +87,7 @@ def test_a_crash_within_the_delay_counts_only_for_the_last_task(world, replicas,
 )
 def test_a_broken_update_reaches_a_final_state(world, mode, settings, state, left):
     deploy(world, world.spec("web", mode, 3))
-    deploy(world, world.spec("web", mode, 3, behaviour="rejected", **settings))
+    deploy(world, world.spec("web", mode, 3, behaviour="fails to start", **settings))
     world.run(60)
     assert (status(world), revisions(world)) == (state, [0] * left)
 
@@ -260,7 +260,7 @@ def test_a_second_update_counts_a_slot_that_is_down_on_an_unknown_node(world):
     deploy(world, world.spec("web", "global"))
     slow = world.spec("web", "global", behaviour="slow")
     world.update("web", lambda _: slow)
-    world.run(0.1)
+    seconds_until(world, lambda: world.checker.counts["tasks updated"])
     world.set_state("n1", NodeState.UNKNOWN)
     deploy(world, world.spec("web", "global"))
     assert world.checker.counts["tasks updated"] == 1

@@ -110,7 +110,7 @@ class Agents:
             self.end(container, state)
             return
         container.state = TaskState.READY
-        if container.task.desired_state is TaskState.READY and self._rng.random() < 0.2:
+        if container.task.desired_state is TaskState.READY:
             self._report(container.task, TaskState.READY)
         self._follow(container)
 
@@ -118,7 +118,7 @@ class Agents:
         if container.is_stopping or container.state is not TaskState.STARTING:
             return
         behaviour, after = self._behaviour(container), self._world.clock.after
-        if behaviour == "crashes" and self._rng.random() < 0.7:
+        if behaviour == "fails to start" or (behaviour == "crashes" and self._rng.random() < 0.7):
             self.end(container)
             return
         container.state = TaskState.RUNNING

@@ -10,6 +10,7 @@ from manager.cluster.runtime_spec import files_of
 from support.managers.scheduling.data import DataRules, is_sticky
 from support.managers.scheduling.files import FileRules
 from support.managers.scheduling.moves import RACE, MoveRules
+from support.managers.scheduling.outages import OutageRules
 from support.managers.scheduling.runs import RunRules
 from support.managers.scheduling.services import SECOND, constraints_of
 from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskState, UpdateState
@@ -22,6 +23,8 @@ CONSTRAINTS = {
 }
 SLACK = 3 * SECOND // 2
 """How old the state may be on which a commit was planned: a round, or a retry after a lost answer."""
+
+RETURN_GRACE = 30 * SECOND
 
 RUNNING, READY = TaskState.RUNNING, TaskState.READY
 OWN_ENDS = {TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED}
@@ -96,12 +99,14 @@ class Checker:
         self._spec_changed = {}
         self._nodes_changed = {}
         self._updated = []
+        self._stranded = set()
         self._creations = defaultdict(list)
         self.counts = Counter()
         self.last_action = 0
         self.data = DataRules(world, self)
         self.moves = MoveRules(world, self)
         self.files = FileRules(world, self)
+        self._outages = OutageRules(world, self, allows)
         self._runs = RunRules(world, self)
 
     def require(self, condition, rule, *about):
@@ -123,6 +128,7 @@ class Checker:
             self.files.check(old, new)
             self._runs.check(old, new)
             self.moves.check(old, new)
+            self._outages.check(old, new)
             if isinstance(new, Node):
                 self._node_changed(old, new)
             elif isinstance(new, Service):
@@ -144,6 +150,8 @@ class Checker:
         for container in self._world.agents.containers.values():
             if container.task.node_id == node.id and node.status.state is NodeState.DOWN:
                 container.given_up = True
+        if node.status.state is NodeState.DOWN:
+            self._stranded.update(task.id for task in self._view.tasks.by_node(node.id))
         if old is not None and (old.spec != node.spec or node.status.state is NodeState.DOWN):
             for (_, place), record in self._slots.items():
                 record.taken &= place != node.id  # it is unavailable for another reason now
@@ -199,7 +207,19 @@ class Checker:
         self.counts["tasks created"] += is_new
         if is_new:
             self._check_rate(service, slot, task)
-        if record.revision != revision_of(task):
+        # A resumed update starts afresh in a slot that still runs its old task.
+        is_resumed = (
+            is_new
+            and record.has_run
+            and state_of(service) in ACTIVE
+            and record.created_at < service.update_status.started_at
+            and task.slot_state.update == service.update_status.started_at
+            and any(
+                is_active(it) and not is_same(it.spec, task.spec)
+                for it in self._tasks(service, slot)
+            )
+        )
+        if record.revision != revision_of(task) or is_resumed:
             self._slots[slot] = SlotRecord(
                 revision_of(task), now, taken=record.taken, earlier=record
             )
@@ -362,6 +382,10 @@ class Checker:
             return
         if old.desired_state > RUNNING:
             return
+        if state is not RUNNING and task.id in self._stranded:
+            is_returning = time - self._nodes_changed[task.node_id] < RETURN_GRACE
+            if is_returning and not (task.job_iteration and state is TaskState.COMPLETE):
+                return  # it counts as lost with its node
         record.has_run, record.taken = True, False
         if state is not RUNNING:
             record.ended, record.ran_for = task, ran_for
@@ -380,7 +404,7 @@ class Checker:
         state, status = state_of(service), service.update_status
         if old is None or state is None or status == old.update_status:
             return
-        self.counts[state.name.lower().replace("_", " ")] += 1
+        self.counts[state.name.lower().replace("_", " ")] += "; waiting" not in status.message
         if "due to failure" in status.message and state != state_of(old):
             revision = self._world.revision_of(old.spec.task)
             monitor = max(revision.monitor, revision.update_delay) * SECOND

@@ -31,7 +31,8 @@ class Revision:
     number: int = 0
     behaviour: str = "good"
     """``good``, ``slow``, ``crashes`` (at once), ``crashes later``, ``exits``, ``first crashes``,
-    ``hangs``, or an end while it is prepared: ``rejected``, ``fails unstarted``, ``dropped``."""
+    ``hangs``, ``fails to start``, or an end while it is prepared: ``rejected``,
+    ``fails unstarted``, ``dropped``."""
     condition: str = "any"
     delay: int = 5
     attempts: int = 0

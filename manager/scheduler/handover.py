@@ -1,0 +1,208 @@
+"""Decides when a task stops for its stop-first replacement. This module does no I/O.
+
+The old task is kept until its replacement is prepared, which includes pulling the image. If it is
+serving, it also stays for as long as too many other replicas are unavailable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+
+from manager.cluster.tasks import (
+    has_run,
+    is_active,
+    is_assigned,
+    is_current,
+    is_on_down_node,
+    is_pull_only,
+)
+from manager.scheduler.capacity import Capacity, host_ports
+from manager.scheduler.nodes import lacks_resources
+from manager.scheduler.plan import ServicePlan
+from manager.scheduler.slots import Slot, SlotKey
+from manager.scheduler.updates import Update
+from manager.store import View, name_of
+from swarm.model import NodeState, Service, Task, TaskState
+from swarm.specs import assigned_resources_of, resources_of
+
+
+class Handover:
+    """Limits how many replicas of a service one plan takes out of service."""
+
+    def __init__(
+        self, view: View, service: Service, update: Update, slots: Sequence[Slot], now: int
+    ) -> None:
+        self._view = view
+        self._service = service
+        self._update = update
+        self._slots = slots
+        self._now = now
+        self._is_blocked = False
+
+    def stop_predecessors(self, plan: ServicePlan, *, start_first: bool) -> None:
+        """Stop the kept tasks whose replacements wait for nothing else."""
+        for slot in self._slots:
+            old = slot.kept
+            if old is None or not self._is_prepared(slot):
+                continue
+            if start_first and not needs_predecessors_room(self._view, slot):
+                continue
+            if self.is_serving(slot):
+                node = self._view.nodes.get(old.node_id)
+                if self._update.is_paused and not is_current(self._service, old, node):
+                    continue
+                # After a failed attempt, the slot has given up its turn in the update.
+                is_retry = slot.state.settled_at is not None
+                if is_retry and self._update.is_delaying(self._slots, plan):
+                    continue
+                if not self.reserve(slot):
+                    continue
+                if is_retry:
+                    slot.remember(paced=True, settled_at=None)
+            slot.retire(old)
+
+    def reserve(self, slot: Slot) -> bool:
+        """Count a serving slot as unavailable. Return False if the service cannot spare it."""
+        others = len(self._unavailable) - (slot.key in self._unavailable)
+        if 0 < self._update.config.parallelism <= others:
+            self._is_blocked = True
+            return False
+        self._unavailable.add(slot.key)
+        return True
+
+    def is_serving(self, slot: Slot) -> bool:
+        """Return whether a slot has a running task that is to stay, on a node that is not down."""
+        return any(
+            task.status.state is TaskState.RUNNING
+            and is_active(slot.planned(task))
+            and not is_on_down_node(self._view, task)
+            for task in slot.tasks
+        )
+
+    def obstacle(self) -> str:
+        """Return what the update waits for and how to go on; empty if it is making progress."""
+        pending = [slot for slot in self._slots if _placement_error(slot)]
+        for slot in pending:
+            name, error = self._name(slot), _placement_error(slot)
+            if self.is_serving(slot):
+                return (
+                    f"a node for the new task of {name} ({error}); the old task keeps running:"
+                    " make a node suitable, or correct the service's settings"
+                )
+            if self._is_blocked and self._is_unavailable(slot):
+                return f"{name}, which is pending ({error}){self._advice()}"
+        for slot in self._slots if self._is_blocked else ():
+            is_starting = slot.state.update is not None and slot.state.settled_at is None
+            if self._is_unavailable(slot) and not is_starting:
+                cause = "which is not running"
+                if self.is_serving(slot):
+                    cause = "whose node has only just returned"
+                return f"{self._name(slot)}, {cause}{self._advice()}"
+        if not pending:
+            return ""
+        slot = pending[0]
+        holds_turn = slot.state.paced and any(other.is_outdated for other in self._slots)
+        advice = self._advice() if holds_turn else ""
+        return f"{self._name(slot)}, which is pending ({_placement_error(slot)}){advice}"
+
+    def _advice(self) -> str:
+        # Changing the settings during a rollback does not end it.
+        option = "rollback" if self._update.is_rollback else "update"
+        parallelism = max(len(self._unavailable), self._update.config.parallelism) + 1
+        return (
+            "; to update the other replicas meanwhile, run 'docker service update"
+            f" --{option}-parallelism {parallelism} {self._service.spec.annotations.name}'"
+        )
+
+    def _name(self, slot: Slot) -> str:
+        name = self._service.spec.annotations.name
+        node = self._view.nodes.get(slot.key.node_id)
+        if node is None:
+            return f"{name}.{slot.key.number}"
+        return f"{name} on {name_of(node) or node.id}"
+
+    def _is_prepared(self, slot: Slot) -> bool:
+        head = slot.head
+        if head is None or slot.new is not None or slot.is_outdated:
+            return False
+        node = self._view.nodes.get(head.node_id)
+        return (
+            head.status.state is TaskState.READY
+            and is_active(slot.planned(head))
+            and (slot.state.start_at or 0) <= self._now
+            and node is not None
+            and node.status.state is NodeState.READY
+        )
+
+    @cached_property
+    def _unavailable(self) -> set[SlotKey]:
+        return {slot.key for slot in self._slots if self._is_unavailable(slot)}
+
+    def _is_unavailable(self, slot: Slot) -> bool:
+        """Return whether a slot counts against the parallelism because it should be serving."""
+        if self.is_serving(slot):
+            return slot.state.vacated  # its node may be about to report that the task has ended
+        if not slot.is_occupied:
+            return slot.is_stranded  # otherwise, its restart policy has ended it for good
+        error = _placement_error(slot)
+        if not error and self._update.has_failed_in(slot):
+            return False  # the failure action decides, or the user has resumed the update
+        needs_node = slot.new is not None or bool(error)
+        if needs_node and not slot.state.paced and not _has_ever_run(slot):
+            return False  # the service does not depend on it
+        # A replica may fit only once the others have been updated.
+        return not (lacks_resources(error) and self._frees_resources)
+
+    @cached_property
+    def _frees_resources(self) -> bool:
+        """Whether a running task reserves more than its replacement will."""
+        for slot in self._slots:
+            for task in slot.tasks:
+                if task.status.state is TaskState.RUNNING and self._reserves_more(task):
+                    return True
+        return False
+
+    def _reserves_more(self, task: Task) -> bool:
+        old = resources_of(task.spec).reservations
+        new = resources_of(self._service.spec.task).reservations
+        return (
+            old.nano_cpus > new.nano_cpus
+            or old.memory_bytes > new.memory_bytes
+            or (bool(old.generic) and old.generic != new.generic)
+        )
+
+
+def needs_predecessors_room(view: View, slot: Slot) -> bool:
+    """Return whether a slot's prepared task cannot run beside the task that it replaces.
+
+    With start-first, this happens only if the task was prepared before the order was changed.
+    """
+    new, old = slot.head, slot.kept
+    if new is None or old is None or new.desired_state is not TaskState.READY:
+        return False
+    if is_pull_only(new):
+        return True
+    if new.node_id != old.node_id:
+        return False
+    shared = set(assigned_resources_of(new)) & set(assigned_resources_of(old))
+    others = [task for task in view.tasks.reserving(new.node_id) if task.id != new.id]
+    capacity = Capacity(view.nodes.require(new.node_id), others)
+    return (
+        any(resource.named_resource_spec for resource in shared)
+        or bool(capacity.ports & host_ports(new.endpoint))
+        or capacity.select(resources_of(new.spec).reservations) is None
+    )
+
+
+def _has_ever_run(slot: Slot) -> bool:
+    return bool(slot.home or slot.state.moved_task) or any(map(has_run, slot.tasks))
+
+
+def _placement_error(slot: Slot) -> str:
+    """Return why a slot's task has no node; empty if it has one, or none was looked for yet."""
+    if slot.new is not None:
+        return slot.new.error
+    if slot.head is None or is_assigned(slot.head):
+        return ""
+    return slot.head.status.err

@@ -1,0 +1,116 @@
+"""The rule that a serving task stops only if the user asked for it, or its replacement needs it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from support.managers.scheduling.moves import RACE
+from swarm.model import Node, NodeAvailability, NodeState, Task, TaskState
+
+RUNNING = TaskState.RUNNING
+GIVEN_UP = "a task is given up although nothing replaces it"
+UNPREPARED = "a task stops before its replacement is prepared"
+TOO_FEW = "a task stops while too many replicas are unavailable"
+
+
+def _slot_of(task):
+    return task.service_id, task.slot or task.node_id
+
+
+class OutageRules:
+    """Checks every order to stop a running task of a service."""
+
+    def __init__(self, world, checker, allows):
+        self._world = world
+        self._checker = checker
+        self._allows = allows
+        self._edited = defaultdict(int)
+        """When the user last changed each node."""
+        self._state_changed = defaultdict(int)
+        self._last_change = defaultdict(int)
+        """When a prepared or running task of each slot last ended."""
+        self._has_served = set()
+        self._failed = set()
+        """The slots and revisions in which a task has ended by itself."""
+
+    def check(self, old, new):
+        now = self._world.now()
+        if isinstance(old, Node) and new:
+            if (old.spec, old.description) != (new.spec, new.description):
+                self._edited[new.id] = now
+            if old.status.state is not new.status.state:
+                self._state_changed[new.id] = now
+        if isinstance(old, Task) and (new is None or new.desired_state is TaskState.REMOVE):
+            tasks = self._world.store.view.tasks.by_slot(old.service_id, old.slot)
+            if all(task.desired_state is TaskState.REMOVE for task in tasks):
+                self._has_served.discard(_slot_of(old))
+        if not (isinstance(old, Task) and new):
+            return
+        if new.status.state is new.desired_state is RUNNING:
+            self._has_served.add(_slot_of(new))
+        if old.status.state <= RUNNING < new.status.state:
+            if old.status.state >= TaskState.READY:
+                self._last_change[_slot_of(new)] = now
+            if new.status.state is not TaskState.SHUTDOWN:
+                self._failed.add((_slot_of(new), new.spec.force_update))
+        was_serving = old.desired_state is new.status.state is RUNNING
+        if was_serving and new.desired_state is TaskState.SHUTDOWN:
+            self._stopped(old)
+
+    def _is_recent(self, time):
+        return self._world.now() - time < RACE
+
+    def _stopped(self, task):
+        view = self._world.store.view
+        service = view.services.get(task.service_id)
+        node = view.nodes.require(task.node_id)
+        has_old_manager = any(other.role for other in view.nodes)
+        if service is None or service.job_status or has_old_manager:
+            return
+        if self._was_requested(service, task, node):
+            return
+        if self._is_recent(self._last_change[_slot_of(task)]):
+            return  # its replacement has failed between the plan and the commit
+        slots = defaultdict(list)
+        for other in view.tasks.by_service(service.id):
+            if other.desired_state <= RUNNING >= other.status.state:
+                slots[_slot_of(other)].append(other)
+        successors = slots.pop(_slot_of(task), [])
+        if any(other.status.state is RUNNING for other in successors):
+            return
+        self._checker.counts["handovers"] += 1
+        is_down = node.status.state is NodeState.DOWN
+        # A pull-only task is removed in the same commit if the old task's node is down.
+        is_prepared = any(
+            TaskState.READY <= other.status.state < RUNNING
+            for other in view.tasks.by_service(service.id)
+            if _slot_of(other) == _slot_of(task) and other.desired_state is not TaskState.SHUTDOWN
+        )
+        self._checker.require(is_prepared, GIVEN_UP if is_down else UNPREPARED, task.id)
+        if not is_down and not any(map(self._is_recent, self._state_changed.values())):
+            self._check_availability(service, task, slots)
+
+    def _was_requested(self, service, task, node):
+        return (
+            node.spec.availability is NodeAvailability.DRAIN
+            or self._is_recent(self._edited[node.id])
+            or not self._allows(service.spec.task, node)
+            or self._checker.data.is_released(task)
+        )
+
+    def _check_availability(self, service, task, slots):
+        revision = self._world.revision_of(service.spec.task)
+        unavailable = []
+        for slot, tasks in slots.items():
+            is_tolerated = (slot, revision.number) in self._failed or slot not in self._has_served
+            if is_tolerated or self._is_recent(self._last_change[slot]):
+                continue
+            if service.spec.replicated and not any(map(self._is_serving, tasks)):
+                unavailable.append(slot)
+        is_exceeded = 0 < revision.parallelism <= len(unavailable)
+        self._checker.require(not is_exceeded, TOO_FEW, task.id, unavailable)
+
+    def _is_serving(self, task):
+        if task.status.state is not RUNNING:
+            return False
+        return self._world.store.view.nodes.require(task.node_id).status.state is not NodeState.DOWN
