@@ -113,7 +113,10 @@ class ClusterFacts:
         if service.job_status is not None:
             tasks = [task for task in tasks if task.status.state <= TaskState.RUNNING]
         replicated = service.spec.replicated
-        desired = replicated.replicas if replicated else len(tasks)
+        # A slot has two tasks while one is being replaced. Nodes that are down need none.
+        expected = [task for task in tasks if not task.node_id or task.node_id in self._reporting]
+        slots = {task.slot or task.node_id or task.id for task in expected}
+        desired = replicated.replicas if replicated else len(slots)
         return sum(map(self.is_running, tasks)), desired
 
     @cached_property

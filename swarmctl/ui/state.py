@@ -88,7 +88,7 @@ def describe(cluster: ClusterState, facts: ClusterFacts, reports: Mapping[str, N
             service.id: _service(service, facts, ingress) | details_of(facts, service)
             for service in cluster.services.values()
         },
-        "containers": _containers(cluster.tasks.values(), reports.values()),
+        "containers": _containers(_shown_tasks(cluster.tasks.values(), facts), reports.values()),
         "paths": _paths(nodes, reports),
     }
 
@@ -177,6 +177,12 @@ def _service(service: Service, facts: ClusterFacts, ingress: Container[str]) -> 
             "time": (last.status.timestamp or 0) // 10**9,
         }
     return summary
+
+
+def _shown_tasks(tasks: Iterable[Task], facts: ClusterFacts) -> list[Task]:
+    """Leave out the service tasks on nodes that are down, because their state is unknown."""
+    down = {node.id for node in facts.nodes.values() if node.status.state is NodeState.DOWN}
+    return [task for task in tasks if not (task.service_id and task.node_id in down)]
 
 
 def _containers(tasks: Iterable[Task], reports: Iterable[NodeReport]) -> Json:

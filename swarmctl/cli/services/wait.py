@@ -95,7 +95,8 @@ def progress(service: Row, tasks: Sequence[Row], *, is_rollback: bool = False) -
         verb = "completed"
         wanted = spec.get("TotalCompletions", len({task.get("NodeID") for task in tasks}))
     else:
-        done = len(running)
+        # The managers' count leaves out the tasks on nodes that are down.
+        done = min(len(running), status.get("RunningTasks", len(running)))
         wanted = status["DesiredTasks"]
         verb = "running"
     # The tasks of a global service, and thus their number, appear a moment after it is created.
@@ -106,7 +107,10 @@ def progress(service: Row, tasks: Sequence[Row], *, is_rollback: bool = False) -
     )
     text = f"{done} of {wanted} tasks {verb}"
     errors = [task["Status"] for task in tasks if task["Status"].get("Err")]
-    if errors and not is_done:
+    _, _, obstacle = update.get("Message", "").partition("; waiting for ")
+    if obstacle:
+        text += f" (waiting for {obstacle})"
+    elif errors and not is_done:
         latest = max(errors, key=lambda status: status["Timestamp"])
         text += f" (last error: {latest['Err']})"
     return Progress(text, is_done, running)

@@ -51,3 +51,11 @@ def test_a_requested_rollback_is_a_success():
     assert progress(
         service(1, update="rollback_completed"), tasks("running"), is_rollback=True
     ).is_done
+
+
+def test_a_task_on_a_node_that_is_down_does_not_count():
+    current = service(2, update="updating")
+    current["ServiceStatus"]["RunningTasks"] = 1
+    current["UpdateStatus"]["Message"] = "update in progress; waiting for db.2"
+    text = progress(current, tasks("running", "running")).text
+    assert text == "1 of 2 tasks running (waiting for db.2)"
