@@ -23,7 +23,9 @@ from manager.cluster.changes import ChangeFeed, transact_in_batches
 from manager.cluster.cluster import removed_addresses
 from manager.cluster.network_keys import next_keys
 from manager.cluster.nodes import (
+    MASS_LOSS,
     check_version,
+    is_presumed_alive,
     register_node,
     report_clones,
     runs_own_agent,
@@ -42,6 +44,7 @@ from manager.dispatcher.assignments import (
     load_balancers,
 )
 from manager.dispatcher.clones import Clones
+from manager.dispatcher.mass_loss import HeldNodes, is_mass_loss
 from manager.dispatcher.sessions import SECOND, Phase, Sessions, heartbeat_period
 from manager.store import Change, Store, Transaction
 from swarm.contract import RESTART_NOTICE
@@ -96,6 +99,8 @@ WOKEN_AT_ONCE: Final = 10
 """Number of sessions to wake before yielding to the event loop."""
 
 RETRY_SECONDS: Final = 1.0
+
+HEARTBEAT_FAILURE: Final = "heartbeat failure"
 
 log = structlog.get_logger(__name__)
 
@@ -169,6 +174,7 @@ class Dispatcher:
         self._rng = rng
         self._sessions = Sessions(rng)
         self._clones = Clones()
+        self._held = HeldNodes()
         self._admission = Admission(clock.monotonic, rng)
         self._streams: dict[str, _Streams] = {}
         self._all_changed = asyncio.Event()
@@ -184,6 +190,7 @@ class Dispatcher:
         """Serve the nodes until cancelled, then close all their streams."""
         self._sessions = Sessions(self._rng)
         self._clones = Clones()
+        self._held = HeldNodes()
         self._expired = {}
         self._engine_keys = {}  # another leader may have sent newer ones
         self._running = True
@@ -295,6 +302,7 @@ class Dispatcher:
             except BaseException:
                 self._end_session(streams)
                 raise
+        self._held.discard(node_id)
         log.info("session.opened", node=node_id, address=address)
         return streams
 
@@ -538,6 +546,7 @@ class Dispatcher:
             case Node(id=node_id) if change.new is None:
                 self._apply_heartbeat_period()
                 self._sessions.forget(node_id)
+                self._held.discard(node_id)
                 self._clones.forget(node_id)
                 self._expired.pop(node_id, None)
                 self._engine_keys.pop(node_id, None)
@@ -579,6 +588,8 @@ class Dispatcher:
         for node in self._store.view.nodes.all():
             if node.status.state is NodeState.DOWN:
                 self._sessions.expect_down(node.id, self._now())
+                if is_presumed_alive(node):
+                    self._held.add(node.id, self._now())
             else:
                 self._sessions.expect(node.id, self._now())
                 self._clones.restore(node.id, node.status.addr, node.status.message, self._now())
@@ -606,6 +617,7 @@ class Dispatcher:
             self._clones.expire(self._now())
             try:
                 await self._store_expired()
+                await self._release_held()
                 await self._store_clones()
             except InvariantError:
                 raise
@@ -632,6 +644,20 @@ class Dispatcher:
             if report:
                 log.warning("node.cloned", node=node_id, detail=report)
 
+    async def _release_held(self) -> None:
+        """Let the scheduler replace the tasks of the next node that a mass loss has held back."""
+        node_id = self._held.next_due(self._now())
+        if node_id is None:
+            return
+
+        def build(tx: Transaction) -> None:
+            node = tx.nodes.get(node_id)
+            if node is not None and is_presumed_alive(node):
+                set_node_state(tx, node_id, NodeState.DOWN, HEARTBEAT_FAILURE)
+
+        await self._store.transact(build)
+        self._held.discard(node_id)
+
     async def _store_expired(self) -> None:
         """Mark expired nodes as unknown or down, and orphan the tasks of long-dead nodes."""
         absent = [node_id for node_id, phase in self._expired.items() if phase is Phase.ABSENT]
@@ -641,7 +667,12 @@ class Dispatcher:
         for node_id in absent:
             self._expired.pop(node_id, None)
         down = [node_id for node_id, phase in self._expired.items() if phase is Phase.DOWN]
-        await self._set_state(down, NodeState.DOWN, "heartbeat failure")
+        message = HEARTBEAT_FAILURE
+        if down and is_mass_loss(self._store.view.nodes, self._sessions.silent(self._now())):
+            message = MASS_LOSS
+            for node_id in down:
+                self._held.add(node_id, self._now())
+        await self._set_state(down, NodeState.DOWN, message)
         for node_id in down:
             self._expired.pop(node_id, None)
             log.warning("node.down", node=node_id)

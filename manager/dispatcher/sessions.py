@@ -147,6 +147,16 @@ class Sessions:
         entry = self._entries.get(node_id)
         return None if entry is None else entry.phase
 
+    def silent(self, now: int) -> set[str]:
+        """Return the nodes that have no session, or are at least halfway to being declared down."""
+        node_ids = set()
+        for node_id, entry in self._entries.items():
+            overdue_at = (entry.deadline or 0) - MISSED_HEARTBEATS * entry.period // 2
+            is_silent = entry.phase is not Phase.REGISTERED or now >= overdue_at
+            if is_silent and now >= entry.held_until:
+                node_ids.add(node_id)
+        return node_ids
+
     def open(self, node_id: str, session_id: str, now: int) -> str:
         """Open a session or resume the node's current one, and return its ID."""
         entry = self._entries.setdefault(node_id, _Entry(phase=Phase.JOINED))
