@@ -160,6 +160,9 @@ ENCRYPT_NETWORKS_LABEL: Final = "overswarm.encrypt-networks"
 SCHEDULER_LABEL: Final = "overswarm.scheduler"
 """Service or cluster label that delegates task placement to an external scheduler."""
 
+PULL_ONLY_LABEL: Final = "overswarm.pull-only"
+"""Label of a task that only makes its node pull the image, and is never started."""
+
 STICKY_LABEL: Final = "overswarm.sticky"
 """Service label that, if ``true``, keeps each replica on the node that has its data.
 

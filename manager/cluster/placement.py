@@ -23,8 +23,9 @@ from manager.cluster.policy import why_unfit
 from manager.cluster.requirements import unsupported
 from manager.cluster.service_addressing import addressing_of
 from manager.cluster.service_spec import check_networks, service_networks
-from manager.cluster.tasks import PULL_ONLY_LABEL, job_iteration
+from manager.cluster.tasks import job_iteration
 from manager.store import Address, Transaction, holds_addresses, name_of
+from swarm.contract import PULL_ONLY_LABEL
 from swarm.errors import (
     ConflictError,
     ExhaustedError,

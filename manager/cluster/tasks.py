@@ -22,6 +22,7 @@ from manager.cluster.nodes import has_overlay_driver
 from manager.cluster.policy import check_node_policy, escapes_limits
 from manager.cluster.service_addressing import has_addressing
 from manager.store import Transaction, View
+from swarm.contract import PULL_ONLY_LABEL
 from swarm.errors import (
     InvalidArgumentError,
     NotFoundError,
@@ -47,9 +48,6 @@ from swarm.model import (
 from swarm.scheduler.constraints import satisfies
 from swarm.specs import container_of
 from swarm.util.caching import bytes_cache
-
-PULL_ONLY_LABEL: Final = "overswarm.pull-only"
-"""Task label that marks the tasks described in :func:`is_pull_only`."""
 
 _OWN_ENDS: Final = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})
 

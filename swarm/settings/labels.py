@@ -36,6 +36,7 @@ class Place(Enum):
     CLUSTER = "a label of the cluster", "'swarm update'"
     NODE = "a label of a node", "'swarm node update --label-add'"
     ENGINE = "an engine label of a node", ""
+    TASK = "a label of a task", ""
     INDEX = "an index of a service, which Docker's API hides", ""
     ENDPOINT_OPTION = "an option of an endpoint", ""
 
@@ -305,6 +306,7 @@ LABELS: Final = (
         Place.CONTAINER,
         Place.NETWORK,
     ),
+    _internal(contract.PULL_ONLY_LABEL, "it only pulls the image for an update", Place.TASK),
     _internal("overswarm.task", "the task whose addresses it gets", Place.ENDPOINT_OPTION),
     _internal(
         contract.DERIVED_MAC_OPTION,
