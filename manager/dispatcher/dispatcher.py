@@ -644,6 +644,11 @@ class Dispatcher:
             if report:
                 log.warning("node.cloned", node=node_id, detail=report)
 
+    def _is_mass_loss(self) -> bool:
+        silent = self._sessions.silent(self._now())
+        unexplained = {node_id for node_id in silent if not self._is_restarting(node_id)}
+        return is_mass_loss(self._store.view.nodes, unexplained)
+
     async def _release_held(self) -> None:
         """Let the scheduler replace the tasks of the next node that a mass loss has held back."""
         node_id = self._held.next_due(self._now())
@@ -668,7 +673,7 @@ class Dispatcher:
             self._expired.pop(node_id, None)
         down = [node_id for node_id, phase in self._expired.items() if phase is Phase.DOWN]
         message = HEARTBEAT_FAILURE
-        if down and is_mass_loss(self._store.view.nodes, self._sessions.silent(self._now())):
+        if down and self._is_mass_loss():
             message = MASS_LOSS
             for node_id in down:
                 self._held.add(node_id, self._now())
