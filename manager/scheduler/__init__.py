@@ -11,7 +11,7 @@ Start with ``scheduler``, then read ``planner``.
 - ``plan``, ``slots``: the planner's data structures.
 - ``executor``: applies plans in store transactions.
 - ``restarts``, ``updates``: restart policies and rolling updates.
-- ``handover``: decides when a task stops for its replacement.
+- ``handover``, ``deadlock``: decide when a task stops for its replacement.
 - ``rebalance``: selects slots to move to less busy nodes.
 - ``runs``: starts and ends the runs of scheduled jobs.
 - ``drain``: previews the effects of draining a node.

@@ -18,6 +18,7 @@ from manager.cluster.tasks import (
     is_pull_only,
 )
 from manager.scheduler.capacity import Capacity, host_ports
+from manager.scheduler.deadlock import is_deadlocked
 from manager.scheduler.nodes import lacks_resources
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import Slot, SlotKey
@@ -44,7 +45,7 @@ class Handover:
         """Stop the kept tasks whose replacements wait for nothing else."""
         for slot in self._slots:
             old = slot.kept
-            if old is None or not self._is_prepared(slot):
+            if old is None or not (self._is_prepared(slot) or slot is self._deadlocked):
                 continue
             if start_first and not needs_predecessors_room(self._view, slot):
                 continue
@@ -136,6 +137,17 @@ class Handover:
         )
 
     @cached_property
+    def _deadlocked(self) -> Slot | None:
+        """A slot whose task must stop before its replacement can get a node.
+
+        The check is expensive, so each plan examines only one slot.
+        """
+        for slot in self._slots:
+            if slot.kept is not None and _placement_error(slot) and self.is_serving(slot):
+                return slot if is_deadlocked(self._view, slot.kept, self._now) else None
+        return None
+
+    @cached_property
     def _unavailable(self) -> set[SlotKey]:
         return {slot.key for slot in self._slots if self._is_unavailable(slot)}
 
@@ -179,7 +191,9 @@ def needs_predecessors_room(view: View, slot: Slot) -> bool:
     With start-first, this happens only if the task was prepared before the order was changed.
     """
     new, old = slot.head, slot.kept
-    if new is None or old is None or new.desired_state is not TaskState.READY:
+    if new is None or old is None:
+        return False
+    if not is_assigned(new) or new.desired_state is not TaskState.READY:
         return False
     if is_pull_only(new):
         return True

@@ -247,3 +247,15 @@ def test_an_update_repairs_a_broken_service(world, behaviour):
     world.run(60)
     assert status(world) == "completed"
     assert [task.spec.force_update for task in running(world)] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("mode", ["replicated", "global"])
+@pytest.mark.parametrize(("gpus", "outcome"), [(1, "completed"), (2, "updating")])
+def test_two_services_swap_resources_only_if_both_can_run(world, mode, gpus, outcome):
+    old = start(world, world.spec("web", mode, 3, gpus=1))
+    deploy(world, world.spec("other", mode, 3, host_port=8080))
+    deploy(world, world.spec("other", mode, 3, gpus=gpus))
+    deploy(world, world.spec("web", mode, 3, host_port=8080))
+    world.run(60)
+    assert (status(world), len(running(world, "other"))) == (outcome, 3)
+    assert (serving(world) == old) == (outcome == "updating")

@@ -86,9 +86,22 @@ class OutageRules:
             for other in view.tasks.by_service(service.id)
             if _slot_of(other) == _slot_of(task) and other.desired_state is not TaskState.SHUTDOWN
         )
+        is_prepared |= bool(successors) and self._is_in_the_way(task)
         self._checker.require(is_prepared, GIVEN_UP if is_down else UNPREPARED, task.id)
         if not is_down and not any(map(self._is_recent, self._state_changed.values())):
             self._check_availability(service, task, slots)
+
+    def _is_in_the_way(self, task):
+        """Whether another service's replacement needs this task's host port or GPU."""
+        own = self._world.revision_of(task.spec)
+        for other in self._world.store.view.tasks:
+            state = other.status.state, other.desired_state
+            if other.service_id == task.service_id or state != (TaskState.PENDING, TaskState.READY):
+                continue
+            wanted = self._world.revision_of(other.spec)
+            if (own.gpus and wanted.gpus) or 0 < own.host_port == wanted.host_port:
+                return True
+        return False
 
     def _was_requested(self, service, task, node):
         return (
