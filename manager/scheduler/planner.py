@@ -426,10 +426,11 @@ class _Planner:
             return
         if replaces and slot.state.update is not None and slot.state.settled_at is None:
             slot.state = replace(slot.state, settled_at=self._now)  # no task will run here
-        if self._is_stranded(head):
+        elif slot.kept is None and self._is_stranded(head):
             slot.is_stranded = True
             slot.remember(vacated=True)
-        elif is_active(head) or head.slot_state is not None:
+            return
+        if is_active(head) or head.slot_state is not None:
             slot.change(head, desired_state=TaskState.SHUTDOWN, slot_state=slot.state)
 
     def _successor(self, slot: Slot, head: Task) -> SlotState | None:

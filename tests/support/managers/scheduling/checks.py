@@ -273,6 +273,7 @@ class Checker:
             self.require(task.desired_state is RUNNING, "0.1.0 would never start this task", task)
         if service.spec.replicated_job is not None:
             active = [it for it in self._view.tasks.by_service(service.id) if is_active(it)]
+            active = [it for it in active if it.id not in self._stranded]
             self.require(len(active) <= 2, "a job runs too many tasks at once", service.id)
 
     def _started(self, service, slot, record, task):
