@@ -286,6 +286,8 @@ async def _dataplane(running: RunningMember, dataplane: Dataplane) -> list[Metri
     received = {peer.vtep: peer.received_bytes for peer in peers}
     metrics += [
         _gauge("peer_silent", "Whether another node does not answer probes.", silent, "peer"),
+        _counter("liveness_probes", "Liveness probes sent.", dataplane.liveness.probes),
+        _counter("path_failures", "Paths that became unreachable.", dataplane.liveness.failures),
         _counter("peer_received_bytes", "Bytes in VXLAN from another node.", received, "peer"),
         *_encryption([peer for peer in peers if peer.encryption]),
     ]

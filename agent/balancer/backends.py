@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
+from agent.dataplane import Reachability
 from agent.gossip.records import EndpointRecord
 from swarm.settings.balancing import MAX_WEIGHT, Balancing
 from swarm.util.ip import IPAddress
@@ -39,10 +40,11 @@ BUCKETS: Final = 1021
 With 64 backends, their shares differ by a few percent.
 """
 
-PREFERRED, OTHERS, SILENT = 0, 1, 2
+PREFERRED, OTHERS, SILENT, UNREACHABLE = 0, 1, 2, 3
 """Priority tiers of backends. Only the lowest tier that has a backend gets new connections.
 
-``SILENT`` is for backends whose node does not respond.
+``SILENT`` is for backends whose agent gossip has lost, and ``UNREACHABLE`` for those whose node
+does not answer liveness probes.
 """
 
 
@@ -86,6 +88,7 @@ class Backend:
         target: the destination of their connections, in the same IP version.
         serving: whether the backend gets new connections. False while its task shuts down.
         tier: the backend's priority. It is unused while a backend of a lower tier is serving.
+        lost: whether its node has been unreachable for too long to keep established connections.
         weight: its share of the connections, up to :data:`swarm.settings.balancing.MAX_WEIGHT`.
         sticky: whether the service has session affinity.
         gateway: the gateway of the target's subnet, if the target is on this node. It becomes the
@@ -97,6 +100,7 @@ class Backend:
     target: Target
     serving: bool = True
     tier: int = PREFERRED
+    lost: bool = False
     weight: int = 1
     sticky: bool = False
     gateway: IPAddress | None = None
@@ -109,20 +113,29 @@ def backend_of_record(
     *,
     local: bool,
     silent: bool = False,
+    reachability: Reachability = Reachability.REACHABLE,
     gateway: IPAddress | None = None,
 ) -> Backend:
     """Build a backend from an endpoint's gossip record.
 
-    ``local`` means that the endpoint is on this node, and ``silent`` that its node is not
-    responding.
+    ``local`` means that the endpoint is on this node, and ``silent`` that gossip has lost its
+    node's agent.
     """
     balancing = record.balancing or Balancing()
-    tier = OTHERS if balancing.prefer_local and not local else PREFERRED
+    if reachability is not Reachability.REACHABLE:
+        tier = UNREACHABLE
+    elif silent:
+        tier = SILENT
+    elif balancing.prefer_local and not local:
+        tier = OTHERS
+    else:
+        tier = PREFERRED
     return Backend(
         frontend=frontend,
         target=target,
         serving=not record.service_disabled,
-        tier=SILENT if silent else tier,
+        tier=tier,
+        lost=reachability is Reachability.LOST,
         weight=balancing.weight,
         sticky=balancing.sticky,
         gateway=gateway,
@@ -213,6 +226,17 @@ class BackendTable:
         del self._expiry[frontend], self._services[frontend]
         self._slots.pop(frontend, None)
         self.changed.add(frontend)
+
+    def avoided(self, frontend: Frontend) -> list[Backend]:
+        """Return a service's unreachable backends, if another one can take their connections."""
+        backends = self._services.get(frontend, {}).values()
+        unreachable = [backend for backend in backends if backend.tier == UNREACHABLE]
+        reachable = [backend for backend in backends if backend.tier != UNREACHABLE]
+        if not unreachable or not any(backend.serving for backend in reachable):
+            return []
+        # A new task may already have the address of one on a dead node.
+        in_use = {backend.target for backend in reachable}
+        return [backend for backend in unreachable if backend.target not in in_use]
 
     def slots(self, frontend: Frontend) -> Slots | None:
         """Return the targets for a service's new connections, or None if it is unknown."""

@@ -111,6 +111,7 @@ class Balancer:
                 endpoint.ip,
                 local=endpoint.local,
                 silent=endpoint.silent,
+                reachability=endpoint.reachability,
                 gateway=None if subnet is None else subnet.gateway,
             )
             self.put_backend(network.id, key, backend)
@@ -248,6 +249,7 @@ class Balancer:
         if added and place is not HOST:
             await dataplane.change_vips(place, added, ())
             network.routed |= added
+        await self._move_connections(place, backends, services.keys() - rejected)
         await self._forget_connections(place, network, services)
         log.debug("balancer.updated", network=str(place), services=len(services))
 
@@ -280,6 +282,20 @@ class Balancer:
             first = await self._write(place, network, dict(items[:middle]))
             return first | await self._write(place, network, dict(items[middle:]))
         return set()
+
+    async def _move_connections(
+        self, place: RouterOrHost, backends: BackendTable, frontends: Iterable[Frontend]
+    ) -> None:
+        """Make the connections to these services' unreachable backends choose another one."""
+        avoided = []
+        for frontend in frontends:
+            avoided += backends.avoided(frontend)
+        if not avoided:
+            return
+        count = await self._dataplane.run_in(
+            place, lambda _: stale_connections.delete_stranded(avoided)
+        )
+        log.info("backends.avoided", network=str(place), backends=len(avoided), connections=count)
 
     async def _forget_connections(
         self, place: RouterOrHost, network: _Network, services: Mapping[Frontend, Slots | None]

@@ -10,7 +10,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Collection
 
-from agent.balancer.backends import PortTarget, PublishedPort, Target
+from agent.balancer.backends import Backend, PortTarget, PublishedPort, Target
 from agent.linux import conntrack
 from agent.linux.rtnetlink import RouteSocket
 from swarm.reports.mesh import MESH_ADDRESSES
@@ -31,6 +31,41 @@ def delete_to(targets: Collection[Target]) -> int:
         return entry.redirected and (entry.backend, entry.backend_port) in ports
 
     return conntrack.delete_if(is_stale, {ip.packed for ip, _ in ports})
+
+
+def delete_stranded(backends: Collection[Backend]) -> int:
+    """Delete the entries of connections to unreachable backends, so that they are balanced anew.
+
+    Deleting the entry of an established connection resets it, so that waits until its backend is
+    lost. Connections to a task's own address are left alone.
+    """
+    is_lost = {_translation(backend): backend.lost for backend in backends}
+
+    def is_stranded(entry: conntrack.Connection) -> bool:
+        addresses = (entry.destination, entry.backend)
+        with_port = (*addresses, entry.protocol, entry.port)
+        for translation in (addresses, with_port):
+            if translation in is_lost:
+                return is_lost[translation] or entry.movable
+        return False
+
+    hints = set(conntrack.MOVABLE_HINTS)
+    hints.update(_address(backend.target).packed for backend in backends if backend.lost)
+    return conntrack.delete_if_still(is_stranded, hints)
+
+
+def _translation(backend: Backend) -> tuple[object, ...]:
+    """Return the fields of a conntrack entry that identify a backend and its service."""
+    frontend = backend.frontend
+    target = _address(backend.target)
+    if isinstance(frontend, PublishedPort):
+        mesh = MESH_ADDRESSES[frontend.version]
+        return mesh.packed, target, _PROTOCOLS[frontend.protocol], frontend.number
+    return frontend.packed, target
+
+
+def _address(target: Target) -> IPAddress:
+    return target.ip if isinstance(target, PortTarget) else target
 
 
 def delete_excluded(ports: Collection[PublishedPort]) -> int:

@@ -28,7 +28,8 @@ limit, and only multicast and broadcast packets are flooded.
 - ``reconciler`` (routers and local endpoints), ``remote`` (endpoints of other nodes) and
   ``takeover`` (after a restart) run in the thread of ``worker``.
 - ``repair`` reverts changes by other programs, including those to :mod:`agent.nft` tables.
-- ``paths`` probes the paths to other nodes. ``key_exchange`` negotiates keys for ESP inside UDP.
+- ``liveness`` knows which other nodes are reachable, and ``paths`` measures the paths to them.
+- ``key_exchange`` negotiates keys for ESP inside UDP.
 - ``plan`` computes the wanted kernel objects and the operations that create them, without I/O.
 - ``host`` manages the state that all networks share: IPsec, the accepted VXLAN senders, outbound
   access, forwarding, the routing mesh's link and the underlay.
@@ -47,6 +48,7 @@ from agent.dataplane.model import (
     LocalEndpoint,
     OverlayNetwork,
     OverlaySubnet,
+    Reachability,
     RemoteEndpoint,
     VxlanCounters,
     WantedState,
@@ -60,6 +62,7 @@ __all__ = [
     "LocalEndpoint",
     "OverlayNetwork",
     "OverlaySubnet",
+    "Reachability",
     "RemoteEndpoint",
     "VxlanCounters",
     "WantedState",

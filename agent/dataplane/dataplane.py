@@ -15,9 +15,11 @@ from agent.dataplane.drivers import drops
 from agent.dataplane.host.underlay import missing_address
 from agent.dataplane.kernel import preflight
 from agent.dataplane.key_exchange import KeyExchange
+from agent.dataplane.liveness import Liveness
 from agent.dataplane.model import DataplaneSettings, DataplaneStats, IpsecKey, LocalEndpoint
 from agent.dataplane.names import HOST_SCOPE
 from agent.dataplane.paths import Paths
+from agent.dataplane.plan import liveness_rules
 from agent.dataplane.plan.objects import Sysctl
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.repair import Events, Repairs
@@ -48,11 +50,32 @@ def _in_worker(
     return call
 
 
+def _changing_paths(
+    method: Callable[Concatenate[Reconciler, P], T],
+) -> Callable[Concatenate[Dataplane, P], Coroutine[Any, Any, T]]:
+    """Like :func:`_in_worker`, for a method that can change which paths are probed, or how."""
+
+    async def call(self: Dataplane, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            return await self._call(method, *args, **kwargs)
+        finally:
+            self.liveness.outdated.set()
+
+    return call
+
+
 def _in_part(
     select: Callable[[Reconciler], Callable[P, T]],
 ) -> Callable[Concatenate[Dataplane, P], Coroutine[Any, Any, T]]:
     """Like :func:`_in_worker`, for a method of one of the reconciler's components."""
-    return _in_worker(lambda node, /, *args, **kwargs: select(node)(*args, **kwargs))
+    return _in_worker(_of_part(select))
+
+
+def _of_part(
+    select: Callable[[Reconciler], Callable[P, T]],
+) -> Callable[Concatenate[Reconciler, P], T]:
+    """Turn a method of one of the reconciler's components into a function of the reconciler."""
+    return lambda node, /, *args, **kwargs: select(node)(*args, **kwargs)
 
 
 class Dataplane:
@@ -72,6 +95,7 @@ class Dataplane:
 
     Attributes:
         problem: why no network can work on this node, with the remedy; empty if nothing is wrong.
+        liveness: knows which other nodes are reachable.
     """
 
     def __init__(
@@ -90,7 +114,8 @@ class Dataplane:
         self._call = self._worker.call
         events = Events(gone, routes_changed, self._underlay_changed, self._set_problem)
         self._repairs = Repairs(settings, self._worker, events)
-        paths = self._paths = Paths(settings, self._worker, self._repairs.check)
+        self.liveness = Liveness(settings, self._worker)
+        paths = self._paths = Paths(settings, self._worker, self.liveness, self._repairs.check)
         self.check, self.run_in = self._repairs.check, self._worker.run_in
         self.probe_paths, self.examine_tunnels, self.peers = paths.probe, paths.examine, paths.peers
         self.answering = paths.answering
@@ -143,11 +168,11 @@ class Dataplane:
 
     counters = _in_worker(Reconciler.counters)
     settle = _in_worker(Reconciler.settle)
-    reconcile = _in_worker(takeover.reconcile)
-    put_network = _in_worker(Reconciler.put_network)
-    remove_network = _in_worker(Reconciler.remove_network)
-    detach = _in_worker(Reconciler.detach)
-    change_remote_endpoints = _in_worker(remote.change_remote_endpoints)
+    reconcile = _changing_paths(takeover.reconcile)
+    put_network = _changing_paths(Reconciler.put_network)
+    remove_network = _changing_paths(Reconciler.remove_network)
+    detach = _changing_paths(Reconciler.detach)
+    change_remote_endpoints = _changing_paths(remote.change_remote_endpoints)
     change_vips = _in_worker(Reconciler.change_vips)
     set_routes = _in_worker(Reconciler.set_routes)
     examine_path = _in_worker(Reconciler.examine_path)
@@ -156,7 +181,7 @@ class Dataplane:
     outbound_addresses = _in_part(lambda node: node.outbound.addresses)
     set_members = _in_part(lambda node: node.senders.set_members)
     disable_forwarding = _in_part(lambda node: node.forwarding.disable)
-    connect_mesh = _in_part(lambda node: node.mesh.connect)
+    connect_mesh = _changing_paths(_of_part(lambda node: node.mesh.connect))
     task_addresses = _in_part(lambda node: node.mesh.task_addresses)
     disconnect_mesh = _in_part(lambda node: node.mesh.disconnect)
 
@@ -178,6 +203,7 @@ class Dataplane:
                 async with asyncio.TaskGroup() as group:
                     group.create_task(self._repairs.run())
                     group.create_task(self._paths.run())
+                    group.create_task(self.liveness.run())
                     group.create_task(self.key_exchange.run())
             finally:
                 self._ready.clear()
@@ -210,6 +236,8 @@ class Dataplane:
         if self._settings.raise_limits:
             limits = {path: str(minimum) for path, minimum in preflight.LIMITS}
             self.keep_sysctls(limits, are_minimums=True)
+        if self.liveness.problem is not None:
+            warnings += (self.liveness.problem,)
         return warnings
 
     def stats(self) -> DataplaneStats:
@@ -233,6 +261,7 @@ class Dataplane:
         """
         start = time.perf_counter()
         await self._call(Reconciler.attach, endpoint)
+        self.liveness.outdated.set()
         duration = self._attach_seconds = time.perf_counter() - start
         log.info(
             "endpoint.attached",
@@ -291,5 +320,7 @@ class Dataplane:
         self._repairs.watchers.clear()  # they would restore what is removed
         async with self._paths.paused():
             await self._call(Reconciler.destroy)
+        await self.tables(TableKeeper.remove, HOST, liveness_rules.NAME)
+        self.liveness.outdated.set()
         await self.key_exchange.follow_socket()
         log.info("dataplane.destroyed")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import re
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from pathlib import Path
 from typing import Final, Literal
@@ -63,6 +64,16 @@ def _check_mac(mac: str) -> None:
     _require(_MAC.fullmatch(mac) is not None, message)
     is_multicast = int(mac[:2], 16) & 1
     _require(not is_multicast and mac != "00:00:00:00:00:00", message)
+
+
+class Reachability(Enum):
+    """Whether a peer answers this node's liveness probes."""
+
+    REACHABLE = auto()
+    UNREACHABLE = auto()
+    """The peer has stopped answering, or only just resumed. New connections avoid it."""
+    LOST = auto()
+    """The peer has not answered for so long that established connections are given up."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -257,6 +268,7 @@ class RemoteEndpoint:
         vtep: the node's tunnel address.
         esp_in_udp: whether that node announces ESP inside UDP.
         stale: on encrypted networks, whether gossip has lost the agent that announced it.
+        answers_probes: whether that node answers liveness probes. Docker engines do not.
     """
 
     network_id: str
@@ -266,6 +278,7 @@ class RemoteEndpoint:
     vtep: IPAddress
     esp_in_udp: bool = False
     stale: bool = False
+    answers_probes: bool = False
 
     def __post_init__(self) -> None:
         _check_mac(self.mac)

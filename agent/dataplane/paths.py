@@ -1,4 +1,4 @@
-"""Probes the paths to other nodes, regularly and on request."""
+"""Measures the paths to other nodes, regularly and on request."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ import structlog
 
 from agent.dataplane import names
 from agent.dataplane.drivers import drops, host_ipsec
-from agent.dataplane.kernel.path_probe import PathResult, send_vxlan
+from agent.dataplane.kernel.path_probe import PathResult
+from agent.dataplane.liveness import Liveness
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.mtu import VXLAN_OVERHEAD
-from agent.dataplane.plan import liveness_probe, tunnel_rules
+from agent.dataplane.plan import tunnel_rules
 from agent.dataplane.plan.esp_link import Format
 from agent.dataplane.probers import Probers
 from agent.dataplane.reconciler import Reconciler
@@ -37,11 +38,9 @@ Within these limits, the interval grows with the cluster so that about one path 
 second. A path that has just failed or changed is probed ten times as often.
 """
 SILENT_AFTER: Final = 2
-"""Number of consecutive unanswered probes after which a path is reported as down."""
-LIVENESS_ATTEMPTS: Final = 3
-"""Number of times a liveness probe is sent within one second, to tolerate packet loss."""
-LIVENESS_NETWORKS: Final = 3
-"""Maximum number of networks on which a liveness probe is sent to one node."""
+"""Number of consecutive measurements with encrypted losses after which these are reported."""
+ANSWER_TIME: Final = 1.0
+"""Seconds that a host gets to show that it is still running."""
 
 log = structlog.get_logger(component="agent.dataplane")
 
@@ -69,17 +68,21 @@ class Paths:
     """
 
     def __init__(
-        self, settings: DataplaneSettings, worker: Worker, adapt: Callable[[], Awaitable[object]]
+        self,
+        settings: DataplaneSettings,
+        worker: Worker,
+        liveness: Liveness,
+        adapt: Callable[[], Awaitable[object]],
     ) -> None:
         self._settings = settings
         self._worker = worker
+        self._liveness = liveness
         self._adapt = adapt
         self._probers = Probers(worker)
         self._examinations = 0
         self._probing = asyncio.Lock()
         self._tracing = asyncio.Lock()
         self.next_probe: dict[IPAddress, float] = {}
-        self._unanswered: Counter[IPAddress] = Counter()  # probes since the last answer
         self._encrypted_losses: Counter[IPAddress] = Counter()  # consecutive failed probes
 
     @contextlib.asynccontextmanager
@@ -127,10 +130,7 @@ class Paths:
                 if self._probers.peers is None:
                     break  # the device is being removed
                 is_settled = False
-                if result is None:
-                    self._unanswered[vtep] += 1
-                else:
-                    self._unanswered[vtep] = 0
+                if result is not None:
                     answers += 1
                     is_new = await self._apply_path_result(vtep, result)
                     is_settled = not is_new and not result.has_loss
@@ -168,7 +168,10 @@ class Paths:
 
     async def _measure_path(self, vtep: IPAddress, path: _EncryptedPath) -> PathResult | None:
         is_upgrading = path.format == Format.UPGRADING
-        return await self._probers.measure(vtep, path.mtu, try_esp_in_udp=is_upgrading)
+        result = await self._probers.measure(vtep, path.mtu, try_esp_in_udp=is_upgrading)
+        if result is None or result.encrypted_loss:
+            self._liveness.check([vtep])  # This finds faults on paths that carry no traffic.
+        return result
 
     async def _measure_with_trace(
         self, vteps: Collection[IPAddress]
@@ -196,6 +199,8 @@ class Paths:
             results |= repeated
         device_mtu = await self._worker.call(lambda node: node.underlay.device_mtu())
         encrypted = await self._worker.call(_encrypted_paths, self._settings)
+        plain_failures = self._liveness.unreachable(encrypted=False)
+        encrypted_failures = self._liveness.unreachable(encrypted=True)
         probes = []
         for vtep, result in results.items():
             heard = vtep in trace.seen or self._probers.last_heard(vtep) > start
@@ -204,6 +209,8 @@ class Paths:
                 vtep=str(vtep),
                 device_mtu=device_mtu,
                 heard=heard,
+                avoided=vtep in plain_failures,
+                encrypted_avoided=vtep in encrypted_failures,
                 encryption=path.format,
                 host_ipsec=str(path.host_policy or ""),
                 ipsec_conflict=path.has_conflict,
@@ -220,7 +227,6 @@ class Paths:
                 )
                 pause = PROBE_INTERVAL[0] / (10 if result.has_loss else 1)
                 self.next_probe[vtep] = time.monotonic() + pause
-                self._unanswered[vtep] = 0
             probes.append(facts)
         return tuple(probes)
 
@@ -229,42 +235,40 @@ class Paths:
         vteps = await self._worker.call(lambda node: node.networks.vteps())
         received = await self._received(vteps)
         encrypted = await self._worker.call(_encrypted_paths, self._settings)
+        plain_failures = self._liveness.unreachable(encrypted=False)
+        only_encrypted = self._liveness.unreachable(encrypted=True).keys() - plain_failures.keys()
         peers = []
         for vtep in vteps:
             path = encrypted.get(vtep, _PLAIN)
             loses_encrypted = self._encrypted_losses[vtep] >= SILENT_AFTER or path.has_conflict
             facts = PeerFacts(
                 vtep=str(vtep),
-                silent=self._unanswered[vtep] >= SILENT_AFTER,
+                silent=vtep in plain_failures,
                 received_bytes=received[vtep],
                 encryption=path.format,
-                encrypted_silent=vtep in encrypted and loses_encrypted,
+                encrypted_silent=vtep in only_encrypted or (vtep in encrypted and loses_encrypted),
             )
             peers.append(facts)
         return tuple(peers)
 
     async def answering(self, vteps: Collection[IPAddress]) -> set[IPAddress]:
-        """Send liveness probes, and return the nodes whose traffic arrives within a second."""
-        before = await self._received(vteps)
-        for _ in range(LIVENESS_ATTEMPTS):
-            await self._worker.call(self._send_liveness_probes, vteps)
-            await asyncio.sleep(1 / LIVENESS_ATTEMPTS)
-        after = await self._received(vteps)
-        return {vtep for vtep in vteps if after[vtep] > before[vtep]}
+        """Return the nodes that answer a liveness probe within ``ANSWER_TIME``.
 
-    def _send_liveness_probes(self, node: Reconciler, vteps: Collection[IPAddress]) -> None:
-        """Send liveness probes to each node on the oldest networks shared with it."""
-        sent: Counter[IPAddress] = Counter()
-        for network_id, network in node.networks.items():
-            is_ingress = network_id == node.mesh.network_id
-            for vtep in network.vteps.intersection(vteps):
-                packet = liveness_probe.packet(network, vtep, is_ingress=is_ingress)
-                if packet is not None and sent[vtep] < LIVENESS_NETWORKS:
-                    sent[vtep] += 1
-                    send_vxlan(self._settings, packet, vtep, encrypted=network.requested.encrypted)
+        For a node that cannot be probed, such as a Docker engine, any traffic counts as an answer.
+        """
+        start = time.monotonic()
+        self._liveness.check(vteps)
+        unprobed = [vtep for vtep in vteps if not self._liveness.can_probe(vtep)]
+        before = await self._received(unprobed)
+        await asyncio.sleep(ANSWER_TIME)
+        after = await self._received(unprobed)
+        sending = {vtep for vtep in unprobed if after[vtep] > before[vtep]}
+        return sending | {vtep for vtep in vteps if self._liveness.last_answer(vtep) >= start}
 
     async def _received(self, vteps: Collection[IPAddress]) -> dict[IPAddress, int]:
         """Return the number of tunnel bytes received from each node."""
+        if not vteps:
+            return {}
         table = await self._worker.run_in(
             HOST, lambda nft: nft.list_table("inet", names.TUNNEL_TABLE)
         )

@@ -45,6 +45,7 @@ class NameRecord:
         starting: the task does not serve yet. It has its own names, but the service's name does not
             lead to it.
         silent: its node's agent does not respond. Its names count only while nothing else has them.
+        unreachable: its node cannot be reached, so DNS round robin prefers other tasks.
         ports: name, protocol and number of the ports that SRV records can be requested for.
         weight: the task's share of the connections.
     """
@@ -59,6 +60,7 @@ class NameRecord:
     disabled: bool = False
     starting: bool = False
     silent: bool = False
+    unreachable: bool = False
     ports: tuple[tuple[str, str, int], ...] = ()
     weight: int = 1
 
@@ -109,6 +111,8 @@ class _Network:
 
     They are only used if nothing else has the name.
     """
+    unreachable: _Names = field(default_factory=dict)
+    """Round-robin names of tasks on unreachable nodes, which are the last resort."""
     members: dict[str, Counter[NameRecord]] = field(default_factory=dict)
     """The records of each service's tasks, by each of its names."""
     known: dict[str, Counter[str]] = field(default_factory=dict)
@@ -146,6 +150,7 @@ class _Network:
         # With start-first, a slot has two tasks. Its name belongs to the one that serves.
         direct = self.standby if record.silent else self.direct
         tasks = self.standby if record.silent else self.tasks
+        round_robin = self.unreachable if record.unreachable else tasks
         preferred = self.standby if record.disabled or record.starting else direct
         for address in record.addresses:
             for name in slots:
@@ -159,7 +164,7 @@ class _Network:
                     yield self.members, name, record
                     yield tasks, TASKS_PREFIX + name, (service_id, address)
                     if not record.virtual_ips and not record.starting:
-                        yield tasks, name, (service_id, address)
+                        yield round_robin, name, (service_id, address)
                 if record.name:
                     yield self.containers, address, fold(record.name)
         for address in record.virtual_ips:
@@ -175,7 +180,8 @@ class _Network:
         for service_id, address in self.tasks.get(name, ()):
             if service_id not in balanced:
                 addresses.add(address)
-        return addresses or {address for _, address in self.standby.get(name, ())}
+        fallback = self.standby.get(name) or self.unreachable.get(name) or ()
+        return addresses or {address for _, address in fallback}
 
 
 class NameTable:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from ipaddress import ip_address
 
+from agent.dataplane import Reachability
 from agent.dns.names import NameRecord, NameTable
 from agent.endpoints import Endpoint, EndpointTable
 from agent.gossip.records import EndpointRecord
@@ -12,7 +13,11 @@ from swarm.util.ip import IPAddress
 
 
 def name_record(
-    record: EndpointRecord, virtual_ip: IPAddress | None, *, silent: bool = False
+    record: EndpointRecord,
+    virtual_ip: IPAddress | None,
+    *,
+    silent: bool = False,
+    unreachable: bool = False,
 ) -> NameRecord:
     """Return the DNS names of an endpoint. ``virtual_ip`` is its validated virtual IP."""
     return NameRecord(
@@ -26,6 +31,7 @@ def name_record(
         disabled=record.service_disabled and not record.starting,
         starting=record.starting,
         silent=silent,
+        unreachable=unreachable,
         ports=tuple(
             (port.name, port.protocol.name.lower(), port.target_port) for port in record.named_ports
         ),
@@ -49,7 +55,10 @@ def follow(names: NameTable, endpoints: EndpointTable) -> None:
         if endpoint is None:
             names.remove(network_id, key)
         else:
-            record = name_record(endpoint.record, endpoint.vip, silent=endpoint.silent)
+            unreachable = endpoint.reachability is not Reachability.REACHABLE
+            record = name_record(
+                endpoint.record, endpoint.vip, silent=endpoint.silent, unreachable=unreachable
+            )
             names.put(network_id, key, record)
 
     endpoints.watch(changed)

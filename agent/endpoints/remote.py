@@ -81,9 +81,11 @@ class RemoteEndpoints:
 
         Docker's record stays until gossip declares the engine dead, some ten seconds later.
         """
-        return new.vtep == old.vtep and any(
-            new.mac == vxlan_mac(new.vtep, vni) for vni in self.network.vnis
-        )
+        return new.vtep == old.vtep and self._is_router(new)
+
+    def _is_router(self, endpoint: RemoteEndpoint) -> bool:
+        """Return whether an endpoint is an Overswarm node's own address on the ingress network."""
+        return any(endpoint.mac == vxlan_mac(endpoint.vtep, vni) for vni in self.network.vnis)
 
     def remove(self, key: str) -> None:
         endpoint = self.by_key.get(key)
@@ -140,4 +142,6 @@ class RemoteEndpoints:
             endpoint.check(self.network, self._vtep)
         except InvalidArgumentError as error:
             raise WireError(str(error)) from error
-        return endpoint
+        # Only our agents publish an owner, or a record for their own VXLAN device.
+        is_ours = record.owner is not None or self._is_router(endpoint)
+        return replace(endpoint, answers_probes=is_ours)

@@ -57,12 +57,21 @@ _NFGENMSG = struct.Struct("=BBH")
 _FAMILIES: Final = {4: 2, 6: 10}
 _TIMEOUT: Final = 7
 _TCP: Final = 6
+_SCTP: Final = 132
+_CONNECTIONLESS: Final = (1, 17, 58)  # ICMP, UDP, ICMPv6
+_TCP_SYN_SENT = 1
 _TCP_ESTABLISHED = 3
 _TCP_CLOSE = 8
 RESET_TIMEOUT: Final = 10
 """Lifetime of an entry after a TCP reset, in seconds (``nf_conntrack_tcp_timeout_close``)."""
 _TCP_CLOSED: Final = frozenset({0, 7, 8})
 """The states of an ended TCP connection: TCP_CONNTRACK_NONE, _TIME_WAIT and _CLOSE."""
+
+MOVABLE_HINTS: Final = (
+    attribute(_TCP_STATE, bytes([_TCP_SYN_SENT])),
+    *(attribute(_PROTO_NUM, bytes([protocol])) for protocol in (*_CONNECTIONLESS, _SCTP)),
+)
+"""Hints for :func:`delete_if` that find all movable entries, and skip most TCP connections."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,6 +107,15 @@ class Connection:
     @property
     def answered(self) -> bool:
         return bool(self.status & _SEEN_REPLY)
+
+    @property
+    def movable(self) -> bool:
+        """Whether another server could take over: no handshake was answered, or none is needed."""
+        if self.protocol == _TCP:
+            return self.tcp_state == _TCP_SYN_SENT
+        if self.protocol == _SCTP:
+            return not self.answered
+        return self.protocol in _CONNECTIONLESS
 
     @property
     def redirected(self) -> bool:
@@ -149,6 +167,22 @@ def delete_if(is_stale: Callable[[Connection], bool], hints: Collection[bytes]) 
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
         netlink.request(*messages)
     return len(messages)
+
+
+def delete_if_still(is_stale: Callable[[Connection], bool], hints: Collection[bytes]) -> int:
+    """Like :func:`delete_if`, but read each entry again just before deleting it.
+
+    A handshake may complete while a large table is being listed.
+    """
+    count = 0
+    with NetlinkSocket(NETLINK_NETFILTER) as netlink:
+        for entry in filter(is_stale, _find(hints)):
+            key = _NFGENMSG.pack(_FAMILIES[entry.backend.version], 0, 0) + entry.identity
+            current = parse(netlink.get(Message(_GET, 0, key)) or b"")
+            if current is not None and is_stale(current):
+                netlink.request(Message(_DELETE, 0, key, accepted=NOT_FOUND))
+                count += 1
+    return count
 
 
 def expire_tcp(connections: Iterable[tuple[IPAddress, int, IPAddress, int, int]]) -> None:

@@ -78,6 +78,7 @@ class LocalNetworks:
         self.exchange = EndpointExchange(self.by_id, vtep, dataplane)
         self.ingress = Ingress(mesh, self.exchange, self.use, node)
         self._routes = RouteKeeper(self.by_id, self.exchange, self._update_routes)
+        dataplane.liveness.watch(self._update_reachability)
 
     def errors(self) -> Iterator[str]:
         """Yield each component's current error message, which is empty if it is healthy."""
@@ -100,6 +101,12 @@ class LocalNetworks:
             async with self._locks.setdefault(network.id, asyncio.Lock()):
                 if self.by_id.get(network.id) is network:
                     await self.update_remote(network)
+
+    def _update_reachability(self) -> None:
+        """Mark the endpoints on unreachable nodes, so that load balancing and DNS avoid them."""
+        for network in self.by_id.values():
+            peers = self._dataplane.liveness.unreachable(encrypted=network.overlay.encrypted)
+            network.endpoints.set_unreachable(peers)
 
     def set_gossip(self, gossip: Gossip | None) -> None:
         """Switch to a new gossip instance and republish all endpoints. None means stopped."""
@@ -168,6 +175,7 @@ class LocalNetworks:
         self._names.set_network(local.id, local.name, ingress=network.spec.ingress)
         records.follow(self._names, local.endpoints)
         self.balancer.follow(local.endpoints)
+        self._update_reachability()
 
         def members_changed(_: object) -> None:
             if local.remote.changed:

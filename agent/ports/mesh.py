@@ -412,6 +412,7 @@ class RoutingMesh:
         earlier = compat_connections.host_objects(ingress.subnets) if ingress.earlier.exist else ()
         await self._dataplane.connect_mesh(
             network.id,
+            ingress.addresses[0].ip,
             (*mesh_links.host_end(ingress.subnets, mtu, router), *earlier),
             mesh_links.router_end(ingress.devices, mtu, versions, nodes),
         )

@@ -314,6 +314,7 @@ def port_backends(
                     PortTarget(ip, port),
                     local=task.local,
                     silent=task.silent,
+                    reachability=task.reachability,
                 )
     return backends
 

@@ -178,6 +178,8 @@ class ProbeFacts:
     encrypted_loss: str = ""
     host_ipsec: str = ""
     ipsec_conflict: bool = False
+    avoided: bool = False
+    encrypted_avoided: bool = False
     port: int = 0
 
 

@@ -19,7 +19,9 @@ from swarm.util.ip import IPAddress, IPInterface
 class MeshConnection:
     """Maintains the link between the host and the ingress router.
 
-    ``problem`` is the error from the last check, or empty if it succeeded.
+    Attributes:
+        address: this node's own IPv4 address on the ingress network.
+        problem: the error from the last check, or empty if it succeeded.
     """
 
     def __init__(
@@ -30,16 +32,22 @@ class MeshConnection:
         self._forwarding = forwarding
         self._ends: dict[str, ScopeState] = {}
         self.network_id: str | None = None
+        self.address: IPAddress | None = None
         self.problem = ""
 
     def connect(
-        self, network_id: str, on_host: Iterable[KernelObject], in_router: Iterable[KernelObject]
+        self,
+        network_id: str,
+        address: IPAddress,
+        on_host: Iterable[KernelObject],
+        in_router: Iterable[KernelObject],
     ) -> None:
         """Create the link, and configure the given kernel objects at each end."""
         network = self._networks[network_id]
         self._forwarding.enable({subnet.cidr.version for subnet in network.requested.subnets})
         self._ends = {MESH: keyed(on_host), network.router + MESH: keyed(in_router)}
         self.network_id = network_id
+        self.address = address
         if self.check().failures:
             raise HostError(self.problem)
 

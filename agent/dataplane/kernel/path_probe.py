@@ -24,7 +24,7 @@ import os
 import secrets
 import socket
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
@@ -57,7 +57,7 @@ MIN_TIMEOUT = 0.1
 TIMEOUT_FACTOR: Final = 8
 """Timeout for later replies, as a multiple of the first round-trip time."""
 FEW_ATTEMPTS: Final = 3
-"""Number of lost probes that rules out one size in the MTU search, or marks a peer as silent."""
+"""Number of lost probes that rules out one size in the MTU search, or ends a measurement."""
 MANY_ATTEMPTS: Final = 5
 """Number of lost probes that proves a fault. Random loss must not be mistaken for a small MTU."""
 MAX_ROUNDS: Final = 2 * MANY_ATTEMPTS
@@ -163,7 +163,7 @@ class ProbeDevice:
         ports = self.plain.getsockname()[1], PROBE_PORT
         packet = probe_packet.build(self.vni, self.settings.vtep, peer, ports, data)
         if kind == "encrypted":
-            send_vxlan(self.settings, packet, peer, encrypted=True)
+            send_vxlan(self.settings, [(packet, peer)], encrypted=True)
         else:
             _send_like_esp_in_udp(self.settings, packet, peer)
 
@@ -175,18 +175,21 @@ class ProbeDevice:
 
 
 def send_vxlan(
-    settings: DataplaneSettings, packet: bytes, vtep: IPAddress, *, encrypted: bool
+    settings: DataplaneSettings, packets: Iterable[tuple[bytes, IPAddress]], *, encrypted: bool
 ) -> None:
-    """Send a prebuilt VXLAN packet from the host, treating errors as packet loss.
+    """Send prebuilt VXLAN packets from the host to their peers, treating errors as packet loss.
 
     With ``encrypted``, the source port is one that the IPsec policies match.
     """
-    first, last = names.ENCRYPTED_SOURCE_PORTS if encrypted else names.PLAIN_SOURCE_PORTS
-    with contextlib.suppress(OSError), _open_socket(vtep.version, _PMTUDISC_DONT) as sock:
-        if vtep.version == 4:  # NAT cannot correct a checksum that is encrypted
+    first, last = names.source_ports(encrypted=encrypted)
+    version = settings.vtep.version
+    with contextlib.suppress(OSError), _open_socket(version, _PMTUDISC_DONT) as sock:
+        if version == 4:  # NAT cannot correct a checksum that is encrypted
             _disable_checksum(sock, 4)
         sock.bind((str(settings.source), first + secrets.randbelow(last - first)))
-        sock.sendto(packet, (str(vtep), settings.port))
+        for packet, vtep in packets:
+            with contextlib.suppress(OSError):
+                sock.sendto(packet, (str(vtep), settings.port))
 
 
 def _send_like_esp_in_udp(settings: DataplaneSettings, packet: bytes, vtep: IPAddress) -> None:

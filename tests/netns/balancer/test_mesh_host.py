@@ -8,6 +8,7 @@ import pytest
 from support.namespaces import balancers, service_traffic
 from support.namespaces.balanced import Nodes
 from support.namespaces.ingress import CLIENT, PORTS, Ingress
+from support.namespaces.peers import start_probing
 from support.waiting import eventually
 
 from agent.gossip.records import EndpointRecord, RestrictedPorts
@@ -222,6 +223,7 @@ def test_a_half_closed_connection_is_tracked_for_an_hour(nodes: Nodes) -> None:
 @pytest.mark.long
 def test_a_host_without_tasks_or_agent_answers_on_the_ingress_network(ingress: Ingress) -> None:
     one, two = ingress.pair.one, ingress.pair.two
+    start_probing(one, ingress.net.id)
     two.stop()
     eventually(lambda: one.plane.answering({two.vtep}), {two.vtep})
 

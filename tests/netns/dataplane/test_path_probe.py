@@ -9,6 +9,7 @@ import pytest
 from support.namespaces import dataplanes, packets, shell
 from support.namespaces.checksums import partial_checksum
 from support.namespaces.conversations import Conversation
+from support.namespaces.peers import start_probing
 from support.namespaces.world import World
 from support.waiting import eventually, wait_until
 
@@ -177,6 +178,7 @@ def test_a_host_answers_without_its_agent_until_it_loses_its_routers(
 ) -> None:
     site = Site(world, network, v6=v6)
     other = site.two.vtep
+    start_probing(site.one, network(1).id)
     site.two.stop()
     eventually(lambda: site.one.plane.answering({other}), {other})
     site.two.in_router(network(1), "ip link del vx-001010")

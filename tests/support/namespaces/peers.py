@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from agent.dataplane.model import ReconcileFailure, RemoteEndpoint
 from agent.dataplane.reconciler import Reconciler
@@ -25,6 +26,17 @@ def set_peers(
     """Replace all remote endpoints of a network."""
     gone = dict.fromkeys(reconciler.networks[network_id].remote)
     return change_remote_endpoints(reconciler, network_id, gone | {each.ip: each for each in peers})
+
+
+def probed_peers(reconciler: Reconciler, network_id: str) -> dict[IPAddress, RemoteEndpoint]:
+    """Return the changes that mark a network's remote endpoints as answering liveness probes."""
+    remote = reconciler.networks[network_id].remote
+    return {ip: replace(peer, answers_probes=True) for ip, peer in remote.items()}
+
+
+def start_probing(node, network_id: str) -> None:
+    """Make a test node send liveness probes to its peers on a network."""
+    node.plane.change_remote_endpoints(network_id, node.in_worker(probed_peers, network_id))
 
 
 def _require(failures: tuple[ReconcileFailure, ...]) -> None:

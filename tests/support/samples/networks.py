@@ -193,6 +193,16 @@ class FakeGossip:
             self.log.append(("delete", table))
 
 
+class FakeLiveness:
+    """All peers are reachable."""
+
+    def watch(self, changed: Callable[[], None]) -> None:
+        pass
+
+    def unreachable(self, *, encrypted: bool) -> dict:
+        return {}
+
+
 @dataclass
 class FakeDataplane:
     log: Log
@@ -211,6 +221,7 @@ class FakeDataplane:
     """The nodes whose kernels answer."""
     liveness_probes: int = 0
     esp_in_udp: bool = True
+    liveness: FakeLiveness = field(default_factory=FakeLiveness)
 
     async def answering(self, vteps: set[IPAddress]) -> set[IPAddress]:
         await asyncio.sleep(0.001)

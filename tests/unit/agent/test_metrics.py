@@ -47,6 +47,7 @@ def member_with(gossip: Gossip | None) -> Any:
     dataplane = SimpleNamespace(
         table_repairs=Counter(balancer=3, policy=2),
         peers=peers,
+        liveness=SimpleNamespace(probes=12, failures=1),
         stats=lambda: DataplaneStats(networks=2, drift=7, operations=40, checks=3),
     )
     running = SimpleNamespace(
@@ -118,6 +119,7 @@ async def test_metrics_of_a_member() -> None:
         running.cancel()
     assert found["overswarm_node_lifecycle"][("active",)] == 1
     assert found["overswarm_session_active"] == {(): 1.0}
+    assert found["overswarm_path_failures_total"] == {(): 1.0}
     assert found["overswarm_peer_silent"] == {("192.0.2.2",): 1.0}
     assert found["overswarm_peer_encrypted_silent"] == {("192.0.2.2",): 1.0}
     assert found["overswarm_peer_encryption_info"] == {("esp", "192.0.2.2"): 1.0}

@@ -5,8 +5,11 @@ from ipaddress import ip_address
 import pytest
 from support.samples.networks import VTEP, network
 
+from agent.dataplane import Reachability
+from agent.dns import records
+from agent.dns.names import NameTable
 from agent.endpoints import EndpointTable
-from agent.gossip.records import EndpointRecord
+from agent.gossip.records import EndpointRecord, Owner, PeerRecord
 from agent.networks.network import overlay_network
 
 A = EndpointRecord(name="a", endpoint_ip="10.0.1.2")
@@ -29,6 +32,44 @@ def test_a_late_watcher_gets_the_rows_and_then_only_changes(table):
     table.mark_silent("unknown")
     vip = ip_address(B.virtual_ip)
     assert seen == [("a", (False, None)), ("b", (False, vip)), ("a", None), ("b", (True, vip))]
+
+
+def add_task(table, number, owner):
+    """Add a task of the round-robin service db on a node of its own, and return that node."""
+    address = f"10.0.1.{number}"
+    vtep = f"198.51.100.{number}"
+    names = EndpointRecord(name="", endpoint_ip=address, service_name="db", service_id="s")
+    location = PeerRecord(
+        endpoint_ip=f"{address}/24",
+        endpoint_mac=f"02:42:0a:00:01:{number:02x}",
+        tunnel_endpoint_ip=vtep,
+        owner=owner,
+    )
+    table.put(address, names)
+    table.put_peer(address, location)
+    return ip_address(vtep)
+
+
+def test_round_robin_avoids_unreachable_tasks_unless_all_are(table):
+    def resolve(name):
+        return [ip.packed[-1] for ip in names.lookup([network().id], name, "A")]
+
+    names = NameTable()
+    records.follow(names, table)
+    nodes = [add_task(table, number, Owner(service_id="s")) for number in (5, 6)]
+    table.set_unreachable({nodes[0]: Reachability.LOST})
+    assert (resolve("db"), resolve("tasks.db")) == ([6], [5, 6])
+    table.set_unreachable(dict.fromkeys(nodes, Reachability.LOST))
+    assert resolve("db") == [5, 6]
+
+
+@pytest.mark.parametrize(
+    ("owner", "state"), [(Owner(service_id="s"), Reachability.LOST), (None, Reachability.REACHABLE)]
+)
+def test_a_new_task_shares_the_state_of_its_node_unless_docker_runs_it(table, owner, state):
+    table.set_unreachable({ip_address("198.51.100.5"): Reachability.LOST})
+    add_task(table, 5, owner)
+    assert table.rows["10.0.1.5"].reachability is state
 
 
 def test_gossip_does_not_change_the_row_of_a_local_endpoint(table):

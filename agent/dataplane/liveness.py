@@ -1,0 +1,212 @@
+"""Sends liveness probes, and tells the rest of the agent which peers this node can reach.
+
+:mod:`agent.dataplane.plan.reachability` makes the decisions. Probes and answers are handled in the
+event loop, so a long operation in the worker thread does not delay them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Collection, Iterable
+from typing import Final
+
+import structlog
+
+from agent.dataplane.kernel.path_probe import send_vxlan
+from agent.dataplane.model import DataplaneSettings, Reachability
+from agent.dataplane.names import LIVENESS_LOG_GROUP
+from agent.dataplane.plan import liveness_probe, liveness_rules
+from agent.dataplane.plan.liveness_probe import Origins
+from agent.dataplane.plan.reachability import Detector, Path, Probe
+from agent.dataplane.reconciler import Reconciler
+from agent.dataplane.worker import Worker
+from agent.linux.nflog import PacketLog
+from agent.places import HOST
+from agent.watched import Wakeup
+from swarm.errors import SwarmError
+from swarm.reports.problems import Problem
+from swarm.util.ip import IPAddress
+
+REFRESH_PAUSE: Final = 0.25
+"""Minimum seconds between two readings of the networks' endpoints."""
+RETRY_PAUSE: Final = 5.0
+"""Seconds until the next attempt after the kernel has refused the table or the NFLOG group."""
+SEND_BATCH: Final = 64
+"""Maximum number of probes sent through one socket, so that they fit its buffer."""
+
+log = structlog.get_logger(component="agent.dataplane")
+
+
+class Liveness:
+    """Knows which peers this node's tunnels reach.
+
+    Attributes:
+        outdated: set this after the networks or their endpoints have changed.
+        problem: why no path can be probed, or None. All peers then count as reachable.
+        probes: the number of probes sent.
+    """
+
+    def __init__(self, settings: DataplaneSettings, worker: Worker) -> None:
+        self._settings = settings
+        self._worker = worker
+        self._detector = Detector()
+        self._origins: Origins = {}
+        self._reports: PacketLog | None = None
+        self._has_table = False
+        self._due = Wakeup()
+        self._watchers: list[Callable[[], None]] = []
+        self.outdated = Wakeup()
+        self.problem: Problem | None = None
+        self.probes = 0
+
+    @property
+    def failures(self) -> int:
+        """How often a reachable path has become unreachable."""
+        return self._detector.failures
+
+    def watch(self, changed: Callable[[], None]) -> None:
+        """Call ``changed`` whenever the result of :meth:`unreachable` has changed."""
+        self._watchers.append(changed)
+
+    def unreachable(self, *, encrypted: bool) -> dict[IPAddress, Reachability]:
+        """Return the state of each peer that plain or encrypted networks do not reach."""
+        failed = self._detector.failed.items()
+        return {path.vtep: state for path, state in failed if path.encrypted == encrypted}
+
+    def can_probe(self, vtep: IPAddress) -> bool:
+        """Return whether a peer is expected to answer liveness probes."""
+        return any(path in self._origins for path in _paths_to(vtep))
+
+    def last_answer(self, vtep: IPAddress) -> float:
+        """Return the monotonic time of a peer's latest answer, or minus infinity."""
+        return max(map(self._detector.last_answer, _paths_to(vtep)))
+
+    def check(self, vteps: Iterable[IPAddress]) -> None:
+        """Probe the paths to these peers until they answer, even if they carry no traffic."""
+        for vtep in vteps:
+            for path in _paths_to(vtep):
+                if self._detector.check(path):
+                    self._due.set()
+
+    async def run(self) -> None:
+        """Probe paths until cancelled, and then remove the table, which only serves this task."""
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._follow_networks())
+                group.create_task(self._probe())
+        finally:
+            self._worker.submit(self._remove_table)
+            if self._reports is not None:
+                asyncio.get_running_loop().remove_reader(self._reports.fileno())
+                self._reports.close()
+                self._reports = None
+
+    # --- the paths to probe ------------------------------------------------------------------
+
+    async def _follow_networks(self) -> None:
+        while True:
+            await self.outdated.take(RETRY_PAUSE if self.problem else None)
+            try:
+                origins = await self._worker.call(self._update_table)
+                if origins and self._reports is None:
+                    self._reports = PacketLog(LIVENESS_LOG_GROUP, liveness_rules.HEADER_SIZE)
+                    asyncio.get_running_loop().add_reader(self._reports.fileno(), self._receive)
+            except (SwarmError, OSError) as error:
+                self._suspend(str(error))
+            else:
+                self.problem = None
+                self._set_origins(origins)
+            await asyncio.sleep(REFRESH_PAUSE)
+
+    def _update_table(self, node: Reconciler) -> Origins:
+        """Make the kernel report on the paths that can be probed, and return those paths."""
+        origins = liveness_probe.origins(node.networks, node.mesh.network_id, node.mesh.address)
+        if not origins:
+            self._remove_table(node)
+            return origins
+        table = liveness_rules.table(self._settings.port, self._settings.vtep.version)
+        node.tables.put(HOST, table, liveness_rules.elements(origins))
+        self._has_table = True
+        return origins
+
+    def _remove_table(self, node: Reconciler) -> None:
+        if self._has_table:
+            with contextlib.suppress(SwarmError):  # The table affects no packet.
+                node.tables.remove(HOST, liveness_rules.NAME)
+                self._has_table = False
+
+    def _set_origins(self, origins: Origins) -> None:
+        self._origins = origins
+        self._detector.set_paths(origins.keys())
+        self._announce()
+
+    def _suspend(self, reason: str) -> None:
+        """Stop judging paths, because their answers would not be seen."""
+        if self.problem is None:
+            log.warning("liveness.suspended", reason=reason)
+        self.problem = Problem(
+            text=f"this node cannot avoid the tasks of unreachable nodes ({reason})",
+            remedy="use a kernel built with CONFIG_NFT_LOG and CONFIG_NETFILTER_NETLINK_LOG, and "
+            f"let no other program read NFLOG group {LIVENESS_LOG_GROUP}",
+        )
+        self._set_origins({})
+
+    # --- probes and answers ------------------------------------------------------------------
+
+    async def _probe(self) -> None:
+        while True:
+            due = self._detector.next_due()
+            await self._due.take(None if due is None else due - time.monotonic())
+            node = self._worker.reconciler
+            if node and (reason := node.tables.problems.get((HOST, liveness_rules.NAME))):
+                self._suspend(reason)
+                self.outdated.set()
+            self._receive()
+            self._send(self._detector.tick(time.monotonic()))
+            self._receive()  # A nearby peer has already answered, which saves two wake-ups.
+            self._due.clear()
+
+    def _send(self, probes: Collection[Probe]) -> None:
+        self.probes += len(probes)
+        by_encryption: dict[bool, list[tuple[bytes, IPAddress]]] = {False: [], True: []}
+        for path, attempt in probes:
+            origins = self._origins[path]
+            packet = liveness_probe.packet(origins[attempt % len(origins)], path.vtep)
+            by_encryption[path.encrypted].append((packet, path.vtep))
+        for encrypted, packets in by_encryption.items():
+            for start in range(0, len(packets), SEND_BATCH):
+                send_vxlan(self._settings, packets[start : start + SEND_BATCH], encrypted=encrypted)
+
+    def _receive(self) -> None:
+        """Pass the kernel's waiting reports to the detector, and announce any changes."""
+        if self._reports is None:
+            return
+        now = time.monotonic()
+        for prefix, header in self._reports.read():
+            report = liveness_rules.parse_report(prefix, header)
+            if report is None:
+                continue
+            if report.is_answer:
+                self._detector.answered(report.path, now)
+            elif self._detector.used(report.path, now):
+                self._due.set()
+        self._announce()
+
+    def _announce(self) -> None:
+        if not self._detector.changed:
+            return
+        for path in self._detector.changed:
+            context = {"peer": str(path.vtep), "encrypted": path.encrypted}
+            if state := self._detector.failed.get(path):
+                log.warning("path.failed", state=state.name.lower(), **context)
+            elif path in self._origins:
+                log.info("path.recovered", **context)
+        self._detector.changed.clear()
+        for changed in self._watchers:
+            changed()
+
+
+def _paths_to(vtep: IPAddress) -> tuple[Path, Path]:
+    return Path(vtep, encrypted=False), Path(vtep, encrypted=True)
