@@ -43,7 +43,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} gets no answers from {{ $labels.peer }}"
-          description: "Containers on the two hosts cannot reach each other. 'swarm trace' between two of them shows where packets are lost."
+          description: "Containers on the two hosts cannot reach each other, so services use their other tasks. 'swarm trace' between two of them shows where packets are lost."
+      - alert: OverswarmPathFlapping
+        expr: increase(overswarm_path_failures_total[10m]) > 5
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps losing contact with other nodes"
+          description: "The 'path.failed' entries in its daemon's log name them. Look for packet loss between the hosts."
       - alert: OverswarmEncryptedPathCut
         expr: overswarm_peer_encrypted_silent == 1
         for: 2m

@@ -14,6 +14,7 @@ from swarm.contract import GOSSIP_PORT, MANAGER_PORT
 from swarm.model import NodeState
 from swarm.reports.facts import DiskFacts
 from swarm.reports.problems import Problem
+from swarmctl.diagnose.avoidance import judge_avoidance
 from swarmctl.diagnose.check import Check, Status, data_path_port, failed, note, passed, warning
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.diagnose.compat_problems import fast_path_problem, host_problems
@@ -78,6 +79,7 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
             is_tested = facts.probes or name not in {"ports", "tunnels"}
             yield from _or_passed(problems, name, text if is_tested else "no other node was tested")
     yield from judge_encrypted_paths(facts.probes)
+    yield from judge_avoidance(facts.probes)
     yield from _judge_fast_path(facts)
     yield from _judge_warnings(facts)
     yield from judge_confinement(facts.answers)

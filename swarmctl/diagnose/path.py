@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from swarm.reports.facts import ConnectionFacts, ListenerFacts, PathFacts, PolicyFacts, ProbeFacts
+from swarmctl.diagnose.avoidance import judge_avoidance
 from swarmctl.diagnose.check import Check, Status, data_path_port, failed, passed, unknown, warning
 from swarmctl.diagnose.encryption import judge_encrypted_path
 from swarmctl.diagnose.names import Located, Names
@@ -82,6 +83,8 @@ def judge_path(path: Path) -> Iterator[Check]:
         yield from (hop for hop in hops if has_keys or hop.fault != "keys")
     if remote:
         yield from _judge_agent(path, target.node)
+        if path.probe is not None:
+            yield from judge_avoidance({path.ends: path.probe})
         yield from _judge_tunnel(path)
     if path.back is not None:
         for hop in _judge_node(target, source, path.back, path.there, remote=remote):
