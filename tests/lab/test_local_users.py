@@ -147,6 +147,21 @@ def test_every_open_port_is_in_the_threat_model(lab) -> None:
         assert listening(lab, "nsenter", f"--net={router}") <= in_container
 
 
+def test_unix_sockets_are_closed_to_users_and_containers(lab) -> None:
+    names = {name for kind, name in listening(lab) if kind.startswith("u_")}
+    # Abstract sockets have no permissions. Only dockerd has one.
+    sockets = lab.run("m1", "ss", "-Hlxp").stdout.splitlines()
+    assert [line for line in sockets if " @" in line and '"dockerd"' not in line] == []
+    # Some sockets are renamed after they are bound.
+    names |= {str(path) for path in lab.state.run_dir("m1").rglob("*") if path.is_socket()}
+    script = 'for path; do if [ -S "$path" ] && [ -w "$path" ]; then echo "$path"; fi; done'
+    writable = ("sh", "-c", script, "sh", *names)
+    assert "swarm.sock" in lab.run("m1", *writable).stdout
+    for client in (as_member("nogroup"), ("swarm", "exec", "box")):
+        result = lab.run("m1", *client, *writable)
+        assert (result.returncode, result.stdout) == (0, "")
+
+
 def test_only_the_metrics_port_answers_in_plain_text(lab) -> None:
     lab.add_bare("outside")
     address = lab.state.require("m1").address
