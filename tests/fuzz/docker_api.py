@@ -28,11 +28,30 @@ from swarmctl.engineapi.routes import ROUTES, find_handler
 
 KEYS: Final = tuple(
     sorted(
-        {word.partition("=")[0].partition(":")[0].strip("*!~?") for form in FORMS.values() for word in form.split()}
-        | {"TaskTemplate", "RemoteAddrs", "JoinToken", "HostConfig", "NetworkMode", "IPAM", "Config"}
-        | {"NetworkingConfig", "EndpointsConfig", "DefaultAddrPool", "SubnetSize", "UnlockKey", "Pids"}
+        {
+            word.partition("=")[0].partition(":")[0].strip("*!~?")
+            for form in FORMS.values()
+            for word in form.split()
+        }
+        | {
+            "TaskTemplate",
+            "RemoteAddrs",
+            "JoinToken",
+            "HostConfig",
+            "NetworkMode",
+            "IPAM",
+            "Config",
+        }
+        | {
+            "NetworkingConfig",
+            "EndpointsConfig",
+            "DefaultAddrPool",
+            "SubnetSize",
+            "UnlockKey",
+            "Pids",
+        }
     )
-)  # fmt: skip
+)
 QUERY: Final = ("filters", "version", "rollback", "force", "rotateWorkerToken", "status", "verbose")
 FILTERS: Final = (
     *("name", "id", "label", "role", "membership", "node", "service", "mode", "desired-state"),
@@ -72,7 +91,7 @@ class _Daemon(Daemon):
 
 
 def _recorded() -> list[tuple[str, str, Any]]:
-    """Return the method, route and body of real clients' requests, and each route without a body."""
+    """Return the method, route and body of real requests, and each route without a body."""
     found = {(method, path, "null") for method, path, _ in _ROUTES}
     for file in GOLDEN.glob("*.json"):
         for exchange in json.loads(file.read_bytes()):

@@ -1,6 +1,8 @@
-"""The package on hosts with systemd and Docker: reboots, power cuts, and restarts of other services.
+"""The package on hosts with systemd and Docker: reboots, power cuts, and service restarts.
 
-All tests share a manager with Debian 12 and a worker with Debian 13, which get there by upgrades under running containers. Each test begins and ends with everything working, which ``assert_working`` defines.
+All tests share a manager with Debian 12 and a worker with Debian 13, which get there by upgrades
+under running containers. Each test begins and ends with everything working, which
+``assert_working`` defines.
 """
 
 from __future__ import annotations
@@ -25,7 +27,8 @@ TASK = "$(docker ps -qf name=web)"
 RUNNING = "docker ps --format '{{.Names}}'"
 INSTALL = "dpkg --force-unsafe-io -i overswarm.deb"
 UPGRADE_DEBIAN = (
-    "DEBIAN_FRONTEND=noninteractive apt-get -c /opt/upgrade/apt.conf -o Dpkg::Options::=--force-confold"
+    "DEBIAN_FRONTEND=noninteractive apt-get -c /opt/upgrade/apt.conf -o "
+    "Dpkg::Options::=--force-confold"
     " dist-upgrade -y --no-download docker-cli"
 )
 
@@ -58,7 +61,8 @@ def before_upgrades(bare_hosts, package, last_package):
     manager.run("swarm network create -d overlay --attachable blue")
     manager.run(
         f"{DOCKER} service create -d --no-resolve-image --name web --mode global --network blue"
-        f" -p 8080:80 --restart-delay 1s --mount type=bind,src=/var/run/docker.sock,dst=/docker.sock {SERVER}"
+        f" -p 8080:80 --restart-delay 1s --mount "
+        f"type=bind,src=/var/run/docker.sock,dst=/docker.sock {SERVER}"
     )
     for host in both:
         host.until("docker network inspect blue")
@@ -71,7 +75,7 @@ def before_upgrades(bare_hosts, package, last_package):
 
 @pytest.fixture(scope="module")
 def upgrades(before_upgrades, controller):
-    """Upgrade both packages and the worker's Debian; return each host's containers before and after that."""
+    """Upgrade both packages and the worker's Debian; return the containers before and after."""
     manager, worker = before_upgrades
     containers = "docker inspect -f '{{.State.Pid}}' $(docker ps -q); pgrep -x sleep; swarm ps -q"
     before = {host.name: sorted(host.run(containers).split()) for host in before_upgrades}

@@ -55,7 +55,10 @@ async def certificate(swarm: Any, name: str, **access: Any) -> ssl.SSLContext:
 
 
 async def ask(port: int, context: ssl.SSLContext, request: str) -> str:
-    """Send a request and return the whole answer; ``127.0.0.1`` must be in the server's certificate."""
+    """Send a request and return the whole answer.
+
+    ``127.0.0.1`` must be in the server's certificate.
+    """
     async with asyncio.timeout(20):
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
         writer.write(f"{request}\r\nHost: x\r\nConnection: close\r\n\r\n".encode())

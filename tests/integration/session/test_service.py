@@ -246,7 +246,7 @@ async def test_attach_network_uses_the_connection_of_the_session(world: World) -
 async def test_a_stream_is_followed_across_failures_and_sessions(
     world: World, monkeypatch: pytest.MonkeyPatch, code: grpc.StatusCode, sessions: list[str]
 ) -> None:
-    """The library cancels the calls of a session that ends, which must not look as if the caller were cancelled."""
+    """When the library cancels an ended session's calls, the caller must not appear cancelled."""
     monkeypatch.setattr("agent.session.service.STREAM_PAUSE", 0)
     world.manager.stream_errors.append(code)
     seen: list[str] = []

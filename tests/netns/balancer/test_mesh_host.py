@@ -32,7 +32,10 @@ def ingress(nodes: Nodes) -> Ingress:
 
 @pytest.mark.long
 def test_the_ingress_subnet_does_not_hide_a_network_of_the_site(ingress: Ingress) -> None:
-    """A machine behind the default route has the task's address. It is a client of the task, too."""
+    """A machine behind the default route has the task's address.
+
+    It is a client of the task, too.
+    """
     one, site = ingress.pair.one, ingress.client
     ingress.task(ingress.pair.two, TASK, "task")
     ingress.record(ingress.pair.two, TASK)
@@ -48,7 +51,8 @@ def test_the_ingress_subnet_does_not_hide_a_network_of_the_site(ingress: Ingress
         site.call(service_traffic.ask_from, TASK, 4444, "198.51.100.1", 30080) == "task 169.254.6.5"
     )
     one.sh(
-        "nft 'table inet fw { chain in { type filter hook input priority 0; tcp sport 8000 ct state new drop; }; }'"
+        "nft 'table inet fw { chain in { type filter hook input priority 0; "
+        "tcp sport 8000 ct state new drop; }; }'"
     )
     one.ingress.remove(TASK)
     assert one.call(service_traffic.held), (

@@ -113,7 +113,8 @@ def test_a_cancelled_examination_leaves_no_tracing(
 def test_a_device_with_wrong_checksums_is_found(world: World, network: Any) -> None:
     """The kernel then computes them, and containers reach each other again."""
     site = Site(world, network)
-    # A rule on node one's device plays the broken hardware: it replaces the checksums it has to complete.
+    # A rule on node one's device plays the broken hardware: it replaces the checksums it has to
+    # complete.
     partial = ", ".join(
         f"{partial_checksum(size, *ends):#06x}"
         for ends in (("192.0.2.1", "192.0.2.2"), ("10.0.1.2", "10.0.1.3"))
@@ -148,7 +149,8 @@ def test_a_burst_of_loss_changes_nothing(world: World, network: Any, lost: str) 
     site = Site(world, network)
     site.probe()
     site.switch.sh(
-        "nft 'table bridge burst { chain f { type filter hook forward priority 0; ip saddr 192.0.2.1"
+        "nft 'table bridge burst { chain f { type filter hook forward priority 0; "
+        "ip saddr 192.0.2.1"
         f" udp dport 4789 ip length >= 178 numgen inc mod 1000000 {lost} drop; }}; }}'"
     )
     site.one.plane.probe_paths()

@@ -391,7 +391,7 @@ class World:
             running.cancel()
 
     def restarted(self) -> World:
-        """Return the node after a restart of its agent: the kernel and the manager keep their state."""
+        """Return the node after an agent restart; the kernel and the manager keep their state."""
         fresh = World(self.path)
         fresh.session.known = self.session.known
         fresh.session.next_host = self.session.next_host

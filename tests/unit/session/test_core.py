@@ -184,7 +184,7 @@ def test_a_busy_manager_says_when_to_try_again(asked: float, pause: float) -> No
 
 
 def told_to_wait() -> SessionCore:
-    """Return a session whose manager M1 has asked for a pause until 3 s, although M2 has a far higher weight."""
+    """Return a session whose manager M1 requested a pause until 3 s; M2 has far more weight."""
     core = opened()
     managers = (WeightedPeer(peer=M1, weight=10), WeightedPeer(peer=M2, weight=10))
     core.on_session(core.epoch, update(managers=managers), 0.0)

@@ -22,7 +22,7 @@ CONSTRAINTS = {
     "node.ip!=192.0.2.2": lambda node: node.status.addr != "192.0.2.2",
 }
 SLACK = 3 * SECOND // 2
-"""How old the state may be on which a commit was planned: a round, or a retry after a lost answer."""
+"""Maximum age of the state behind a commit: one round, or a retry after a lost reply."""
 
 RETURN_GRACE = 30 * SECOND
 
