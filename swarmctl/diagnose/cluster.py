@@ -77,7 +77,8 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
     ):
         if facts.answers or facts.errors:
             is_tested = facts.probes or name not in {"ports", "tunnels"}
-            yield from _or_passed(problems, name, text if is_tested else "no other node was tested")
+            summary = text if is_tested else "no other node was tested"
+            yield from _or_passed(problems, name, summary)
     yield from judge_encrypted_paths(facts.probes)
     yield from judge_avoidance(facts.probes)
     yield from _judge_fast_path(facts)
@@ -96,22 +97,23 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
 
 
 def _without_cut_off_nodes(facts: ClusterFacts) -> ClusterFacts:
-    """Omit nodes with a known problem such as NAT, whose effects would look like closed ports."""
+    """Return the facts without the test results of unready nodes and nodes with known problems.
+
+    A problem such as NAT would otherwise be reported again as closed ports.
+    """
     known = set(facts.problems)
     for name, node in facts.nodes.items():
         if node.status.state is not NodeState.READY:
             known.add(name)
-    return replace(
-        facts,
-        answers={name: answer for name, answer in facts.answers.items() if name not in known},
-        errors={name: error for name, error in facts.errors.items() if name not in known},
-        connections=[
-            attempt
-            for attempt in facts.connections
-            if known.isdisjoint((attempt.source, attempt.target))
-        ],
-        probes={pair: probe for pair, probe in facts.probes.items() if known.isdisjoint(pair)},
-    )
+    answers = {name: answer for name, answer in facts.answers.items() if name not in known}
+    errors = {name: error for name, error in facts.errors.items() if name not in known}
+    connections = [
+        attempt
+        for attempt in facts.connections
+        if known.isdisjoint((attempt.source, attempt.target))
+    ]
+    probes = {pair: probe for pair, probe in facts.probes.items() if known.isdisjoint(pair)}
+    return replace(facts, answers=answers, errors=errors, connections=connections, probes=probes)
 
 
 def _count(nodes: Sized) -> str:
@@ -187,7 +189,10 @@ def _judge_clients(facts: ClusterFacts) -> Iterator[Check]:
 
 
 def _judge_exposure(facts: ClusterFacts) -> Iterator[Check]:
-    """Note nodes with a public address. An external firewall cannot be detected from here."""
+    """Advise a firewall if any node advertises a public address.
+
+    This is only a note, because an external firewall cannot be detected from the host.
+    """
     public = [name for name, answer in facts.answers.items() if _is_public(answer.advertise_addr)]
     if public:
         yield note(
@@ -327,7 +332,7 @@ def _judge_fast_path(facts: ClusterFacts) -> Iterator[Check]:
         text = f"the fast path is off on {', '.join(names)}: {problem.text}"
         if problem.remedy:
             yield note("fastpath", text, problem.remedy)
-        else:  # It is turned off, or cannot work with this underlay.
+        else:  # The fast path is disabled, or cannot work with this underlay.
             yield passed("fastpath", text)
 
 

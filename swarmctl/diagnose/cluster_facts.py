@@ -89,7 +89,7 @@ class ClusterFacts:
         return sorted(own, key=lambda home: home.slot)
 
     def is_in_use(self, home: SlotHome) -> bool:
-        """Return whether the sticky slot that is bound to a home node still exists.
+        """Return whether a slot-to-node binding still belongs to an existing service slot.
 
         The binding is kept when its service is scaled down or removed.
         """

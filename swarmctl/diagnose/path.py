@@ -90,8 +90,9 @@ def judge_path(path: Path) -> Iterator[Check]:
         for hop in _judge_node(target, source, path.back, path.there, remote=remote):
             if hop.fault == "keys" and not has_keys:
                 continue
-            if remote or hop.name == "interface":  # the router is the same on the same node
-                yield replace(hop, name=f"remote {hop.name}" if remote else f"other {hop.name}")
+            if remote or hop.name == "interface":  # endpoints on one node share a router
+                hop_name = f"remote {hop.name}" if remote else f"other {hop.name}"
+                yield replace(hop, name=hop_name)
     if remote and any(facts and facts.encrypted for facts in (path.there, path.back)):
         yield from _judge_encrypted_tunnel(path)
     if path.policy is not None:
@@ -126,7 +127,7 @@ def _judge_agent(path: Path, node: str) -> Iterator[Check]:
 def _judge_node(
     source: Located, target: Located, facts: PathFacts, other: PathFacts | None, *, remote: bool
 ) -> Iterator[Check]:
-    """Yield the hops on the node of ``source``, for packets to ``target``."""
+    """Check the interface, router, neighbour and forwarding entries on the source's node."""
     address = target.endpoint.addresses[0]
     descriptions = {
         "interface": f"{source.endpoint.interface} of {source.endpoint.container}, MTU {facts.mtu}",
@@ -374,7 +375,7 @@ def _judge_container(path: Path) -> Check:
 
 
 def _untested(path: Path) -> str:
-    """Return advice if the cause may be on a node that could not be queried, or else ""."""
+    """Return an explanation if either end of a path could not be examined, otherwise ""."""
     for node in path.ends:
         if node in path.engines:
             return f"the cause is unknown, because the Docker engine on {node} cannot be examined"
@@ -420,7 +421,8 @@ def _judge_process(path: Path) -> Check:
         return passed("process", f"{name} listens on {_ports(listeners)}")
     on_port = [sock for sock in listeners if sock.port == port and sock.protocol == "tcp"]
     if not on_port:
-        text = f"no process in {name} listens on " + (f"TCP port {port}" if port else "any port")
+        port_text = f"TCP port {port}" if port else "any port"
+        text = f"no process in {name} listens on " + port_text
         return Check(
             name="process",
             status=Status.FAILED if port else Status.WARNING,

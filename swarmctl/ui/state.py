@@ -208,7 +208,7 @@ def _containers(tasks: Iterable[Task], reports: Iterable[NodeReport]) -> Json:
 
 
 def _attached_container(task: Task) -> str:
-    """Return the ID of the container that an attachment connects; empty for other tasks.
+    """Return the container ID of a network attachment task, or "" for any other task.
 
     Docker asks for addresses before it names the container, so the spec may hold a placeholder.
     """
