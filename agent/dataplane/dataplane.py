@@ -140,9 +140,9 @@ class Dataplane:
         return self._worker.kernel.fast_path_status if self._worker.reconciler else ""
 
     @property
-    def worn_key(self) -> int | None:
+    def exhausted_key(self) -> int | None:
         """The Lamport time of an exhausted IPsec key, which must be rotated, or None."""
-        return self._worker.reconciler.encryption.worn_key if self._worker.reconciler else None
+        return self._worker.reconciler.encryption.exhausted_key if self._worker.reconciler else None
 
     @property
     def intact_networks(self) -> set[str]:

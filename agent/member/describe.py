@@ -76,7 +76,7 @@ def describe(
     facts: NodeDescription,
     routes: str,
     offer: Mapping[str, str],
-    worn_key: int | None = None,
+    exhausted_key: int | None = None,
     is_engine_lost: bool = False,
 ) -> NodeDescription:
     """Return the description of this node for the managers.
@@ -91,7 +91,7 @@ def describe(
         routes: the subnets that the host can reach (:mod:`swarm.settings.routes`).
         offer: the labels for the node's devices and privileges. The engine's own labels cannot
             override them.
-        worn_key: the Lamport time of an exhausted IPsec key, which the managers should rotate
+        exhausted_key: the Lamport time of an exhausted IPsec key, which the managers should rotate
             early.
         is_engine_lost: the engine has been down for so long that its tasks should move.
 
@@ -114,8 +114,8 @@ def describe(
         labels[ENGINE_PROBLEM_LABEL] = problem
     if problem and is_engine_lost:
         labels[ENGINE_LOST_LABEL] = "true"
-    if worn_key is not None:
-        labels[EXHAUSTED_KEY_LABEL] = str(worn_key)
+    if exhausted_key is not None:
+        labels[EXHAUSTED_KEY_LABEL] = str(exhausted_key)
     labels[ROUTES_LABEL] = routes
     labels[FEATURES_LABEL] = SUPPORTED
     labels[AGENT_VERSION_LABEL] = version()

@@ -194,7 +194,7 @@ class RunningMember:
             facts=self._engine.facts,
             routes=self._routes,
             offer=self._devices.labels,
-            worn_key=self.dataplane.worn_key if self.dataplane else None,
+            exhausted_key=self.dataplane.exhausted_key if self.dataplane else None,
             is_engine_lost=is_long_outage(self._plugins.engine, self.session),
         )
 

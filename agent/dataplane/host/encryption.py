@@ -59,7 +59,7 @@ class Encryption:
         unfinished: the VNIs of networks whose router may differ from ``networks``, by id.
         socket: receives ESP in UDP while there are encrypted networks. ``KeyExchange`` closes it.
         wake: called when ``socket`` or ``due`` may have changed.
-        worn_key: the Lamport time of the current key, if a link has nearly exhausted it.
+        exhausted_key: the Lamport time of the current key, if a link has nearly exhausted it.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class Encryption:
         self._links: dict[IPAddress, Link] = {}
         self.socket: socket.socket | None = None
         self.wake: Callable[[], object] = lambda: None
-        self.worn_key: int | None = None
+        self.exhausted_key: int | None = None
 
     # --- wanted state ------------------------------------------------------------------------
 
@@ -391,7 +391,7 @@ class Encryption:
                 exhausted = key.lamport
                 if item.outbound and item.packets >= ipsec_keys.RECREATE_AFTER:
                     self._runner.execute(ENCRYPTION, [Delete(item), Put(wanted)])
-        self.worn_key = exhausted
+        self.exhausted_key = exhausted
 
     def examine(self, peer: IPAddress) -> tuple[tuple[DifferenceFacts, ...], tuple[KeyFacts, ...]]:
         """Return the kernel's differences from the desired state, and the keys for ``peer``."""

@@ -305,18 +305,18 @@ def test_dockers_format_asks_for_a_key_and_restarts_its_counter(make, settings, 
     put_peer(node, make.remote(1, 20))
     in_use = (sa for sa in associations(kernel) if sa.key_material[:16] == make.key(2).key)
     busy = next(sa for sa in in_use if sa.outbound is outbound)
-    for packets, worn_key, is_recreated in (
+    for packets, exhausted_key, is_recreated in (
         (ipsec_keys.ROTATE_AFTER - 1, None, False),
         (ipsec_keys.ROTATE_AFTER, 2, False),
         (ipsec_keys.RECREATE_AFTER, 2, outbound),
     ):
         kernel.ipsec[busy.key] = replace(busy, packets=packets)
         assert node.encryption.check(0).failures == ()
-        assert node.encryption.worn_key == worn_key
+        assert node.encryption.exhausted_key == exhausted_key
         assert kernel.ipsec[busy.key].packets == (0 if is_recreated else packets)
     node.encryption.set_keys(keys(make, 2, 3, 4), 0)
     node.encryption.check(0)
-    assert node.encryption.worn_key is None
+    assert node.encryption.exhausted_key is None
 
 
 @pytest.mark.parametrize(
