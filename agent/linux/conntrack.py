@@ -144,12 +144,14 @@ def any_redirected_to(backends: Collection[IPAddress]) -> bool:
 def delete_to(backends: Collection[IPAddress]) -> int:
     """Delete the entries of all connections to these addresses; return how many there were."""
     wanted = frozenset(backends)
-    return delete_if(lambda entry: entry.backend in wanted, {ip.packed for ip in wanted})
+    hints = {ip.packed for ip in wanted}
+    return delete_if(lambda entry: entry.backend in wanted, hints)
 
 
 def delete_marked(marks: Collection[int]) -> int:
     """Delete the entries of all connections with one of these marks; return how many there were."""
-    return delete_if(lambda entry: entry.mark in marks, {mark.to_bytes(4, "big") for mark in marks})
+    hints = {mark.to_bytes(4, "big") for mark in marks}
+    return delete_if(lambda entry: entry.mark in marks, hints)
 
 
 def delete_if(is_stale: Callable[[Connection], bool], hints: Collection[bytes]) -> int:
@@ -222,7 +224,10 @@ def forget_unacknowledged() -> None:
 
 
 def _find(hints: Collection[bytes]) -> Iterator[Connection]:
-    """Return the conntrack entries whose encoding contains a hint, and possibly others."""
+    """Return conntrack entries, prefiltered by searching their raw bytes for any of ``hints``.
+
+    The result may include entries that match no hint.
+    """
     if not hints:
         return iter(())
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:

@@ -50,7 +50,7 @@ log = structlog.get_logger(__name__)
 
 
 class QuorumError(PreconditionError):
-    """Too few of the other managers are reachable."""
+    """A manager cannot leave, because the remaining ones would have no quorum."""
 
 
 def issued_certificate(node_id: str, role: NodeRole, csr: bytes, certificate: bytes) -> Certificate:
@@ -123,7 +123,7 @@ def register_node(
 
 
 def report_clones(tx: Transaction, node_id: str, clones: str) -> None:
-    """Store a report of cloned hosts in a ready node's status. An empty report clears it."""
+    """Set or clear the warning in a ready node's status that other hosts use its node ID."""
     node = tx.nodes.get(node_id)
     if node is not None and node.status.state is NodeState.READY:
         set_node_state(tx, node_id, NodeState.READY, _ready_message(node.description, clones))
@@ -240,7 +240,8 @@ def runs_own_agent(description: NodeDescription | None) -> bool:
 
 def check_version(name: str, description: NodeDescription | None) -> None:
     """Raise PreconditionError if a node runs an incompatible release of Overswarm."""
-    if (theirs := engine_of(description).labels.get(AGENT_VERSION_LABEL)) is not None:
+    theirs = engine_of(description).labels.get(AGENT_VERSION_LABEL)
+    if theirs is not None:
         require_compatible(name, theirs)
 
 

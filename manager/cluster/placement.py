@@ -226,7 +226,8 @@ class Placer:
             assigned_generic_resources=serialize_resources(resources),
             slot_state=slot_state,
         )
-        if (pending := tx.tasks.get(task_id)) is None:
+        pending = tx.tasks.get(task_id)
+        if pending is None:
             tx.create(task)
         else:
             tx.update(replace(task, meta=pending.meta))
@@ -453,7 +454,8 @@ def _check_node(tx: Transaction, node_id: str) -> bool:
             "place the task on a node of this cluster",
             node_id=node_id,
         )
-    name = (node.description.hostname if node.description else "") or node.id
+    hostname = node.description.hostname if node.description else ""
+    name = hostname or node.id
     if node.status.state is not NodeState.READY:
         why = f" ({node.status.message})" if node.status.message else ""
         raise _refused(
