@@ -44,17 +44,17 @@ class RemoteEndpoints:
         return len(self._keys)
 
     def __iter__(self) -> Iterator[RemoteEndpoint]:
-        """Iterate over the endpoints in use."""
+        """Iterate over the remote endpoints, yielding only the preferred one for each address."""
         return filter(None, map(self.get, self._keys))
 
     def get(self, ip: IPAddress) -> RemoteEndpoint | None:
-        """Return the remote endpoint in use for ``ip``, or None."""
+        """Return the remote endpoint that receives traffic for ``ip``, or None."""
         if ip in self._local or ip not in self._keys:
             return None
         return self.by_key[self._keys[ip][0]]
 
     def record(self, ip: IPAddress) -> PeerRecord | None:
-        """Return the gossip record of the remote endpoint in use for ``ip``, or None."""
+        """Return the gossip record of the endpoint that receives traffic for ``ip``, or None."""
         return None if self.get(ip) is None else self._records[self._keys[ip][0]]
 
     def put(self, key: str, record: PeerRecord) -> None:
@@ -123,7 +123,7 @@ class RemoteEndpoints:
 
     @contextmanager
     def _track(self, *ips: IPAddress) -> Iterator[None]:
-        """Add each of ``ips`` to :attr:`changed` if the block changes its endpoint."""
+        """Record in :attr:`changed` which of ``ips`` change endpoints during the ``with`` block."""
         before = [self.get(ip) for ip in ips]
         yield
         self.changed.update(ip for ip, old in zip(ips, before, strict=True) if self.get(ip) != old)

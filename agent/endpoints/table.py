@@ -19,7 +19,7 @@ class Endpoint:
 
     Attributes:
         record: its names, service and ports.
-        local: it is on this node.
+        local: whether the container runs on this node.
         silent: gossip has lost its node's agent.
         reachability: whether this network's tunnel reaches its node.
         vip: the record's virtual IP, if it is valid for the network.
@@ -41,9 +41,9 @@ class NetworkMember:
     """The container that owns an address, as network policies see it.
 
     Attributes:
-        owner: None if its node does not publish it.
-        local: it is on this node.
-        pending: the engine has not reported its labels yet.
+        owner: the service or container, or None if its node does not publish it.
+        local: whether the container runs on this node.
+        pending: whether the engine has yet to report the container's labels.
         outbound: the name of its outbound interface and its rules, if it is local and started with
             any.
     """
@@ -76,7 +76,10 @@ class EndpointTable:
         self._peer_watchers: list[Callable[[str], None]] = []
 
     def watch(self, changed: Callable[[str, Endpoint | None], None]) -> None:
-        """Call ``changed`` for every row now and on each change, with None for a removal."""
+        """Register a callback for endpoint changes, and call it for each existing endpoint.
+
+        The callback receives the gossip key and the endpoint, or None if it was removed.
+        """
         self._watchers.append(changed)
         for key, endpoint in self.rows.items():
             changed(key, endpoint)
@@ -120,7 +123,7 @@ class EndpointTable:
         self._members_changed(*before)
 
     def put(self, key: str, record: EndpointRecord, *, local: bool = False) -> None:
-        """Add or replace a row.
+        """Add or replace the endpoint with the given gossip key.
 
         After a restart, this node's own records may return from gossip; they are ignored.
 
@@ -190,7 +193,7 @@ class EndpointTable:
         self._moved(key)
 
     def set_network(self, network: OverlayNetwork) -> None:
-        """Switch to an updated network, and call the peer watchers with an empty key."""
+        """Replace the network's configuration, and notify the peer watchers with an empty key."""
         self.remote.network = network
         self._moved("")
 

@@ -119,7 +119,7 @@ def finish_removal(tx: Transaction, network_id: str) -> None:
 
 
 def _delete_network(tx: Transaction, network: Network) -> None:
-    """Delete a network with its ended tasks and the nodes' load-balancer addresses."""
+    """Delete a network, its terminated tasks and the nodes' load-balancer addresses on it."""
     for task in tx.tasks.by_network(network.id):
         tx.delete(task)
     for node in tx.nodes.by_network(network.id):
@@ -157,7 +157,7 @@ def allocate_network(view: View, network: Network) -> Network:
 
 
 def _driver_options(spec: NetworkSpec) -> dict[str, str]:
-    """Return the driver options for the nodes.
+    """Return a network's driver options in the form that is sent to the nodes.
 
     Engines only check whether ``encrypted`` is present, so for them ``encrypted=false`` would
     encrypt. The option is therefore dropped when its value is false.

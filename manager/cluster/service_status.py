@@ -1,4 +1,4 @@
-"""The status shown in service and task lists.
+"""Computes the task counts and up-to-date flags for service and task listings.
 
 Source: SwarmKit ``manager/controlapi/service.go`` and ``task.go``.
 """
@@ -14,7 +14,7 @@ from swarm.model import NodeState, Task, TaskState
 
 
 class TaskCounts(NamedTuple):
-    """The numbers that ``service ls`` shows."""
+    """A service's numbers of desired, running and completed tasks, as shown by ``service ls``."""
 
     desired: int = 0
     running: int = 0

@@ -142,7 +142,7 @@ def ended_by_itself(task: Task) -> bool:
 
 
 def has_run(task: Task) -> bool:
-    """Return whether a task's node has reported that its command runs, or ran."""
+    """Return whether a task's command has ever started, according to its node's reports."""
     status = task.status
     if status.state is TaskState.FAILED:
         return status.message == "started"  # a task that fails keeps its last message
@@ -153,7 +153,7 @@ def has_run(task: Task) -> bool:
 
 
 def status_time(task: Task) -> int:
-    """Return when a task reached its state, by the managers' clock if possible."""
+    """Return the time of a task's last status change, preferring the managers' timestamp."""
     return task.status.applied_at or task.status.timestamp or task.meta.updated_at or 0
 
 
@@ -170,7 +170,7 @@ def job_iteration(service: Service) -> Version | None:
 
 
 def is_current(service: Service, task: Task, node: Node | None = None) -> bool:
-    """Return whether a task matches its service's spec, so that an update leaves it alone.
+    """Return whether a task matches its service's spec, and so does not need to be replaced.
 
     Replicas do not affect tasks, nor do labels other than those of :mod:`swarm.settings.addressing`
     and :mod:`swarm.settings.devices`. Neither do placement rules if the task's ``node`` meets the

@@ -148,9 +148,7 @@ class AddressPool:
     """Allocates the addresses of one subnet of a network.
 
     Attributes:
-        subnet: the subnet. low, high: first and last address (as integers) that are allocated
-            automatically: those in the range that the network's owner gave, but never the network
-            or broadcast address.
+        subnet: the subnet.
         low, high: first and last address (as integers) that are allocated automatically. They
             respect the configured range and exclude the network and broadcast addresses.
         size: number of addresses from ``low`` to ``high``.
