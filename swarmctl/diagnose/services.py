@@ -9,10 +9,11 @@ from typing import Final
 
 from swarm.contract import PAUSED_LABEL, SCHEDULER_LABEL, STICKY_LABEL, TIMEOUT_LABEL
 from swarm.features import FEATURES_LABEL, Feature
-from swarm.model import JobStatus, Service, TaskState, UpdateState
+from swarm.model import JobStatus, Service, Task, TaskState, UpdateState
 from swarm.reports.homes import status_of
 from swarm.reports.job_health import failure_of, is_scheduled, last_success
 from swarm.reports.writers import two_writers
+from swarm.settings.addressing import DISCOVERY
 from swarm.settings.allowlists import effective_key
 from swarm.settings.cron import SECOND
 from swarm.settings.local_data import risk_of
@@ -23,6 +24,9 @@ from swarmctl.text import listed
 
 MAX_DELAY: Final = 120 * SECOND
 """Delay in nanoseconds after which a scheduled run that has not started is overdue."""
+
+SLOW_START: Final = 30 * SECOND
+"""Time in nanoseconds after which a starting task may be waiting for its peers."""
 
 
 def judge_services(facts: ClusterFacts) -> Iterator[Check]:
@@ -52,6 +56,8 @@ def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> It
             latest = max(errors, key=lambda status: status.timestamp or 0)
             text += f": last error: {latest.err}"
         yield _see_tasks("services", text, name, "incomplete")
+        if not running and wanted > 1:
+            yield from _judge_discovery(facts, service)
     if update and update.state is UpdateState.PAUSED and service.previous_spec:
         command = f"swarm service rollback {name}"
         yield warning(
@@ -63,6 +69,32 @@ def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> It
     elif update and update.state in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}:
         text = f"the rollback of {name} is paused: {update.message}"
         yield warning("services", text, "deploy a version that works", "update-paused")
+
+
+def _judge_discovery(facts: ClusterFacts, service: Service) -> Iterator[Check]:
+    """Suggest early discovery if all replicas may be waiting for each other to become healthy."""
+    spec = service.spec
+    name = spec.annotations.name
+    if DISCOVERY in spec.annotations.labels or not (spec.task.networks or spec.networks):
+        return
+    if not any(_misses_health_check(task, facts.now) for task in facts.tasks_of(service)):
+        return
+    fix = f"run 'swarm service update --discovery early {name}'"
+    if STACK_LABEL in spec.annotations.labels:
+        fix = f"add {DISCOVERY}=early to deploy.labels in the stack file, and deploy it again"
+    yield warning(
+        "services",
+        f"no task of {name} is healthy, and without {DISCOVERY}=early none is in DNS until it is",
+        f"if its replicas must find each other first, {fix}",
+        "late-discovery",
+    )
+
+
+def _misses_health_check(task: Task, now: int) -> bool:
+    status = task.status
+    if status.state is TaskState.STARTING:
+        return now - (status.timestamp or now) > SLOW_START
+    return "unhealthy container" in status.err
 
 
 def _judge_clients(facts: ClusterFacts, service: Service) -> Iterator[Check]:
