@@ -7,6 +7,7 @@ finds a problem in it:
 - ``reports`` compares what the cluster says with its containers.
 - ``traffic`` tries names, virtual addresses, published ports and policies from every host.
 - ``application`` checks the rows and the dumps of the example stack, whose client keeps writing.
+- ``etcd`` does the same for the keys of the example etcd cluster.
 - ``connections`` keeps connections open, which must survive.
 - ``leftovers`` and ``resources`` examine the hosts after everything has been removed.
 

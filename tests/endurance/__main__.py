@@ -22,7 +22,7 @@ from endurance.faults import FAULTS
 from endurance.journal import Journal
 from endurance.plan import Planner
 from endurance.run import Run, ViolationError
-from endurance.testbed import swarm_command, testbed
+from endurance.testbed import COMMAND_SECONDS, swarm_command, testbed
 from swarm.errors import HostError
 from swarmctl.lab.engine import installed_version, require_engine
 from swarmctl.lab.hosts import require_root
@@ -37,12 +37,15 @@ def parse_options() -> argparse.Namespace:
     add("--seed", type=int, default=1, help="chooses the operations and the faults")
     add("--faults", nargs="+", choices=FAULTS, default=list(FAULTS), metavar="FAULT",
         help=f"only some of {', '.join(FAULTS)}")  # fmt: skip
+    add("--control-seconds", type=float, default=0, help="how long control-plane faults last")
     add("--checkout", type=Path, default=PROJECT, help="run the daemons of another checkout")
     add("--patience", type=float, default=240, help="seconds that a problem may last")
     add("--logs", type=Path, help="where to create the directory for the logs")
     options = parser.parse_args()
     if not 0 < options.minutes < float("inf") or not options.patience > 0:
         parser.error("--minutes and --patience must be positive numbers")
+    if not 0 <= options.control_seconds < COMMAND_SECONDS:
+        parser.error(f"--control-seconds must be between 0 and {COMMAND_SECONDS}")
     if not swarm_command(options.checkout).exists():
         parser.error(f"{swarm_command(options.checkout)} is missing: run 'make install' there")
     if options.logs and not options.logs.is_dir():
@@ -64,7 +67,7 @@ def main() -> int:
     status, outcome = 0, "no violation"
     try:
         with testbed(options.checkout, logs) as bed:
-            planner = Planner(options.seed, options.faults, bed.site.stack)
+            planner = Planner(options.seed, options.faults, bed.site.stack, options.control_seconds)
             Run(bed, planner, journal, options.patience).endure(options.minutes)
     except ViolationError as error:
         status, outcome = 1, "\n  ".join(["FAILED", *error.args])

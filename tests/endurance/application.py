@@ -33,12 +33,12 @@ def rows(bed: Testbed, now: Snapshot) -> Iterator[str]:
         yield f"{len(lost)} acknowledged rows are lost, such as {sorted(lost)[:10]}"
 
 
-def count(journal: Journal, requests: Sequence[Request], *, must_succeed: bool) -> None:
-    group = f"requests in rounds that {'must fail none' if must_succeed else 'may fail some'}"
+def count(journal: Journal, kind: str, requests: Sequence[Request], *, must_succeed: bool) -> None:
+    group = f"{kind} in rounds that {'must fail none' if must_succeed else 'may fail some'}"
     failed = len(failures(requests))
     journal.count(group, "acknowledged", len(requests) - failed)
     journal.count(group, "failed", failed)
-    journal.step(f"{failed} of {len(requests)} requests have failed")
+    journal.step(f"{failed} of {len(requests)} {kind} have failed")
 
 
 class Backups:

@@ -8,16 +8,23 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import product
 from typing import Literal
 
 from support.waiting import wait_until
 
 from endurance.testbed import COMMAND_SECONDS, HOSTS, Testbed
+from swarm.linux.netns import in_netns
+from swarm.linux.nftables import Nftables
 from swarmctl.lab.faults import PacketLoss, Partition
+from swarmctl.lab.hosts import port_name
 from swarmctl.lab.processes import send_signal, start_time
 
 DURATIONS = (2, 8, 18)
 """Seconds. The longest is enough for gossip to give up on a node, but not for the managers."""
+
+DOWN_SECONDS = 36
+"""A node that has been silent for this long is marked as down."""
 
 LOSS_PERCENT = 15
 
@@ -37,6 +44,8 @@ class Kind:
         on_manager: it needs a manager.
         kills: it ends a process of ours.
         stops_tasks: tasks on its hosts may be replaced.
+        moves_tasks: its hosts may be marked as down, but keep their sticky and global tasks.
+        freezes: the balancers of its hosts do not learn of replaced tasks.
         partitions: its hosts may look dead, so balancers may reset connections from and to them.
         fails_requests: the application may fail requests, even though its tasks keep running.
         outage: it lasts until the cluster has recovered without this engine or host.
@@ -48,9 +57,15 @@ class Kind:
     on_manager: bool = False
     kills: bool = False
     stops_tasks: bool = False
+    moves_tasks: bool = False
+    freezes: bool = False
     partitions: bool = False
     fails_requests: bool = False
     outage: Literal["", "engine", "host"] = ""
+
+    @property
+    def hits_only_control_plane(self) -> bool:
+        return not (self.stops_tasks or self.partitions or self.fails_requests)
 
 
 @contextmanager
@@ -112,6 +127,27 @@ def cut_one_way(bed: Testbed, source: str, target: str) -> AbstractContextManage
     return bed.dropping(Partition(sources=(source,), targets=(target,)))
 
 
+@contextmanager
+def block_manager_port(bed: Testbed, *hosts: str) -> Iterator[None]:
+    """Drop the hosts' traffic from and to port 2377. Gossip and the tunnels keep working."""
+
+    def run(*commands: str) -> None:
+        with in_netns(bed.lab.state.underlay_netns), Nftables() as nft:
+            nft.run("\n".join(commands))
+
+    table = f"bridge block_2377_{hosts[0]}"
+    rules = [
+        f'add rule {table} forward {link} "{port_name(host)}" tcp {port} 2377 drop'
+        for host, link, port in product(hosts, ("iifname", "oifname"), ("sport", "dport"))
+    ]
+    chain = f"add chain {table} forward {{ type filter hook forward priority 0; }}"
+    run(f"add table {table}", chain, *rules)
+    try:
+        yield
+    finally:
+        run(f"delete table {table}")
+
+
 def lose_packets(bed: Testbed, host: str) -> AbstractContextManager[None]:
     return bed.dropping(PacketLoss(host=host, percent=LOSS_PERCENT))
 
@@ -145,7 +181,7 @@ def _find(bed: Testbed, host: str, role: str) -> int:
 _crash = partial(stop_agent, signal.SIGKILL, others=("manager", "front", "api"))
 
 FAULTS = {
-    "restart-agent": Kind(partial(stop_agent, signal.SIGTERM), kills=True, stops_tasks=True),
+    "restart-agent": Kind(partial(stop_agent, signal.SIGTERM), kills=True, freezes=True),
     "kill-agent": Kind(partial(stop_agent, signal.SIGKILL), kills=True, stops_tasks=True),
     "kill-daemons": Kind(_crash, kills=True, stops_tasks=True),
     "kill-manager": Kind(partial(kill, "manager"), instant=True, on_manager=True, kills=True),
@@ -164,6 +200,8 @@ FAULTS = {
     "isolate": Kind(isolate, stops_tasks=True, partitions=True),
     "cut": Kind(cut, hosts=2, stops_tasks=True, partitions=True),
     "cut-one-way": Kind(cut_one_way, hosts=2, stops_tasks=True, partitions=True),
+    "block-2377": Kind(block_manager_port, moves_tasks=True),
+    "block-2377-everywhere": Kind(block_manager_port, hosts=len(HOSTS), moves_tasks=True),
     "lose-packets": Kind(lose_packets, fails_requests=True),
     "fill-disk": Kind(fill_disk, kills=True, fails_requests=True),
     "slow-registry": Kind(lambda bed: bed.site.stack.registry.slow(), hosts=0),

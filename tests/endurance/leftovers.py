@@ -17,7 +17,7 @@ from agent.fastpath import libbpf, tc, underlay
 from agent.linux.rtnetlink import RouteSocket
 from endurance.snapshot import Snapshot
 from endurance.testbed import HOSTS, MANAGERS, Testbed
-from endurance.workload import PUBLISHED
+from endurance.workload import ETCD_PORT, PUBLISHED
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.util.files import memory_dir
 from swarmctl.lab.hosts import run_in_netns
@@ -31,7 +31,7 @@ _KERNEL = {
     "tunnel": "bridge fdb | grep ' dst '",
     "nftables": "nft --stateless list ruleset | tr , '\\n'",
 }
-_PORTS = (*PUBLISHED.values(), MESH_PORT)
+_PORTS = (*PUBLISHED.values(), MESH_PORT, ETCD_PORT)
 _OF_WORKLOAD = re.compile(rf"\b(10(\.\d+){{3}}|{'|'.join(map(str, _PORTS))})\b")
 """Matches overlay addresses and published ports. Empty tables and chains may remain after use."""
 

@@ -18,8 +18,8 @@ from endurance import workload
 from endurance.snapshot import Json, Snapshot, environment_of, release_of
 from endurance.testbed import HOSTS, MANAGERS, SURVIVOR
 from endurance.workload import (
-    APPLICATION,
     DATABASE,
+    PERMANENT,
     PROXY,
     STACK,
     VISITOR,
@@ -62,7 +62,7 @@ class Choice:
 
     def service(self) -> str:
         """Return a service that may be changed."""
-        return self.rng.choice(sorted(self.now.services.keys() - {"everywhere", *APPLICATION}))
+        return self.rng.choice(sorted(self.now.services.keys() - PERMANENT))
 
     def active_host(self) -> str:
         return self.rng.choice([host for host in self.hosts if host in self.now.active])
@@ -132,9 +132,7 @@ def update(choice: Choice) -> Operation:
 
 
 def rebalance(choice: Choice) -> Operation:
-    name = choice.rng.choice(
-        sorted(choice.now.services.keys() - {"everywhere", *APPLICATION} - choice.now.sticky)
-    )
+    name = choice.rng.choice(sorted(choice.now.services.keys() - PERMANENT - choice.now.sticky))
     return Operation([Command(("swarm", "service", "rebalance", name))], [name])
 
 
@@ -144,7 +142,7 @@ def roll_back(choice: Choice) -> Operation | None:
 
     services = choice.now.services
     changed = sorted(
-        name for name in services.keys() - APPLICATION if services[name].get("PreviousSpec")
+        name for name in services.keys() - PERMANENT if services[name].get("PreviousSpec")
     )
     if not changed:
         return None
@@ -204,6 +202,8 @@ def change_availability(choice: Choice) -> Operation | None:
     drained = [host for host in HOSTS if host not in choice.now.active]
     host = drained[0] if drained else choice.active_host()
     if host not in choice.hosts or any(task.host == host for task in choice.now.running(DATABASE)):
+        return None
+    if not workload.can_spare(choice.now, host, *set(HOSTS).difference(choice.hosts)):
         return None
     subjects = (host, f"availability of {host}")
     if not drained:

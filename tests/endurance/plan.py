@@ -9,11 +9,11 @@ from typing import TypeVar
 
 from support.application.stack import Stack
 
-from endurance.faults import DURATIONS, FAULTS, Kind
+from endurance.faults import DOWN_SECONDS, DURATIONS, FAULTS, Kind
 from endurance.operations import OPERATIONS, Choice, Operation
 from endurance.snapshot import Outage, Snapshot
 from endurance.testbed import HOSTS, SURVIVOR
-from endurance.workload import DATABASE, PROXY
+from endurance.workload import DATABASE, ETCD, PROXY, WEB, can_spare
 
 T = TypeVar("T")
 
@@ -62,8 +62,22 @@ class Round:
         return hosts.union(*(each.operation.subjects for each in self.operations))
 
     @property
+    def cut_off(self) -> set[str]:
+        """The hosts that may lose the tasks that can run elsewhere."""
+        return {host for fault in self.faults if fault.kind.moves_tasks for host in fault.hosts}
+
+    @property
+    def spares_writes(self) -> bool:
+        """Whether etcd must acknowledge every write."""
+        is_untouched = self.touched.isdisjoint((*HOSTS, ETCD))
+        return is_untouched and all(fault.kind.hits_only_control_plane for fault in self.faults)
+
+    @property
     def spares_requests(self) -> bool:
         """Whether the application must answer every request."""
+        may_replace_web = WEB in self.touched or self.cut_off
+        if may_replace_web and any(fault.kind.freezes for fault in self.faults):
+            return False
         return (
             self.touched.isdisjoint((*HOSTS, DATABASE, PROXY))
             and not any(fault.kind.fails_requests for fault in self.faults)
@@ -106,12 +120,21 @@ class Planner:
     Timing is real, so that may differ.
     """
 
-    def __init__(self, seed: int, faults: Sequence[str], stack: Stack) -> None:
+    def __init__(
+        self, seed: int, faults: Sequence[str], stack: Stack, control_seconds: float = 0
+    ) -> None:
+        self._control_seconds = control_seconds
         self._stack = stack
         self._fault_rng, self._rng = Random(f"faults {seed}"), Random(f"operations {seed}")
         self._faults = Deck(faults, self._fault_rng)
         weighted = [name for name, (_, weight) in OPERATIONS.items() for _ in range(weight)]
         self._operations = Deck(weighted, self._rng)
+
+    def opening_round(self, now: Snapshot) -> Round:
+        """Cut an etcd member off from the managers, so that even a short run has a strict round."""
+        host = max(task.host for task in now.running(ETCD))
+        seconds = self._control_seconds or DOWN_SECONDS
+        return Round([], [PlannedFault("block-2377", (host,), 0, seconds)])
 
     def round(self, now: Snapshot) -> Round:
         faults: list[PlannedFault] = []
@@ -137,14 +160,17 @@ class Planner:
             if all(host not in each.hosts for each in others)
             and (host in now.managers or not kind.on_manager)
             and (host != SURVIVOR or not kind.kills)
-            and (host in now.active or not kind.outage)
+            and ((host in now.active and can_spare(now, host)) or not kind.outage)
         ]
         if len(hosts) < kind.hosts or (kind.outage and _outage(others)):
             return None
         if not kind.hosts and _affect_registry(others):
             return None
         delay = rng.uniform(0, START_SECONDS)
-        return PlannedFault(name, tuple(hosts[: kind.hosts]), delay, rng.choice(DURATIONS))
+        seconds = rng.choice(DURATIONS)
+        if kind.hits_only_control_plane and self._control_seconds:
+            seconds = self._control_seconds
+        return PlannedFault(name, tuple(hosts[: kind.hosts]), delay, seconds)
 
     def _operation(
         self, name: str, choice: Choice, others: list[PlannedOperation]

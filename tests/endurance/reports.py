@@ -40,6 +40,8 @@ def services(bed: Testbed, now: Snapshot) -> Iterator[str]:
     for name, service in now.services.items():
         mode, running = service["Spec"]["Mode"], now.running(name)
         eligible = [host for host in now.active if name != PROXY or host in now.managers]
+        kept = [task for task in running if task.host not in now.hosts]  # without their engine
+        eligible += [task.host for task in kept]
         wanted = mode["Replicated"]["Replicas"] if "Replicated" in mode else len(eligible)
         waiting = _waiting_for_data(now, name)
         if len(running) != wanted - waiting:
@@ -52,11 +54,11 @@ def services(bed: Testbed, now: Snapshot) -> Iterator[str]:
         if len({task.slot for task in running}) < len(running):
             yield f"{name} uses a slot twice: {', '.join(map(str, running))}"
         update = (service.get("UpdateStatus") or {}).get("State", "completed")
-        if not update.endswith("completed") and not waiting:
+        if not update.endswith("completed") and not (waiting or kept):
             yield f"the update of {name} is in the state {update}"
         for container in now.backends(name):
             lacking = set(environment_of(service["Spec"])) - set(container.environment)
-            if lacking and not waiting:
+            if lacking and not (waiting or kept):
                 yield f"{container} lacks {lacking} of its service, whose update is {update}"
 
 
@@ -66,10 +68,12 @@ def _waiting_for_data(now: Snapshot, service: str) -> int:
     They also hold up an update.
     """
     reasons = tuple(f"waiting for node {host}," for host in now.nodes if host not in now.active)
-    return sum(
-        task.service == service and task.state == "pending" and task.error.startswith(reasons)
+    waiting = {
+        task.slot
         for task in now.tasks
-    )
+        if task.service == service and task.state == "pending" and task.error.startswith(reasons)
+    }
+    return len(waiting - {task.slot for task in now.running(service)})
 
 
 class Homes:
@@ -106,11 +110,12 @@ def tasks(bed: Testbed, now: Snapshot) -> Iterator[str]:
     containers = {each.task: each for each in now.running_containers()}
     for task in now.running():
         container = containers.get(task.id)
-        if task.host not in now.hosts:
-            yield f"{task} is shown as running, but its engine cannot be reached"
+        is_drained = now.nodes[task.host]["Spec"]["Availability"] != "active"
+        if task.host not in now.hosts and now.can_move(task):
+            yield f"{task} has not moved, although its engine cannot be reached"
         elif not container or container.host != task.host:
             yield f"{task} is shown as running, but no container runs"
-        elif task.desired != "running" or task.host not in now.active:
+        elif task.desired != "running" or is_drained:
             yield f"{task} still runs; its desired state is {task.desired}"
         elif not container.addresses.items() <= task.addresses.items():
             yield f"{task} is shown with {task.addresses}, but has {container.addresses}"
@@ -161,10 +166,17 @@ def doctor(bed: Testbed, now: Snapshot) -> Iterator[str]:
         yield f"swarm doctor does not report the outage of {now.outage.host}"
 
 
-def untouched_tasks(before: Snapshot, after: Snapshot, touched: set[str]) -> Iterator[str]:
-    """Tasks keep running unless their service or their host is one of ``touched``."""
+def untouched_tasks(
+    before: Snapshot, after: Snapshot, touched: set[str], cut_off: set[str]
+) -> Iterator[str]:
+    """Tasks keep running unless their service or their host is one of ``touched``.
+
+    Hosts that are ``cut_off`` from the managers keep the tasks that cannot move.
+    """
     tasks = {task.id: task for task in after.tasks}
     for task in before.running():
+        if task.host in cut_off and before.can_move(task):
+            continue
         if touched.isdisjoint((task.service, task.host)):
             later = tasks.get(task.id)
             if not later or later.state != "running":

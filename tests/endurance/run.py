@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 from http.client import HTTPException
 from pprint import pformat
@@ -21,6 +22,7 @@ from support.waiting import wait_until
 
 from endurance import application, leftovers, reports, traffic, workload
 from endurance.connections import Connections
+from endurance.etcd import Etcd
 from endurance.faults import NoProcessError
 from endurance.journal import Journal
 from endurance.plan import PlannedFault, PlannedOperation, Planner, Round
@@ -62,13 +64,16 @@ class Run:
         self._rounds = 0
         self._homes = reports.Homes()
         self._backups = application.Backups()
+        self._etcd = Etcd(bed)
+        self._checks = (*CHECKS, self._etcd.keys)
 
     def endure(self, minutes: float) -> None:
         """Start rounds for this long. Raises ViolationError."""
+        self._etcd.prepare()
         workload.prepare_application(self._bed.site.stack)
         self._bed.site.client.pause, self._bed.site.client.timeout = WRITE_SECONDS, REQUEST_SECONDS
         self._insist(docker("swarm", "update", *workload.SETTINGS))
-        self._settle(CHECKS)
+        self._settle(self._checks)
         baseline, resources = leftovers.Baseline(self._bed), Resources()
         self._settle([resources.growth])
         cycles = math.ceil(minutes / CYCLE_MINUTES)
@@ -77,7 +82,7 @@ class Run:
             self._journal.heading("Removing everything")
             self._settle([partial(self._work_off, workload.removals)])
             self._settle([self._backups.restore])
-            self._settle([leftovers.store, baseline.hosts, resources.growth, *CHECKS])
+            self._settle([leftovers.store, baseline.hosts, resources.growth, *self._checks])
             # Docker's API hides a network that is being removed, but it keeps its subnet.
             self._insist(
                 docker(
@@ -95,34 +100,42 @@ class Run:
 
     def _cycle(self, seconds: float) -> None:
         self._journal.heading("Creating the workload")
+        self._settle([partial(self._work_off, self._etcd.missing)])
         self._settle([partial(self._work_off, partial(workload.missing, self._bed.site.stack))])
         with Connections(self._bed) as connections:
-            now = self._settle(CHECKS)
+            now = self._settle(self._checks)
             end = time.monotonic() + seconds
+            now = self._round(self._planner.opening_round(now), now, connections)
             while True:
-                self._settle([connections.open_missing])
-                now = self._round(now, connections)
+                now = self._round(self._planner.round(now), now, connections)
                 if time.monotonic() > end:
                     return
 
-    def _round(self, before: Snapshot, connections: Connections) -> Snapshot:
+    def _round(self, plan: Round, before: Snapshot, connections: Connections) -> Snapshot:
+        self._settle([connections.open_missing])
         self._rounds += 1
         self._journal.heading(f"Round {self._rounds}")
-        plan = self._planner.round(before)
-        with self._bed.site.client.writing(*application.entrances(self._bed, before)) as requests:
-            failed = self._disturb(plan)
+        with (
+            self._bed.site.client.writing(*application.entrances(self._bed, before)) as requests,
+            self._etcd.client.writing(*self._etcd.entrances(before)) as writes,
+        ):
+            failed = self._disturb(plan, before)
             self._settle([partial(self._work_off, workload.strays)])
             for planned in failed:
                 self._settle([partial(self._repeat, planned)])
             self._settle([partial(_effects, plan), *reports.CHECKS])
-        application.count(self._journal, requests, must_succeed=plan.spares_requests)
-        after = self._settle([partial(_effects, plan), *CHECKS])
+        application.count(self._journal, "requests", requests, must_succeed=plan.spares_requests)
+        application.count(self._journal, "etcd writes", writes, must_succeed=plan.spares_writes)
+        after = self._settle([partial(_effects, plan), *self._checks])
         self._journal.count("quiet periods", "after faults")
 
         connections.drop_touched(after, plan.partitioned)
         since = time.monotonic()
         self._settle([lambda *_: connections.silent(since)])
-        damage = [*connections.broken(), *reports.untouched_tasks(before, after, plan.touched)]
+        damage = list(connections.broken())
+        damage += reports.untouched_tasks(before, after, plan.touched, plan.cut_off)
+        if plan.spares_writes:
+            damage += (f"etcd: {write}" for write in failures(writes))
         if plan.spares_requests:
             damage += map(str, failures(requests))
         if damage:
@@ -132,7 +145,7 @@ class Run:
         self._journal.step("all checks pass")
         return after
 
-    def _disturb(self, plan: Round) -> list[PlannedOperation]:
+    def _disturb(self, plan: Round, before: Snapshot) -> list[PlannedOperation]:
         """Run operations and faults side by side, and return the operations that have failed."""
         with ExitStack() as outage:
             for fault in plan.faults:
@@ -144,7 +157,8 @@ class Run:
                 errors = list(pool.map(self._operate, plan.operations))
                 list(faults)
             if plan.outage:
-                self._settle([partial(self._work_off, workload.strays), *CHECKS], plan.outage)
+                ongoing = replace(plan.outage, containers=tuple(before.running_containers()))
+                self._settle([partial(self._work_off, workload.strays), *self._checks], ongoing)
                 self._journal.count("quiet periods", "during an outage")
         return [planned for planned, error in zip(plan.operations, errors, strict=True) if error]
 

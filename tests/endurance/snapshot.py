@@ -14,10 +14,14 @@ Json = dict[str, Any]
 
 @dataclass(frozen=True)
 class Outage:
-    """A host whose engine is away for long. If ``whole``, the host itself cannot be reached."""
+    """A host whose engine is away for long. If ``whole``, the host itself cannot be reached.
+
+    ``containers`` are those that ran before the outage.
+    """
 
     host: str
     whole: bool
+    containers: tuple[Container, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -91,7 +95,9 @@ class Task:
 
 
 class Snapshot:
-    """The objects by name, and all tasks and containers, except the containers behind an outage.
+    """The objects by name, and all tasks and containers.
+
+    Behind an engine's outage, it has only the containers of tasks whose processes still exist.
 
     It is not read at one instant, so it may contradict itself while the cluster changes.
 
@@ -130,6 +136,12 @@ class Snapshot:
             for each in bed.ask_engine(host, "/containers/json?all=1")
             if (each["Labels"] or {}).get("com.docker.swarm.service.id") not in job_ids
         ]
+        if outage and not outage.whole:
+            self.containers += [
+                container
+                for container in outage.containers
+                if container.host == outage.host and container.task and container.process.exists()
+            ]
 
     @property
     def managers(self) -> list[str]:
@@ -144,6 +156,10 @@ class Snapshot:
     def sticky(self) -> set[str]:
         labels = {name: each["Spec"]["Labels"] for name, each in self.services.items()}
         return {name for name in labels if labels[name].get("overswarm.sticky") == "true"}
+
+    def can_move(self, task: Task) -> bool:
+        """Return whether another host could take over a task."""
+        return isinstance(task.slot, int) and task.service not in self.sticky
 
     def running(self, service: str = "") -> list[Task]:
         """Return the tasks that are shown as running.

@@ -18,8 +18,8 @@ PROJECT = Path(__file__).parents[2]
 
 
 def test_operations_under_random_faults(tmp_path: Path) -> None:
-    # With setting up and removing, this takes about five minutes.
-    command = [sys.executable, "-m", "tests.endurance", "--minutes=2", f"--logs={tmp_path}"]
+    # With setting up and removing, this takes about six minutes.
+    command = [sys.executable, "-m", "tests.endurance", "--minutes=2.4", f"--logs={tmp_path}"]
     with subprocess.Popen(
         command, cwd=PROJECT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ) as run:
@@ -28,5 +28,6 @@ def test_operations_under_random_faults(tmp_path: Path) -> None:
         finally:
             run.terminate()  # not SIGKILL, so that it removes its lab
     assert run.returncode == 0, output[-8000:]
-    for counter in ("operations", "faults", "requests in rounds .*", "rows", "dumps"):
+    strict = "etcd writes in rounds that must fail none"
+    for counter in ("operations", "faults", "requests in rounds .*", "rows", "dumps", strict):
         assert re.search(rf"(?m)^[1-9]\d* {counter}: ", output), output[-8000:]

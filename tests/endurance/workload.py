@@ -1,10 +1,13 @@
 """What runs on the cluster, and the commands that create it.
 
-The stack ``shop`` is the example application, with a backup every 30 seconds. All other containers
-run a server that sends its host name and then echoes. Each host has one standalone container, its
-*probe*. The service ``everywhere`` is global and is never changed, so there are connections that
-must survive. The stack ``blog`` gets what the application could not survive: it is scaled to zero
-and removed, the home of its sticky ``db`` is drained, and every deployment changes its secret.
+The stack ``shop`` is the example application, with a backup every 30 seconds, and ``kv`` is the
+etcd example.
+
+All other containers run a server that sends its host name and then echoes. Each host has one
+standalone container, its *probe*. The service ``everywhere`` is global and is never changed, so
+there are connections that must survive. The stack ``blog`` gets what the application could not
+survive: it is scaled to zero and removed, the home of its sticky ``db`` is drained, and every
+deployment changes its secret.
 """
 
 from __future__ import annotations
@@ -39,6 +42,10 @@ SERVER = (
 PROXY, WEB, DATABASE, BACKUP = "shop_proxy", "shop_web", "shop_db", "shop_backup"
 APPLICATION = {PROXY, WEB, DATABASE, BACKUP}
 _PASSWORD_FILE = "password"
+
+ETCD, ETCD_PORT, ETCD_QUORUM = "kv_etcd", 8003, 2
+PERMANENT = {"everywhere", ETCD, *APPLICATION}
+"""The services that are not scaled, updated or rebalanced at random."""
 
 STACK = "blog"
 SUBNET_POOL = "10.64.0.0/16"
@@ -189,6 +196,11 @@ def missing(application: Stack, now: Snapshot) -> Iterator[Command]:
             yield docker("start", name, host=host)
         if not container or "guarded" not in container.addresses:
             yield docker("network", "connect", "guarded", name, host=host)
+
+
+def can_spare(now: Snapshot, *hosts: str) -> bool:
+    """Return whether etcd keeps its quorum without these hosts."""
+    return sum(task.host not in hosts for task in now.running(ETCD)) >= ETCD_QUORUM
 
 
 def strays(now: Snapshot) -> Iterator[Command]:

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import io
 import json
 import re
-import shutil
 import signal
 import subprocess
 import sys
-import tarfile
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -17,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.application.etcd import etcd_image
 from support.docker.docker_clients import DockerLab
 from support.lab.labs import clean_lab
 from support.lab.releases import SECOND, Release, stop, upgrade
@@ -24,7 +22,7 @@ from support.waiting import eventually
 
 from swarm.contract import RESTART_NOTICE
 from swarmctl.lab.engine import DockerEngine, destroy_engines, require_engine, start_engines
-from swarmctl.lab.image import IMAGE, busybox_image
+from swarmctl.lab.image import IMAGE
 from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
@@ -389,19 +387,6 @@ def test_a_stopped_daemon_keeps_its_tasks_until_its_node_is_drained(swarm: Swarm
         lab.start("w1")
         swarm.eventually("^ready", "node", "inspect", "-f", "{{.Status.State}}", "w1")
         swarm.eventually("^w1", "node", "update", "--availability", "active", "w1")
-
-
-def etcd_image() -> bytes:
-    """Return the lab's image with this machine's etcd and its libraries."""
-    programs = [shutil.which(name) or name for name in ("etcd", "etcdctl")]
-    linked = subprocess.run(["ldd", *programs], capture_output=True, text=True, check=False).stdout
-    content = io.BytesIO(busybox_image(""))
-    with tarfile.open(fileobj=content, mode="a", dereference=True) as archive:
-        for program in programs:
-            archive.add(program, f"bin/{Path(program).name}")
-        for library in set(re.findall(r"(/\S+) \(0x", linked)):
-            archive.add(library)
-    return content.getvalue()
 
 
 ETCD_STACK = """

@@ -61,7 +61,7 @@ class Client:
     def write(self, target: str) -> Request:
         number, began = next(self._numbers), time.time()
         try:
-            outcome = self.call(target, "PUT", f"/orders/{number}")
+            outcome = self._put(target, number)
         except FAILURES as error:
             outcome = {"error": repr(error)}
         request = Request(number, target, began, time.time(), **outcome)
@@ -120,14 +120,20 @@ class Client:
     def lost(self, target: str = "") -> set[int]:
         """Return the acknowledged rows that the database lacks."""
         acknowledged = self.acknowledged()
-        return acknowledged - set(self.call(target or self.targets[0], "GET", "/orders"))
+        return acknowledged - self._stored(target or self.targets[0])
 
-    def call(self, target: str, method: str, path: str) -> Any:
+    def _put(self, target: str, number: int) -> dict[str, str]:
+        return self.call(target, "PUT", f"/orders/{number}")
+
+    def _stored(self, target: str) -> set[int]:
+        return set(self.call(target, "GET", "/orders"))
+
+    def call(self, target: str, method: str, path: str, content: object = None) -> Any:
         """Return the JSON of an answer with status 200; raises one of ``FAILURES``."""
         with closing(http.client.HTTPConnection(target, timeout=self.timeout)) as connection:
             with in_netns(self._netns):
                 connection.connect()
-            connection.request(method, path)
+            connection.request(method, path, None if content is None else json.dumps(content))
             with connection.getresponse() as response:
                 body = response.read()
         if response.status != http.HTTPStatus.OK:
