@@ -525,7 +525,7 @@ def _explain_absence(status: TaskStatus, observed: Observed | None) -> str:
     if observed is not None and observed.message:
         return f"starting container failed: {observed.message}"
     booted_at = time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-    if status.timestamp and status.timestamp < booted_at:
+    if (status.timestamp or 0) < booted_at:
         return "its command is gone: the host was restarted"
     if observed is not None:
         return "its container had not finished starting when the daemon was restarted"
