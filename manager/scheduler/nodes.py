@@ -20,7 +20,7 @@ from manager.cluster.service_spec import service_networks
 from manager.cluster.tasks import is_current, runtime_of, status_time
 from manager.scheduler.capacity import Capacity, host_ports
 from manager.store import View
-from swarm.contract import AGENT_VERSION_LABEL, ENGINE_PROBLEM_LABEL
+from swarm.contract import AGENT_VERSION_LABEL, ENGINE_LOST_LABEL, ENGINE_PROBLEM_LABEL
 from swarm.errors import InvalidArgumentError, NotFoundError
 from swarm.model import (
     GenericResource,
@@ -87,6 +87,12 @@ def has_engine_outage(node: Node | None) -> bool:
 def lacks_resources(explanation: str) -> bool:
     """Return whether a pending task's error names a node with too few resources left."""
     return _TOO_SMALL.format("") in explanation
+
+
+def has_lost_engine(node: Node, task: Task) -> bool:
+    """Return whether a task needs a container engine that has been down for a long time."""
+    labels = engine_of(node.description).labels
+    return ENGINE_LOST_LABEL in labels and runtime_of(task.spec) == "container"
 
 
 class NodeChooser:

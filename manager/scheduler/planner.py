@@ -30,7 +30,12 @@ from manager.cluster.tasks import (
 )
 from manager.scheduler.capacity import Capacity
 from manager.scheduler.handover import Handover
-from manager.scheduler.nodes import NodeChooser, has_engine_outage, runs_first_release
+from manager.scheduler.nodes import (
+    NodeChooser,
+    has_engine_outage,
+    has_lost_engine,
+    runs_first_release,
+)
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.restarts import SECOND, after_restart, delay_start, ended_unstarted
 from manager.scheduler.runs import Runs
@@ -603,12 +608,15 @@ class _Planner:
         )
 
     def _is_stranded(self, task: Task) -> bool:
-        """Return whether a task may still be running on a node that is down, but not drained."""
+        """Return whether a task may still be running while its node or its engine is down.
+
+        Tasks on a drained node do not count.
+        """
         node = self._view.nodes.get(task.node_id)
         return (
             _is_started(task)
             and node is not None
-            and node.status.state is NodeState.DOWN
+            and (node.status.state is NodeState.DOWN or has_lost_engine(node, task))
             and node.spec.availability is not NodeAvailability.DRAIN
             and self._can_hand_over
         )
@@ -637,9 +645,9 @@ class _Planner:
         )
 
     def _is_lost(self, task: Task) -> bool:
-        """Return whether a task's node is removed, down or drained."""
+        """Return whether a task's node is removed, down or drained, or has lost its engine."""
         node = self._view.nodes.get(task.node_id)
-        return node is None or _is_gone(node)
+        return node is None or _is_gone(node) or self._is_stranded(task)
 
     def _allows(self, node: Node) -> bool:
         """Return whether the service's constraints let its tasks stay on a node."""
