@@ -43,7 +43,8 @@ class Swarm:
     def create(self, name: str, *words: str, host: str = "m1") -> str:
         """Create a service with one task on a host; return its container once the task runs."""
         self.docker(
-            "service", "create", "-d", "--name", name, "--no-resolve-image", "--stop-signal", "KILL",
+            "service", "create", "-d", "--name", name, "--no-resolve-image",
+            "--stop-signal", "KILL",
             "--constraint", f"node.hostname=={host}", *words,
         )  # fmt: skip
         self.eventually(
@@ -94,7 +95,7 @@ def shared() -> Iterator[Swarm]:
 
 @pytest.fixture
 def swarm(shared: Swarm) -> Iterator[Swarm]:
-    """After a test, its tasks must take their containers and the engines' copies of their networks with them."""
+    """Check after a test that its tasks left no containers or networks on the engines."""
     yield shared
     if services := shared.docker("service", "ls", "-q").split():
         shared.docker("service", "rm", *services)
@@ -323,7 +324,7 @@ def on_w1(swarm: Swarm, name: str, *words: str) -> str:
 
 @pytest.mark.distribution
 def test_a_stopped_engine_loses_its_tasks_and_says_so(swarm: Swarm) -> None:
-    """The command exits with 0 on SIGTERM, which on-failure must not take for the end of its work."""
+    """The command exits with 0 on SIGTERM, which on-failure must not treat as completion."""
     script = "trap 'exit 0' TERM; echo ready; sleep 1000 & wait"
     policy = ("--restart-condition", "on-failure", "--restart-delay", "1s")
     on_w1(swarm, "web", *policy, IMAGE, "sh", "-c", script)

@@ -1,10 +1,10 @@
 """Checks whether what clients saw of one object is linearisable.
 
-Each call must take effect at one moment between its start and its end, in an order that the object's
-rules allow. A call without a known end may take effect at any time after its start, or never. The
-search keeps all possible states of the object, with the calls in progress that have already taken
-effect. Source: Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), with the
-optimisations of Lowe, "Testing for linearizability" (2017).
+Each call must take effect at one moment between its start and its end, in an order that the
+object's rules allow. A call without a known end may take effect at any time after its start, or
+never. The search keeps all possible states of the object, with the calls in progress that have
+already taken effect. Source: Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), with
+the optimisations of Lowe, "Testing for linearizability" (2017).
 """
 
 from __future__ import annotations
