@@ -45,7 +45,10 @@ def judge_services(facts: ClusterFacts) -> Iterator[Check]:
 
 
 def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> Iterator[Check]:
-    """Report paused updates, and missing tasks beyond the number that is already ``explained``."""
+    """Report a service's paused update or missing tasks.
+
+    ``explained`` is the number of missing tasks that other findings already cover.
+    """
     name = service.spec.annotations.name
     update = service.update_status
     running, wanted = facts.count_tasks(service)
@@ -199,7 +202,8 @@ def _judge_job(facts: ClusterFacts, job: Service, status: JobStatus) -> Iterator
         text = f"job {name} has failed: {failure}"
         if is_scheduled(status):
             success = last_success(status)
-            text += f". Last success: {_time(success) if success else 'none recorded'}"
+            success_time = _time(success) if success else "none recorded"
+            text += f". Last success: {success_time}"
         command = f"swarm service update --force {name}"
         fix = f"see 'swarm service logs {name}', remove the cause, and run '{command}'"
         yield warning("jobs", text, fix, "job-failed").cured_by(command)
