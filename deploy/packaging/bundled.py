@@ -23,7 +23,7 @@ HEADER = """\
 Overswarm bundles the following software. The licence texts are beside this file, in share/licenses for conda-forge
 and Debian, and in lib/python*/site-packages/*.dist-info for PyPI. The source code of the libraries from Debian is at
 https://snapshot.debian.org/binary/NAME/; you may replace them in lib/.
-"""
+"""  # noqa: E501
 
 LINKED = {
     "cffi": "libffi (MIT)",

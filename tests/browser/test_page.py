@@ -189,7 +189,7 @@ async def test_a_large_cluster_redraws_quickly(browser: Browser, record_property
     await page.evaluate(
         """() => { window.written = new Set()
         new MutationObserver(records => records.forEach(each => written.add(each.target.dataset?.host)))
-          .observe(document.getElementById('hosts'), { childList: true, subtree: true }) }"""
+          .observe(document.getElementById('hosts'), { childList: true, subtree: true }) }"""  # noqa: E501
     )
     containers = {key: dict(each) for key, each in source.state["containers"].items()}
     containers["c7"]["state"] = "failed"
@@ -260,7 +260,7 @@ async def test_lines_cross_no_host_or_zone(browser: Browser) -> None:
           const box = element.getBoundingClientRect()
           return points.some(({ x, y }) => x + origin.left > box.left + 1 && x + origin.left < box.right - 1
             && y + origin.top > box.top + 1 && y + origin.top < box.bottom - 1)
-        }).map(element => element.textContent) }"""
+        }).map(element => element.textContent) }"""  # noqa: E501
     )
     assert crossed == []
     clipped = (
@@ -372,7 +372,7 @@ async def test_arrows_end_at_their_ports_and_cross_no_card(browser: Browser, see
         for (const [one, a] of cards) for (const [other, b] of cards) {
           if (one !== other && a.left === b.left && a.top <= b.top && b.top < a.bottom) faults.push(`${one.title} covers ${other.title}`)
         }
-        return faults }"""
+        return faults }"""  # noqa: E501
     )
     assert faults == []
 
@@ -426,7 +426,7 @@ async def test_twelve_services_fit_the_window_with_their_whole_names(browser: Br
             const frames = [...document.querySelectorAll('.frame')], cards = [...document.querySelectorAll('.card')]
             const stacks = card => frames.filter(frame => within(box(card), box(frame))).map(frame => frame.textContent).join()
             return [cards.length, graph.scrollWidth > graph.clientWidth, graph.scrollHeight > graph.clientHeight, ...cards
-              .filter(card => !within(box(card), box(graph)) || stacks(card) !== card.title.split('_')[0]).map(card => card.title)] }"""
+              .filter(card => !within(box(card), box(graph)) || stacks(card) !== card.title.split('_')[0]).map(card => card.title)] }"""  # noqa: E501
         )
         assert faults == [12, False, False], shape
 

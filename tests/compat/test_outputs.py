@@ -40,7 +40,7 @@ service create --name job --mode replicated-job -- true
 service create --name Each --mode global -p mode=host,published=7001,target=71 \
     -p mode=host,published=7002,target=72 -- sh -c 'echo hello; exec sleep 600'
 run -d --name box --network blue --ip 10.9.0.99 -l a=1 -p 7100:80 -- sleep 600
-"""
+"""  # noqa: E501
 
 COMMANDS = """
 node ls --format json

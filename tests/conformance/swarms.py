@@ -59,7 +59,7 @@ for host in $WORKERS docker; do
   for id in $($host volume ls -q); do $host volume rm "$id"; done
   await inactive $host info --format '{{.Swarm.LocalNodeState}}' || exit
 done
-"""
+"""  # noqa: E501
 
 
 @functools.cache

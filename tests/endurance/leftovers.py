@@ -41,7 +41,7 @@ _KEPT = re.compile(
     | ^run/keeper\.sock$  # created when the keeper first stands in
     | ^state/network-keys\.json$ | ^run/manager/raft\.sock$  # of a former manager; the next one replaces them
     | ^the\ link\ 'veth[0-9a-f]{7}'  # Docker's own, which it forgets when it is killed
-    """,
+    """,  # noqa: E501
     re.VERBOSE,
 )
 """What may stay."""

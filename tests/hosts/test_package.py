@@ -51,7 +51,7 @@ ls /sys/class/net
 nft list ruleset
 getent group
 ps -eo comm= | grep -E 'conmon|sleep|swarm|python' || true
-"""
+"""  # noqa: E501
 """What is on a host, except for what dpkg and systemd write about themselves."""
 
 DAEMON = "systemctl show -P MainPID swarm"
@@ -169,7 +169,7 @@ def upgrade_under_traffic(host, kind):
           sleep 0.05
         done &
         trap 'touch done; wait' EXIT
-        {kind.upgrade}"""
+        {kind.upgrade}"""  # noqa: E501
     )
     host.run("test ! -e lost")
     assert host.run(DAEMON) not in {daemon, "0"}

@@ -39,7 +39,7 @@ test-distribution:
 \t$(PYTEST) -k distribution $(ARGS)
 test-all:
 \t$(PYTEST) -k long $(ARGS)
-"""
+"""  # noqa: E501
 FOLDERS = {
     "short": "lab",
     "distribution": "lab",

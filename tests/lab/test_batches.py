@@ -56,7 +56,7 @@ async def main():
                 print(json.dumps([batch, answer.repeated, placed]), flush=True)
 
 asyncio.run(main())
-"""
+"""  # noqa: E501
 """A scheduler that knows its request ids beforehand: started again, it begins from the first."""
 
 

@@ -36,7 +36,7 @@ services:
 networks:
   front: {{external: true}}
 configs: {{conf: {{file: ./conf}}}}
-"""
+"""  # noqa: E501
 GATEWAY = """
 version: "3.8"
 services:

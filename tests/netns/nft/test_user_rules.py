@@ -15,7 +15,7 @@ ADDITIONS = f"""table {NAME} {{
     set office {{ type ipv4_addr; flags interval; elements = {{ 192.0.2.0/24, 10.1.2.3, 10.3.0.0/16 }}; }}
     chain admin {{ ip saddr != @office counter name refused drop comment "a }} b"; }}
     chain user {{ tcp dport {{ 81, 82 }} counter jump admin; meta l4proto . th dport @known4 accept; }}
-}}"""
+}}"""  # noqa: E501
 
 
 @pytest.fixture

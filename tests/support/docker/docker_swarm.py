@@ -65,7 +65,7 @@ secrets:
   password: {{file: ./password}}
 configs:
   motd: {{file: ./motd}}
-"""
+"""  # noqa: E501
 """A typical stack: a database on a volume, and a proxy on the managers that mounts ``SOCKET``."""
 
 COMPOSE = f"""

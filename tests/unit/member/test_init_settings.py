@@ -10,7 +10,7 @@ from swarm.api.docker.swarmkit.specs_pb2 import ClusterSpec
 DEFAULTS = """
     annotations {name: "default"} orchestration {task_history_retention_limit: 5}
     raft {snapshot_interval: 10000 election_tick: 10} dispatcher {heartbeat_period {seconds: 5 nanos: 1}}
-"""
+"""  # noqa: E501
 
 
 def merged(given):
