@@ -243,3 +243,36 @@ def test_ends_are_reported_with_their_reasons(fleet: Fleet) -> None:
     )
     assert "cannot pull the image overswarm/absent" in fleet.tasks("absent")[0][2]
     fleet.remove("absent")
+
+
+@pytest.mark.parametrize("label", ["overswarm.sticky=true", "overswarm.address.1=10.77.0.50"])
+def test_a_task_keeps_its_port_and_address_until_the_new_image_is_there(fleet, label):
+    def swarm(*words):
+        return fleet.cluster.swarm("m1", *words).strip()
+
+    def update(*options, outcome):
+        swarm("service", "update", *options, "kept")
+        inspect = ("service", "inspect", "--format", "{{.UpdateStatus.State}}", "kept")
+        wait_until(
+            lambda: swarm(*inspect) == outcome, seconds=90, what=lambda: str(fleet.tasks("kept"))
+        )
+
+    def container():
+        return fleet.engines["w1"].docker("ps", "-q", "--filter", "name=kept.1").strip()
+
+    swarm("network", "create", "--subnet", "10.77.0.0/24", "fixed")
+    fleet.create(
+        *("kept", "--image", IMAGE, "--network", "fixed", "--label", label),
+        *("-p", "8071:8080", "-p", "mode=host,published=8072,target=8080"),
+        *("--constraint", "node.hostname==w1", "--stop-grace-period", "1s"),
+        *("--update-failure-action", "rollback", "--update-monitor", "1s", "--", "sh", "-c", WHO),
+    )
+    fleet.await_tasks("kept", ("w1", "Running"))
+    first = container()
+    update("--image", "127.0.0.1:1/missing", outcome="rollback_completed")
+    assert container() == first
+    update("--env-add", "RELEASE=2", outcome="completed")
+    assert container() not in {"", first}
+    assert "10.77.0." in fleet.engines["w1"].docker("exec", container(), "busybox", "ip", "addr")
+    fleet.remove("kept")
+    swarm("network", "rm", "fixed")
