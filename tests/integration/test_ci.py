@@ -30,7 +30,7 @@ def test_{0}():
     assert os.environ["BROKEN"] != "{0}"
 """
 MAKEFILE = f"""
-PYTEST = {sys.executable} -m pytest -p xdist.plugin -p pytest_randomly -p pytest_timeout -p support.ci --import-mode=importlib
+PYTEST = {sys.executable} -m pytest -p xdist.plugin -p pytest_randomly -p pytest_timeout -p support.harness.ci --import-mode=importlib
 demo test-tools check:
 \techo $@ >> ran; [ "$$BROKEN" != $@ ]
 test:
