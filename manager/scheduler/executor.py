@@ -178,13 +178,11 @@ def _is_stale(slot: Slot, tasks: Sequence[Task]) -> bool:
         if task.status.state is TaskState.RUNNING and planned.status.state < TaskState.RUNNING:
             return True  # it has begun to serve, so it may have to stay
     # A task that has ended meanwhile, such as a job's, may need no replacement.
-    head = slot.head
-    return (
-        (slot.new is not None or slot.state.vacated)
-        and head is not None
-        and not ended_by_itself(head)
-        and any(task.id == head.id and ended_by_itself(task) for task in tasks)
-    )
+    replaced = [task for task in slot.tasks if task.slot_state and task.slot_state.vacated]
+    if slot.head is not None and (slot.new is not None or slot.state.vacated):
+        replaced.append(slot.head)
+    unfinished = {task.id for task in replaced if not ended_by_itself(task)}
+    return any(task.id in unfinished and ended_by_itself(task) for task in tasks)
 
 
 def _has_new_evidence(slot: Slot, tasks: Sequence[Task]) -> bool:

@@ -467,8 +467,9 @@ class _Planner:
 
     def _replace(self, slot: Slot, head: Task, state: SlotState) -> None:
         """Replace a slot's current task now, regardless of the pace of a rolling update."""
-        # A rollback may return to a task that start-first has kept, but that cannot stay.
-        is_restored = self._is_serving(head) and any(
+        # A rollback may return to a task that was kept, but that cannot stay.
+        may_be_running = self._is_serving(head) or self._is_stranded(head)
+        is_restored = may_be_running and any(
             task.slot_state and (task.meta.created_at or 0) > (head.meta.created_at or 0)
             for task in slot.tasks
         )

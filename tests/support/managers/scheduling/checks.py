@@ -137,6 +137,9 @@ class Checker:
                 service = self._view.services.get(change.item.service_id)
                 if service is not None and (change.item.node_id or service.spec.replicated):
                     self._task_changed(service, old, new)
+                elif old is None and new.slot_state and new.slot_state.node_id:
+                    # With a 0.1.0 manager, a global service's pending task names no node.
+                    self._note_spec(self._slots[new.service_id, new.slot_state.node_id], new)
         while self._updated:  # afterwards, because a commit may also remove a slot
             service = self._updated.pop()
             limit = self._world.revision_of(service.spec.task).parallelism
@@ -236,9 +239,11 @@ class Checker:
                 self.require(allowed, "a restart limit is exceeded", task.id, record.restarts)
             record.restarts.append(task.meta.created_at)
             self.counts["restarts"] += 1
-        record = self._slots[slot]
+        self._note_spec(self._slots[slot], task)
+
+    def _note_spec(self, record, task):
         if record.spec != task.spec:
-            record.spec, record.spec_changed = task.spec, now
+            record.spec, record.spec_changed = task.spec, self._world.now()
 
     def _check_rate(self, service, slot, task):
         """Left alone, a slot gets one task per restart delay, and one that is prepared ahead."""
