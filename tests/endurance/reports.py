@@ -56,8 +56,13 @@ def services(bed: Testbed, now: Snapshot) -> Iterator[str]:
         update = (service.get("UpdateStatus") or {}).get("State", "completed")
         if not update.endswith("completed") and not (waiting or kept):
             yield f"the update of {name} is in the state {update}"
+        slots = {task.id: str(task.slot) for task in running}
         for container in now.backends(name):
-            lacking = set(environment_of(service["Spec"])) - set(container.environment)
+            expected = {
+                variable.replace("{{.Task.Slot}}", slots[container.task])
+                for variable in environment_of(service["Spec"])
+            }
+            lacking = expected - set(container.environment)
             if lacking and not (waiting or kept):
                 yield f"{container} lacks {lacking} of its service, whose update is {update}"
 
