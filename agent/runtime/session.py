@@ -279,7 +279,9 @@ class ExecSession(CommandSession):
         await asyncio.wait(self._readers)  # the readers must stop before the terminal is closed
         if self._terminal is not None:
             os.close(self._terminal)
-        await self.signal(signal.SIGKILL)  # the runtime's process, not the command
+        # This kills the runtime's process, but not the command. It also closes the pipes, which
+        # the command may still hold, and for which asyncio has no public method.
+        self._process._transport.close()  # type: ignore[attr-defined]  # noqa: SLF001
         await self._process.wait()
 
 

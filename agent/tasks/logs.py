@@ -6,14 +6,16 @@ Source: SwarmKit ``agent/worker.go``.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator
-from typing import Final, TypeAlias
+import contextlib
+from collections.abc import AsyncGenerator, Callable, Container, Iterable, Iterator
+from typing import Any, Final, TypeAlias
 
 import grpc.aio
 import structlog
 
 from agent.runtime.logs import LogLine
 from agent.session.service import Session
+from agent.supervision import first_of
 from agent.tasks.container import LogOptions, TaskContainer
 from agent.watched import Changes
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
@@ -22,7 +24,10 @@ from swarm.errors import SwarmError
 from swarm.model import Task
 
 MAX_SUBSCRIPTIONS: Final = 64
-"""Maximum number of log subscriptions served at once. Further ones wait."""
+"""Maximum number of log subscriptions served at once. Further ones wait.
+
+Those that follow a log are counted separately, so that they cannot block the others.
+"""
 
 NEW_TASKS_INTERVAL: Final = 1.0
 
@@ -46,34 +51,69 @@ Containers: TypeAlias = Callable[[], Iterable[tuple[Task, TaskContainer]]]
 
 async def publish_logs(session: Session, containers: Containers) -> None:
     """Serve the managers' log subscriptions until cancelled."""
-    running: dict[str, asyncio.Task[None]] = {}
-    free = asyncio.Semaphore(MAX_SUBSCRIPTIONS)
+    free_followers = asyncio.Semaphore(MAX_SUBSCRIPTIONS)
+    free_readers = asyncio.Semaphore(MAX_SUBSCRIPTIONS)
 
     async def read_subscriptions(channel: grpc.aio.Channel) -> None:
         stub = LogBrokerStub(channel)
-        async for message in stub.ListenSubscriptions(pb.ListenSubscriptionsRequest()):
-            if message.close and message.id in running:
-                running[message.id].cancel()
-            elif not message.close and message.id not in running:
-                running[message.id] = group.create_task(serve(message))
+        running: dict[str, asyncio.Task[None]] = {}
+
+        def start(message: pb.SubscriptionMessage) -> None:
+            running[message.id] = group.create_task(serve(message))
+            running[message.id].add_done_callback(lambda _: running.pop(message.id))
+
+        try:
+            async for message in stub.ListenSubscriptions(pb.ListenSubscriptionsRequest()):
+                if message.close and message.id in running:
+                    running[message.id].cancel()
+                elif not message.close and message.id not in running:
+                    start(message)
+        finally:
+            # Only this stream could close them. The manager repeats those that it still needs.
+            for task in running.values():
+                task.cancel()
 
     async def serve(message: pb.SubscriptionMessage) -> None:
         try:
-            async with free:
+            async with free_followers if message.options.follow else free_readers:
                 with session.channel() as channel:
-                    await LogBrokerStub(channel).PublishLogs(_messages(message, containers))
+                    await _publish(channel, _messages(message, containers))
         except SwarmError as error:
             log.debug("logs.unsent", reason=str(error))
-        finally:
-            del running[message.id]
 
     async with asyncio.TaskGroup() as group:
         await session.follow(read_subscriptions)
 
 
+async def _publish(
+    channel: grpc.aio.Channel, batches: AsyncGenerator[pb.PublishLogsMessage]
+) -> None:
+    """Send log batches to the manager, until they or the call end.
+
+    If gRPC consumed the generator, it would keep waiting for a quiet log after the call has failed.
+    """
+    stub: Any = LogBrokerStub(channel)
+    call = stub.PublishLogs()
+    ended = asyncio.Event()
+    call.add_done_callback(lambda _: ended.set())
+
+    async def send() -> None:
+        with contextlib.suppress(asyncio.InvalidStateError):  # the call has just ended
+            async with contextlib.aclosing(batches):
+                async for batch in batches:
+                    await call.write(batch)
+            await call.done_writing()
+
+    try:
+        await first_of(send(), ended.wait())
+        await call
+    finally:
+        call.cancel()
+
+
 async def _messages(
     message: pb.SubscriptionMessage, containers: Containers
-) -> AsyncIterator[pb.PublishLogsMessage]:
+) -> AsyncGenerator[pb.PublishLogsMessage]:
     """Yield the logs of the tasks that a subscription selects, including new ones if following."""
     batches = _Batches(message.id)
     readers: dict[str, asyncio.Task[None]] = {}

@@ -196,10 +196,13 @@ class LogBroker:
                 subscription.problems.append(_unavailable(view, node_id))
 
     def _listens(self, node_id: str) -> bool:
-        return node_id in self._listeners and not self._listeners[node_id].full()
+        """Return whether a node can take another subscription."""
+        queue = self._listeners.get(node_id)
+        return queue is not None and queue.qsize() < MAX_SUBSCRIPTIONS
 
     def _send(self, node_id: str, message: pb.SubscriptionMessage) -> None:
-        if self._listens(node_id):
+        """Queue a message even for a slow node, which would otherwise miss a request to close."""
+        if node_id in self._listeners:
             self._listeners[node_id].put_nowait(message)
 
     # Nodes
@@ -210,7 +213,7 @@ class LogBroker:
         node_id = caller.node_id
         # A node that connects again replaces its old stream, which may be dead.
         self._disconnect(node_id)
-        queue = self._listeners[node_id] = asyncio.Queue(MAX_SUBSCRIPTIONS)
+        queue = self._listeners[node_id] = asyncio.Queue()
         try:
             async with self._listening:
                 self._listening.notify_all()

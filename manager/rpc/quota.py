@@ -41,7 +41,7 @@ An agent needs eight, twice as many while it reconnects, and one per exec comman
 UPLOADS: Final = 192
 """Maximum number of open request streams per worker.
 
-An agent uses up to 64 for logs and 32 for exec commands.
+An agent uses up to 128 for logs and 32 for exec commands.
 """
 
 UPLOAD_FACTOR: Final = 32
