@@ -94,8 +94,8 @@ def _update(tx: Transaction, service: Service, spec: ServiceSpec, *, continues: 
     status = service.update_status
     state = status.state if status else UpdateState.UNKNOWN
     same_tasks = _for_tasks(spec) == _for_tasks(current)
-    if spec == current:
-        # Clients expect a new version.
+    if spec == current and service.previous_spec is not None:
+        # Keep the rollback target. Clients expect a new version, and some previous spec.
         updated = replace(service, spec_version=_next_spec_version(service))
     else:
         # If an unfinished update fails, the service must roll back to the last working spec.

@@ -292,7 +292,7 @@ class TestUpdates:
         web = await create(swarm, spec("web"))
         same = await update(swarm, web, spec("web"))
         assert same.meta.version.index > web.meta.version.index
-        assert not same.HasField("previous_spec")
+        assert same.previous_spec == web.spec
 
 
 async def test_a_network_stays_while_a_service_names_it(swarm: Any, code_of: Code) -> None:
