@@ -73,7 +73,7 @@ async def create(call: Call) -> Response:
             stem, {service.spec.annotations.name for service in similar}
         )
     await resolve_targets(call, spec.task.networks)
-    warnings += _job_warnings(spec) + await rule_warnings(call, spec)
+    warnings += _job_warnings(spec) + _swap_warnings(spec) + await rule_warnings(call, spec)
     warnings += await protect_data(call, spec)
     _set_registry_auth(call, spec)
     request = control_pb2.CreateServiceRequest(spec=spec)
@@ -99,7 +99,7 @@ async def update(call: Call) -> Response:
         # "service scale" sets only the completions, and no docker command changes the concurrency.
         job = spec.replicated_job
         job.max_concurrent = job.max_concurrent or job.total_completions
-    warnings += _job_warnings(spec) + await rule_warnings(call, spec)
+    warnings += _job_warnings(spec) + _swap_warnings(spec) + await rule_warnings(call, spec)
     warnings += await protect_data(call, spec, service.spec)
     if is_deployment(call, spec):
         warnings += _resume_warnings(service.spec, spec)
@@ -167,6 +167,17 @@ def _job_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
     size = job_size(spec)
     is_stalled = size.completions and not size.concurrent
     return ["the job starts no task, because MaxConcurrent is 0"] if is_stalled else []
+
+
+def _swap_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
+    resources = spec.task.resources
+    has_swap = resources.HasField("swap_bytes")
+    is_process = spec.task.generic.kind == PROCESS_KIND
+    if is_process and (has_swap or resources.HasField("memory_swappiness")):
+        return ["--memory-swap and --memory-swappiness have no effect without an image"]
+    if has_swap and not resources.limits.memory_bytes:
+        return ["--memory-swap has no effect without --limit-memory"]
+    return []
 
 
 def _resume_warnings(old: specs_pb2.ServiceSpec, new: specs_pb2.ServiceSpec) -> list[str]:

@@ -110,6 +110,10 @@ def _health_command(text: str) -> list[str]:
     return ["CMD-SHELL", text] if text else []
 
 
+def _swap_bytes(text: str) -> int:
+    return -1 if text == "-1" else SIZE.convert(text, None, None)
+
+
 def _map(names: str, path: str, noun: str) -> Collection:
     parse = partial(KEY_VALUE.convert, param=None, ctx=None)
     return Collection(
@@ -182,6 +186,18 @@ SETTINGS: Final = (
     *_rollout("rollback", "pause", "continue"),
     Setting(
         "--limit-memory", "Task.Resources.Limits.MemoryBytes", SIZE, "Memory limit, such as 512m"
+    ),
+    Setting(
+        "--memory-swap",
+        "Task.Resources.SwapBytes",
+        _swap_bytes,
+        "Swap in addition to --limit-memory, such as 512m (-1 for no limit)",
+    ),
+    Setting(
+        "--memory-swappiness",
+        "Task.Resources.MemorySwappiness",
+        click.IntRange(-1, 100),
+        "Tendency to swap, from 0 to 100 (-1 for the host's default)",
     ),
     Setting("--limit-cpu", "Task.Resources.Limits.NanoCPUs", CPUS, "CPU limit, such as 0.5"),
     Setting(

@@ -337,3 +337,10 @@ def test_devices_and_privileges_are_labels(run):
     assert run("update --device-rm /dev/b --privileged=false vpn", spec)["Labels"] == {}
     with pytest.raises(click.BadParameter, match="has no device /dev/c"):
         run("update --device-rm /dev/c vpn", spec)
+
+
+@pytest.mark.parametrize(("swap", "size"), [("1m", 1 << 20), ("0", 0), ("-1", -1)])
+def test_swap_options(run, swap, size):
+    spec = run(f"create --image a --limit-memory 8m --memory-swap {swap} --memory-swappiness 0")
+    resources = stored(spec)["TaskTemplate"]["Resources"]
+    assert (resources["SwapBytes"], resources["MemorySwappiness"]) == (size, 0)
