@@ -70,6 +70,8 @@ def remove(dockerd: Dockerd) -> None:
 
 
 def _remove_encryption() -> None:
+    for family in ("ip", "ip6"):  # Docker 29 with its nftables backend
+        _run("nft", "delete", "table", family, "docker-overlay")
     for table in ("mangle", "filter"):
         for rule in filter(_VNI_RULE.match, _run("iptables", "-w", "-t", table, "-S").splitlines()):
             _run("iptables", "-w", "-t", table, "-D", *shlex.split(rule)[1:])
