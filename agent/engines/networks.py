@@ -14,7 +14,7 @@ import structlog
 from agent.engines.docker import Docker, EngineNetwork
 from agent.engines.plugin import NAME
 from agent.networks.network import is_overlay
-from agent.watched import wait_for
+from agent.watched import Watched, wait_for
 from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.client import EngineError
 from swarm.errors import ConflictError, HostError, SwarmError
@@ -38,6 +38,7 @@ class EngineNetworks:
     Attributes:
         changed: set this event to trigger a reconciliation.
         attachable: the attachable networks, or None until a manager has listed them.
+        applied: the value of ``attachable`` in the last reconciliation, even if that failed.
     """
 
     def __init__(self, docker: Docker, records: Path) -> None:
@@ -45,6 +46,7 @@ class EngineNetworks:
         self._docker = docker
         self._records = records
         self.attachable: Sequence[Network] | None = None
+        self.applied: Watched[Sequence[Network] | None] = Watched(None)
         self._withdrawn = False
         self._refusals: dict[str, str] = {}
         """The last creation error of each network, kept so that it is logged only once.
@@ -64,10 +66,12 @@ class EngineNetworks:
         while True:
             self.changed.clear()
             is_complete = False
+            attachable = self.attachable
             try:
                 is_complete = await self._synchronize(in_use)
             except SwarmError as error:
                 log.info("engine.networks.delayed", reason=str(error))
+            self.applied.set(attachable)
             await wait_for(self.changed, None if is_complete else SYNC_RETRY)
 
     async def provide(self, assigned: NetworkAttachment) -> str:

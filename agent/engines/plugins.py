@@ -7,6 +7,7 @@ Docker from starting.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import importlib
 import select
 from collections.abc import Callable, Sequence
@@ -26,8 +27,9 @@ from agent.networks import Networks, NetworksGate
 from agent.session.events import SessionPhase
 from agent.session.service import Session
 from agent.session.wire import networks_untrusted
+from agent.supervision import first_of
 from agent.watched import Watched, next_poll
-from swarm.api.overswarm.v1.networks_pb2 import WatchNetworksRequest
+from swarm.api.overswarm.v1.networks_pb2 import ConfirmNetworksRequest, WatchNetworksRequest
 from swarm.api.overswarm.v1.networks_pb2_grpc import AttachableNetworksStub
 from swarm.errors import SwarmError, UnavailableError, UnimplementedError
 from swarm.model import Network, NetworkAttachment
@@ -124,8 +126,33 @@ class Plugins:
             self._attachable.set(None)
 
     async def _read_networks(self, channel: grpc.aio.Channel) -> None:
-        async for message in AttachableNetworksStub(channel).WatchNetworks(WatchNetworksRequest()):
-            self._attachable.set(networks_untrusted(message))
+        stub = AttachableNetworksStub(channel)
+
+        async def read() -> None:
+            async for message in stub.WatchNetworks(WatchNetworksRequest(confirms=True)):
+                self._attachable.set(networks_untrusted(message))
+
+        await first_of(read(), self._confirm_networks(channel))
+
+    async def _confirm_networks(self, channel: grpc.aio.Channel) -> None:
+        """Tell the leader whenever Docker, if this host has it, has been given new networks."""
+        stub = AttachableNetworksStub(channel)
+        async for networks in self._attachable:
+            version = _newest_version(networks)
+            if not version:
+                continue
+            await self._wait_until_applied(version)
+            # The leader stops waiting by itself, and releases before 0.5 do not have this call.
+            with contextlib.suppress(grpc.aio.AioRpcError):
+                await stub.ConfirmNetworks(ConfirmNetworksRequest(version=version))
+
+    async def _wait_until_applied(self, version: int) -> None:
+        if self._docker.value is None:
+            return
+        async for applied in self._docker.value.networks.applied:
+            # The network with that version may have been removed in the meantime.
+            if _newest_version(applied) >= version or applied == self._attachable.value:
+                return
 
     def _networks_ended(self, reason: SwarmError) -> None:
         if isinstance(reason, UnimplementedError):  # Docker's managers do not list networks
@@ -160,3 +187,7 @@ class Plugins:
                 await self._docker.value.networks.withdraw()
         except SwarmError as error:
             log.warning("engine.networks.left", reason=str(error))
+
+
+def _newest_version(networks: Sequence[Network] | None) -> int:
+    return max((network.meta.version.index for network in networks or ()), default=0)

@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import AsyncGenerator
+from typing import Final
 
 from manager.cluster.network_spec import canonical_subnet
 from manager.cluster.policy import set_policy
 from manager.cluster.requirements import use_features
 from manager.cluster.subnets import add_subnets
 from manager.rpc.access import Caller
+from manager.rpc.network_confirmations import NetworkConfirmations
 from manager.rpc.requests import StoreClient, required
-from manager.store import Commit, Transaction, View
+from manager.store import Commit, Transaction, View, name_of
 from swarm.api import codec
 from swarm.api.overswarm.v1 import networks_pb2 as pb
 from swarm.errors import StaleError
 from swarm.model import IPAMConfig, Network
 
+_MAX_COUNT: Final = (1 << 64) - 1
+
 
 class Networks:
-    """Changes the subnets and policies of networks (``overswarm.v1.Networks``)."""
+    """The network calls that SwarmKit lacks (``overswarm.v1.Networks``)."""
 
-    def __init__(self, client: StoreClient) -> None:
+    def __init__(self, client: StoreClient, confirmations: NetworkConfirmations) -> None:
         self._client = client
+        self._confirmations = confirmations
 
     async def AddSubnets(
         self, request: pb.AddSubnetsRequest, caller: Caller
@@ -45,31 +51,68 @@ class Networks:
         view = await self._client.write(caller, change)
         return pb.SetPolicyResponse(network=codec.encode(view.networks.require(network_id)))
 
+    async def GetAddressUsage(
+        self, request: pb.GetAddressUsageRequest, caller: Caller
+    ) -> pb.GetAddressUsageResponse:
+        view = await self._client.read()
+        network = view.networks.require(required(request.network_id, "network ID"))
+        response = pb.GetAddressUsageResponse()
+        for pool in view.pools(network.id):
+            response.subnets.add(
+                subnet=str(pool.subnet),
+                in_use=len(pool.holders),
+                available=min(pool.size - pool.used, _MAX_COUNT),
+            )
+        return response
+
+    async def AwaitNetwork(
+        self, request: pb.AwaitNetworkRequest, caller: Caller
+    ) -> pb.AwaitNetworkResponse:
+        view = await self._client.read()
+        network = view.networks.require(required(request.network_id, "network ID"))
+        response = pb.AwaitNetworkResponse()
+        if network.spec.attachable and network.ipam is not None:
+            for node_id in await self._confirmations.wait(network.meta.version.index):
+                node = self._client.store.view.nodes.get(node_id)
+                if node is not None:
+                    response.late_nodes.append(name_of(node) or node_id)
+        return response
+
 
 class AttachableNetworks:
     """Streams the attachable networks to nodes (``overswarm.v1.AttachableNetworks``)."""
 
-    def __init__(self, client: StoreClient) -> None:
+    def __init__(self, client: StoreClient, confirmations: NetworkConfirmations) -> None:
         self._client = client
+        self._confirmations = confirmations
 
     async def WatchNetworks(
         self, request: pb.WatchNetworksRequest, caller: Caller
     ) -> AsyncGenerator[pb.WatchNetworksResponse]:
-        view = await self._client.read()
-        sent: list[Network] | None = None
-        while True:
-            watch = self._client.store.watch()
-            networks = attachable(view)
-            if networks != sent:
-                yield pb.WatchNetworksResponse(networks=map(codec.encode, networks))
-                sent = networks
-            try:
-                async for commit in watch:
-                    if _changes_attachable(commit):
-                        break
-            except StaleError:
-                pass  # The watch fell behind. The comparison above detects any change.
-            view = self._client.store.view
+        with contextlib.ExitStack() as stack:
+            if request.confirms:
+                stack.enter_context(self._confirmations.expect(caller.node_id))
+            view = await self._client.read()
+            sent: list[Network] | None = None
+            while True:
+                watch = self._client.store.watch()
+                networks = attachable(view)
+                if networks != sent:
+                    yield pb.WatchNetworksResponse(networks=map(codec.encode, networks))
+                    sent = networks
+                try:
+                    async for commit in watch:
+                        if _changes_attachable(commit):
+                            break
+                except StaleError:
+                    pass  # The watch fell behind. The comparison above detects any change.
+                view = self._client.store.view
+
+    async def ConfirmNetworks(
+        self, request: pb.ConfirmNetworksRequest, caller: Caller
+    ) -> pb.ConfirmNetworksResponse:
+        self._confirmations.confirm(caller.node_id, request.version)
+        return pb.ConfirmNetworksResponse()
 
 
 def attachable(view: View) -> list[Network]:

@@ -21,6 +21,7 @@ from manager.rpc.health import DockerHealth, with_standard_services
 from manager.rpc.log_access import LogService, PrepareLog
 from manager.rpc.logs import LogBroker
 from manager.rpc.membership import RaftMembership
+from manager.rpc.network_confirmations import NetworkConfirmations
 from manager.rpc.networks import AttachableNetworks, Networks
 from manager.rpc.node_move import NodeMove
 from manager.rpc.policies import Policies
@@ -77,6 +78,7 @@ def manager_services(
     """
     logs = LogBroker(client)
     log_changes = asyncio.Lock()
+    confirmations = NetworkConfirmations()
     handlers: tuple[tuple[Any, str, object | None], ...] = (
         (control_pb2, "Control", Control(client, managers, replication.quorum, apply_autolock)),
         (resource_pb2, "ResourceAllocator", ResourceAllocator(client)),
@@ -95,8 +97,8 @@ def manager_services(
         (scheduler_pb2, "ClientCertificates", ClientCertificates(client, managers)),
         (slots_pb2, "Slots", Slots(client, clock)),
         (keys_pb2, "Keys", Keys(client, clock)),
-        (networks_pb2, "Networks", Networks(client)),
-        (networks_pb2, "AttachableNetworks", AttachableNetworks(client)),
+        (networks_pb2, "Networks", Networks(client, confirmations)),
+        (networks_pb2, "AttachableNetworks", AttachableNetworks(client, confirmations)),
         (networks_pb2, "ServiceNames", ServiceNames(client)),
         (policy_pb2, "Policies", Policies(client)),
         (backup_pb2, "Backups", Backups(client)),

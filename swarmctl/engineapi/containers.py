@@ -6,7 +6,6 @@ API version that we report, so the remaining networks are connected separately.
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
 from collections.abc import Iterator
@@ -22,18 +21,15 @@ from swarmctl.engineapi.networks import (
     shown_ids,
     swarm_networks,
 )
+from swarmctl.engineapi.new_networks import engine_has, wait_for_engine
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.responses import Response
 from swarmctl.engineapi.versions import translate_container
 from swarmctl.spec_warnings import container_warnings
 
-NETWORK_SECONDS: Final = 5.0
-"""How long to wait for the agent to create a new swarm network in the engine."""
-
 SEVERAL_NETWORKS: Final = (1, 44)
 """First API version that can create a container with several networks."""
 
-_PAUSE: Final = 0.1
 _MODES: Final = frozenset({"", "default", "bridge", "host", "none"})
 _TASK_LABEL: Final = "com.docker.swarm.task.id"
 _BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
@@ -46,7 +42,7 @@ async def create(call: Call) -> Response:
     for endpoint in _endpoints(body).values():
         drop_swarm_id(endpoint)
     names = {name for name in _networks(body) if name not in _MODES and ":" not in name}
-    missing = [name for name in names if not await _is_known(call, name)]
+    missing = [name for name in names if not await engine_has(call, name)]
     if missing:
         known = await names_by_id(call, missing)
         _rename_networks(body, known)
@@ -173,11 +169,6 @@ def _rename_networks(body: Json, names: dict[str, str]) -> None:
                 part[key] = {names.get(network, network): value[network] for network in value}
 
 
-async def _is_known(call: Call, name: str) -> bool:
-    status, _, _ = await call.engine.forward("GET", f"/networks/{quote(name, safe='')}", None)
-    return status != 404
-
-
 async def _wait_for_networks(call: Call, names: list[str]) -> None:
     """Wait for the named swarm networks to appear in the engine.
 
@@ -197,8 +188,4 @@ async def _wait_for_networks(call: Call, names: list[str]) -> None:
                     f"Could not attach to network {name}: rpc error: code = PermissionDenied desc ="
                     f" network {name} not manually attachable",
                 )
-    deadline = asyncio.get_running_loop().time() + NETWORK_SECONDS
-    for name in names:
-        # Poll: the engine has no event for this.
-        while not await _is_known(call, name) and asyncio.get_running_loop().time() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(_PAUSE)
+    await wait_for_engine(call, names)

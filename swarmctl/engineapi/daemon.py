@@ -17,6 +17,7 @@ from swarm.api.docker.swarmkit.logbroker_pb2_grpc import LogsStub
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.api.overswarm.v1.events_pb2_grpc import EventsStub
 from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
+from swarm.api.overswarm.v1.networks_pb2_grpc import NetworksStub
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub
 from swarm.identity.ids import ID_LENGTH
 from swarm.net import grpc_options
@@ -45,6 +46,7 @@ class Daemon:
         self._control: Any = ControlStub(self._channel)
         self._ca: Any = CAStub(self._channel)
         self._certificates: Any = ClientCertificatesStub(self._channel)
+        self._networks: Any = NetworksStub(self._channel)
         self._events: Any = EventsStub(self._channel)
         self._logs: Any = LogsStub(self._channel)
 
@@ -63,8 +65,8 @@ class Daemon:
             raise refusal(error.code().name, explain(error, "the daemon")) from error
 
     async def manager(self, method: str, request: Any) -> Any:
-        """Call a manager: a method of ``Control``, ``CA`` or ``ClientCertificates``."""
-        stubs = (self._control, self._ca, self._certificates)
+        """Call a manager: ``Control``, ``CA``, ``Networks`` or ``ClientCertificates``."""
+        stubs = (self._control, self._ca, self._certificates, self._networks)
         stub = next(candidate for candidate in stubs if hasattr(candidate, method))
         try:
             return await getattr(stub, method)(request, timeout=CALL_TIMEOUT)

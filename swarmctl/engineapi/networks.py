@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, types_pb2
-from swarm.api.overswarm.v1 import local_pb2
+from swarm.api.overswarm.v1 import local_pb2, networks_pb2
 from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.convert import Json, fields
 from swarm.docker.predefined import PREDEFINED
@@ -21,6 +21,7 @@ from swarm.settings.policy import STACK_LABEL, is_policy_label
 from swarm.util.lookup import lookup
 from swarmctl.engineapi import network_filters
 from swarmctl.engineapi.errors import RefusedError, not_found
+from swarmctl.engineapi.new_networks import engine_has, wait_for_engine, wait_for_nodes
 from swarmctl.engineapi.objects import is_node_local, network_json, network_spec, services_json
 from swarmctl.engineapi.parameters import set_key
 from swarmctl.engineapi.request import Call, labels_of, warn_of_other_keys
@@ -31,6 +32,7 @@ from swarmctl.spec_warnings import network_warnings
 ENGINE_DRIVER: Final = "overswarm"
 """Name of the network driver that represents overlay networks inside the engine."""
 
+_STATUS_SINCE: Final = (1, 52)
 _SWARM_ID: Final = re.compile(r"[0-9a-z]{25}")
 _PREDEFINED_NAMES: Final = [network.spec.annotations.name for network in PREDEFINED]
 _CREATE_KEYS: Final = (
@@ -126,7 +128,24 @@ async def inspect(call: Call) -> Response:
         services = await call.daemon.list("service", **filters) if info.manager else ()
         if shown := services_json(network.id, endpoints, services, info.advertise_addr):
             result["Services"] = shown
+    if info.manager and call.version >= _STATUS_SINCE:
+        result |= await _status(call, network.id)
     return answer(result)
+
+
+async def _status(call: Call, network_id: str) -> Json:
+    """Return the ``Status`` field of a network, which counts its addresses in the whole swarm."""
+    request = networks_pb2.GetAddressUsageRequest(network_id=network_id)
+    try:
+        response = await call.daemon.manager("GetAddressUsage", request)
+    except RefusedError as error:
+        if error.reason == "UNIMPLEMENTED":  # Compatibility with 0.4 and earlier
+            return {}
+        raise
+    subnets = {}
+    for usage in response.subnets:
+        subnets[usage.subnet] = {"IPsInUse": usage.in_use, "DynamicIPsAvailable": usage.available}
+    return {"Status": {"IPAM": {"Subnets": subnets}}}
 
 
 async def _local_part(call: Call, network: objects_pb2.Network) -> Json:
@@ -178,6 +197,8 @@ async def create(call: Call) -> Response:
     warnings += network_warnings(request.spec)
     if values.get("enableipv4") is False:
         warnings.append("--ipv4=false has no effect: a swarm's networks always have IPv4")
+    if request.spec.attachable:
+        warnings += await wait_for_nodes(call, created.network.id)
     return answer({"Id": created.network.id, "Warning": "; ".join(warnings)}, status=201)
 
 
@@ -243,9 +264,16 @@ async def attach(call: Call) -> Response:
     body = await call.body()
     check_connect(await call.gap(), body)
     drop_swarm_id(fields(body).get("endpointconfig"))
+    action = call.path.rstrip("/").rpartition("/")[2]
+    name = call.name
     if network is not None:
-        action = call.path.rpartition("/")[2]
-        call = replace(call, path=f"/networks/{network.spec.annotations.name}/{action}")
+        name = network.spec.annotations.name
+        if action == "connect" and network.spec.attachable and call.engine.find():
+            await wait_for_engine(call, [name])
+    elif call.engine.find() and not await engine_has(call, name):
+        # A worker's daemon lists only the networks in use, but its engine has all attachable ones.
+        name = (await names_by_id(call, [name])).get(name, name)
+    call = replace(call, path=f"/networks/{name}/{action}")
     return await _ask_engine(call, body)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from manager.rpc import network_confirmations
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.api.overswarm.v1 import networks_pb2, networks_pb2_grpc
 
@@ -63,3 +64,41 @@ async def test_a_worker_learns_the_services_on_its_own_networks(swarm: Any) -> N
     await create("peers", blue.id, round_robin=True)
     assert await names() == [("peers", ["peers-alias"], [])]
     stream.cancel()
+
+
+async def test_a_new_network_waits_for_the_nodes_that_confirm(swarm, monkeypatch):
+    engine = await swarm.worker()
+    await engine.register()
+    node = networks_pb2_grpc.AttachableNetworksStub(engine.conn)
+    stream = node.WatchNetworks(networks_pb2.WatchNetworksRequest(confirms=True))
+    await stream.read()
+
+    async def count_late(network, seconds):
+        monkeypatch.setattr(network_confirmations, "CONFIRM_SECONDS", seconds)
+        request = networks_pb2.AwaitNetworkRequest(network_id=network.id)
+        response = await networks_pb2_grpc.NetworksStub(swarm.local).AwaitNetwork(request)
+        return len(response.late_nodes)
+
+    blue = await swarm.network("blue")
+    waiting = asyncio.create_task(count_late(blue, 3600))
+    (sent,) = (await stream.read()).networks
+    await node.ConfirmNetworks(networks_pb2.ConfirmNetworksRequest(version=sent.meta.version.index))
+    assert await waiting == 0
+    assert await count_late(await swarm.network("green"), 0.01) == 1
+    # A node that has missed one deadline delays no further network.
+    assert await count_late(await swarm.network("red"), 3600) == 1
+    stream.cancel()
+
+
+async def test_the_addresses_of_a_network_are_counted(swarm):
+    request = control_pb2.CreateNetworkRequest()
+    request.spec.annotations.name = "blue"
+    request.spec.ipv6_enabled = True
+    request.spec.ipam.configs.add(subnet="10.9.0.0/24", range="10.9.0.64/28", gateway="10.9.0.1")
+    request.spec.ipam.configs.add(subnet="fd00:9::/48")
+    network = (await swarm.control.CreateNetwork(request)).network
+    usage = await networks_pb2_grpc.NetworksStub(swarm.local).GetAddressUsage(
+        networks_pb2.GetAddressUsageRequest(network_id=network.id)
+    )
+    counts = {subnet.subnet: (subnet.in_use, subnet.available) for subnet in usage.subnets}
+    assert counts == {"10.9.0.0/24": (3, 16), "fd00:9::/48": (2, 2**64 - 1)}

@@ -37,15 +37,18 @@ def connect_two_hosts(hosts, page=README):
 
     steps = console_steps(page)
     assert len(steps) == page.count("$ ") > 0
+    is_network_late = False
     for host, command, shown in steps:
         program, *words = shlex.split(filled_in(command))
-        if program == "docker":  # a script can be faster than the network reaches the engine
+        if program == "docker":
             run = partial(hosts.engines[host].attempt, timeout=300)
-            eventually(partial(run, "network", "inspect", "blue"), _succeeded, seconds=300)
+            if is_network_late:  # only on an overloaded machine
+                eventually(partial(run, "network", "inspect", "blue"), _succeeded, seconds=300)
             result = run(*words)
         else:
             result = lab.run(host, program, *words, timeout=300)
         assert _succeeded(result), f"{command}: {result.stderr}"
+        is_network_late |= "may not have reached" in result.stderr
         token = re.search(r"SWMTKN-1-\S+", result.stdout)
         if token:
             placeholders["SWMTKN-1-..."] = token[0]

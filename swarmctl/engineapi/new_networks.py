@@ -1,0 +1,52 @@
+"""Waits until the engines have their copies of a new swarm network."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Final
+from urllib.parse import quote
+
+from swarm.api.overswarm.v1 import networks_pb2
+from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.request import Call
+
+NETWORK_SECONDS: Final = 5.0
+"""How long to wait for the agent to create a new swarm network in this host's engine."""
+
+_PAUSE: Final = 0.1
+_MAX_NAMED_NODES: Final = 5
+
+
+async def wait_for_nodes(call: Call, network_id: str) -> list[str]:
+    """Wait until the nodes can use a new attachable network, and return warnings if some cannot."""
+    request = networks_pb2.AwaitNetworkRequest(network_id=network_id)
+    try:
+        response = await call.daemon.manager("AwaitNetwork", request)
+    except RefusedError as error:
+        if error.reason == "UNIMPLEMENTED":  # Compatibility with 0.4 and earlier
+            return []
+        return [f"the network may not have reached all nodes yet: {error}"]
+    late = sorted(response.late_nodes)
+    if not late:
+        return []
+    names = ", ".join(late[:_MAX_NAMED_NODES])
+    if len(late) > _MAX_NAMED_NODES:
+        names += f" and {len(late) - _MAX_NAMED_NODES} more nodes"
+    return [f"the network may not have reached {names} yet"]
+
+
+async def engine_has(call: Call, name: str) -> bool:
+    """Return whether this host's engine has a network."""
+    status, _, _ = await call.engine.forward("GET", f"/networks/{quote(name, safe='')}", None)
+    return status != 404
+
+
+async def wait_for_engine(call: Call, names: Iterable[str]) -> None:
+    """Wait a few seconds for networks to appear in this host's engine."""
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + NETWORK_SECONDS
+    for name in names:
+        # Poll: the engine has no event for this.
+        while not await engine_has(call, name) and clock() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(_PAUSE)
