@@ -2,7 +2,7 @@
 
 gRPC itself listens and connects on unix sockets only; :mod:`swarm.net.listener` and
 :mod:`swarm.net.dialer` relay those connections to TLS connections. The Docker API relays its
-clients to the host's engine.
+TLS clients to its HTTP server.
 
 While one connection cannot take more data, the other stops reading, so memory use stays bounded.
 When one closes, the other is closed after it has sent its remaining data.
@@ -58,6 +58,7 @@ class RelayConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._other: RelayConnection | None = None
         self._unsent: list[bytes] = []
+        self._has_unsent_eof = False
         self._aborted = False
         self._drained: asyncio.Event | None = None
         """An event that is set when the full write buffer drains.
@@ -76,16 +77,6 @@ class RelayConnection(asyncio.Protocol):
         """
         await asyncio.get_running_loop().connect_accepted_socket(lambda: self, sock)
 
-    def take_over(self, transport: asyncio.BaseTransport) -> None:
-        """Take over a connection from another protocol."""
-        # connection_lost may already have been called on the old protocol.
-        if transport.is_closing():
-            self._set_transport(transport)
-            self.connection_lost(None)
-        else:
-            transport.set_protocol(self)
-            self.connection_made(transport)
-
     @property
     def transport(self) -> asyncio.Transport:
         if self._transport is None:
@@ -99,6 +90,8 @@ class RelayConnection(asyncio.Protocol):
         self._unsent = []
         for data in unsent:
             other.write(data)
+        if self._has_unsent_eof and not other.transport.is_closing():
+            other.transport.write_eof()
         if self.closed.done():
             other.close()
         elif self.transport.is_closing():
@@ -161,9 +154,11 @@ class RelayConnection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Forward EOF if half-open mode is enabled. Return whether the connection stays open."""
-        if not self.half_open or self._other is None:
+        if not self.half_open:
             return False
-        if not self._other.transport.is_closing():
+        if self._other is None:
+            self._has_unsent_eof = True
+        elif not self._other.transport.is_closing():
             self._other.transport.write_eof()
         return True
 

@@ -44,8 +44,13 @@ def main() -> int:
 async def _until_signalled(server: ApiServer) -> None:
     task = asyncio.create_task(server.run())
     loop = asyncio.get_running_loop()
+
+    def stop() -> None:
+        if not task.cancelling():  # A second signal must not interrupt the handover.
+            task.cancel()
+
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, task.cancel)
+        loop.add_signal_handler(number, stop)
     # Exit if the daemon crashes, so that clients queue on the socket until it restarts. The PID is
     # not passed as a flag, because a downgrade starts an older API process that would reject it.
     if parent := os.environ.get("SWARM_API_PARENT"):
@@ -54,10 +59,10 @@ async def _until_signalled(server: ApiServer) -> None:
 
             def parent_exited() -> None:
                 loop.remove_reader(ended)
-                task.cancel()
+                stop()
 
             loop.add_reader(ended, parent_exited)
         except ProcessLookupError:
-            task.cancel()
+            stop()
     with contextlib.suppress(asyncio.CancelledError):
         await task

@@ -162,6 +162,10 @@ class _Server(TlsListener):
         }
         self.disconnect(set(self._members.values()) - self._names.keys())
 
+    async def _handshake(self, client: TlsConnection, sock: socket.socket, address: str) -> bool:
+        client.half_open = True  # A request and a half-close may arrive with the handshake.
+        return await super()._handshake(client, sock, address)
+
     async def _established(self, client: TlsConnection, address: str) -> None:
         der = client.session.getpeercert(binary_form=True)
         try:
@@ -188,7 +192,6 @@ class _Server(TlsListener):
 
     async def _serve_user(self, client: TlsConnection, user: _User) -> None:
         """Relay the decrypted connection to the HTTP server."""
-        client.half_open = True  # needed for: echo text | docker run -i
         relay_end, server_end = socket.socketpair()
         self._connections.add(server_end, partial(self._authorise, user))
         plain = RelayConnection()

@@ -296,10 +296,9 @@ async def test_closed_connections_are_freed_at_once(pairs: Pairs) -> None:
 
 async def test_half_open_connection_still_gets_its_answer(pairs: Pairs) -> None:
     loop = asyncio.get_running_loop()
-    transport, _ = await loop.connect_accepted_socket(asyncio.Protocol, pairs.inner[0])
     one, other = RelayConnection(), RelayConnection()
     one.half_open = True
-    one.take_over(transport)
+    await one.adopt(pairs.inner[0])
     await other.adopt(pairs.inner[1])
     task = asyncio.create_task(relay(one, other))
     pairs.left.shutdown(socket.SHUT_WR)
