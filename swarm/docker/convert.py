@@ -10,7 +10,6 @@ import base64
 import contextlib
 import functools
 import json
-import re
 import struct
 from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime
@@ -18,15 +17,16 @@ from ipaddress import ip_address
 from typing import Any, Final, TypeVar
 
 from google.protobuf import message_factory
-from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
 from swarm.api.docker.swarmkit import objects_pb2, specs_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.contract import PROCESS_KIND
-from swarm.docker import times
+from swarm.docker import go_json, times
 from swarm.docker.jobs import job_size, take_literally
-from swarm.docker.json_fields import FORMS, OTHER_KEYS
+from swarm.docker.json_enums import JsonEnum
+from swarm.docker.json_fields import FORMS, OTHER_KEYS, snake_case
 from swarm.errors import InvalidArgumentError, UnimplementedError
 from swarm.util.caching import bytes_cache
 
@@ -39,11 +39,6 @@ MAX_SHOWN: Final = 256
 _SECOND: Final = 1_000_000_000
 _SECRET_KEYS: Final = frozenset({"data", "signingcakey"})
 """JSON keys whose values must never appear in error messages."""
-_DASHED: Final = frozenset({"RestartCondition", "UpdateOrder"})
-"""Enums whose values use dashes instead of underscores in Docker's API."""
-
-_WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
-"""Matches word boundaries in names such as ``StopGracePeriod`` and ``ExternalCAProtocol``."""
 
 _Writer = Callable[[Any, Json], None]
 _Reader = Callable[[Any, Any, str], None]
@@ -102,7 +97,23 @@ def from_json(kind: type[M], data: object) -> M:
 
 def unknown_keys(kind: type[Message], data: object) -> list[str]:
     """Return the paths of the non-empty keys in ``data`` that :func:`from_json` would ignore."""
-    return list(_form(kind.DESCRIPTOR.name).unknown_keys(data, ""))
+    paths = []
+    for form, key, path, _ in _form(kind.DESCRIPTOR.name).walk(data, ""):
+        # Pids is valid in Limits, but not in Reservations.
+        if not form.knows(key) or path.lower().endswith("reservations.pids"):
+            paths.append(path)
+    return paths
+
+
+def replaced_values(kind: type[Message], data: object) -> list[str]:
+    """Return a warning for each unknown value that :func:`from_json` replaces with a default."""
+    warnings = []
+    for form, key, path, value in _form(kind.DESCRIPTOR.name).walk(data, ""):
+        enum = form.enums.get(key)
+        if enum is not None and enum.find(value) is None:
+            shown = json.dumps(value)[:MAX_SHOWN]
+            warnings.append(f'{path} has the unknown value {shown}; "{enum.write(0)}" is used')
+    return warnings
 
 
 def fields(data: object, name: str = "the body") -> Json:
@@ -115,7 +126,7 @@ def fields(data: object, name: str = "the body") -> Json:
         return {}
     if not isinstance(data, Mapping):
         raise InvalidArgumentError(f"{name} is not a JSON object")
-    return {str(key).lower(): value for key, value in data.items()}
+    return go_json.merge_pairs((str(key).lower(), value) for key, value in data.items())
 
 
 def rfc3339(time: Any) -> str:
@@ -141,6 +152,7 @@ class _Form:
         """The functions that copy a JSON value into the message, by lowercase key."""
         self.inner: dict[str, _Form] = {}
         """The converters for nested JSON objects, by lowercase key."""
+        self.enums: dict[str, JsonEnum] = {}
         self._other_keys = OTHER_KEYS.get(name, "").lower().split()
         self._complete = _COMPLETE.get(name)
         self._parse = _PARSE.get(name)
@@ -172,7 +184,8 @@ class _Form:
             except (TypeError, ValueError, OverflowError, DecodeError) as error:
                 raise InvalidArgumentError(f"invalid {path or 'body'}: {error}") from error
 
-    def unknown_keys(self, data: object, path: str) -> Iterator[str]:
+    def walk(self, data: object, path: str) -> Iterator[tuple[_Form, str, str, Any]]:
+        """Yield the converter, lowercase key, path and value of each non-empty leaf in ``data``."""
         items = data if isinstance(data, list) else [data]
         for item in items:
             if not isinstance(item, Mapping):
@@ -180,11 +193,12 @@ class _Form:
             for key, value in item.items():
                 name = key.lower()
                 if name in self.inner:
-                    yield from self.inner[name].unknown_keys(value, f"{path}{key}.")
-                elif value and name not in self.readers and name not in self._other_keys:
-                    yield f"{path}{key}"
-                elif value and f"{path}{key}".lower().endswith("reservations.pids"):
-                    yield f"{path}{key}"  # Pids is valid in Limits, but not in Reservations.
+                    yield from self.inner[name].walk(value, f"{path}{key}.")
+                elif value:
+                    yield self, name, f"{path}{key}", value
+
+    def knows(self, key: str) -> bool:
+        return key in self.readers or key in self._other_keys
 
 
 @functools.cache
@@ -204,7 +218,7 @@ def _form(name: str, message_name: str = "") -> _Form:
         elif key.startswith("*"):
             _add_flat(form, key[1:], descriptor)
         else:
-            field_name = field_name or _WORDS.sub("_", key).lower()
+            field_name = field_name or snake_case(key)
             field = descriptor.fields_by_name[field_name]
             always = "!" in text or (field.enum_type is not None and "?" not in text)
             write, read = _field(key, field, always=always, is_text="~" in text)
@@ -212,6 +226,8 @@ def _form(name: str, message_name: str = "") -> _Form:
                 write, read = _without_zero(key, write, read)
             form.writers.append(write)
             form.readers[key.lower()] = read
+            if field.enum_type is not None:
+                form.enums[key.lower()] = JsonEnum(field)
             if field.message_type is not None and field.message_type.name in FORMS:
                 form.inner[key.lower()] = _form(field.message_type.name)
     if name == "TaskSpec":
@@ -289,6 +305,8 @@ def _field(
     def read_list(message: Any, values: Any, path: str) -> None:
         if not isinstance(values, list):
             raise TypeError
+        if field.type == field.TYPE_STRING:
+            values = ["" if value is None else value for value in values]
         getattr(message, name).extend([from_value(value, path) for value in values])
 
     def read_message(message: Any, value: Any, path: str) -> None:
@@ -327,13 +345,14 @@ def _element(
     if kind is not None:
         return _well_known_type(kind) or _nested(kind)
     if field.enum_type is not None:
-        return _enumeration(field.enum_type)
+        enum = JsonEnum(field)
+        return enum.write, lambda value, _: enum.read(value)
     if field.type == field.TYPE_BYTES:
         if is_text:
             return lambda value: value.decode(errors="replace"), lambda value, _: str.encode(value)
         return (
             lambda value: base64.b64encode(value).decode(),
-            lambda value, _: base64.b64decode(value, validate=True),
+            lambda value, _: go_json.read_bytes(value),
         )
     if field.full_name == "docker.swarmkit.v1.Task.slot":
         return _int64, lambda value, _: value
@@ -388,23 +407,6 @@ def _well_known_type(
     return None
 
 
-def _enumeration(kind: EnumDescriptor) -> tuple[Callable[[Any], Any], Callable[[Any, str], Any]]:
-    prefix = f"{_WORDS.sub('_', kind.name).upper()}_"
-    separator = "-" if kind.name in _DASHED else "_"
-    texts = {
-        value.number: value.name.removeprefix(prefix).lower().replace("_", separator)
-        for value in kind.values
-    }
-    numbers = {"": 0, **{text: number for number, text in texts.items()}}
-
-    def read(value: Any, _: str) -> int:
-        if value not in numbers:
-            raise ValueError(value)
-        return numbers[value]
-
-    return lambda number: texts.get(number, str(number)), read
-
-
 def _message_class(kind: Descriptor) -> Any:
     return message_factory.GetMessageClass(kind)
 
@@ -414,7 +416,7 @@ def _unchanged(value: Any) -> Any:
 
 
 def _strings(value: Any, _: str) -> Any:
-    return dict(value)
+    return {key: "" if text is None else text for key, text in dict(value).items()}
 
 
 # Fields whose structure differs between protobuf and JSON

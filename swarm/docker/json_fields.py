@@ -20,7 +20,10 @@ Source: moby ``api/types/swarm``.
 
 from __future__ import annotations
 
+import re
 from typing import Final
+
+_WORD_BOUNDARY: Final = re.compile(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 
 FORMS: Final = {
     # Parts of all objects
@@ -172,3 +175,8 @@ OTHER_KEYS: Final = {
 
 :mod:`swarm.docker.convert` handles or rejects them.
 """
+
+
+def snake_case(name: str) -> str:
+    """Convert a name such as ``ExternalCAProtocol`` to ``external_ca_protocol``."""
+    return _WORD_BOUNDARY.sub("_", name).lower()

@@ -29,7 +29,8 @@ def parse_filters(data: str) -> dict[str, list[str]]:
     try:
         filters = json_untrusted(data or "{}")
         return {
-            name: list(dict.fromkeys(map(str, values))) for name, values in (filters or {}).items()
+            name: list(dict.fromkeys(map(str, values or ())))
+            for name, values in (filters or {}).items()
         }
     except (ValueError, TypeError, AttributeError) as error:
         raise RefusedError(400, "invalid filter") from error

@@ -11,8 +11,8 @@ import structlog
 from google.protobuf.message import Message
 
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
-from swarm.docker.convert import Json, fields, from_json, unknown_keys
-from swarm.util.untrusted import json_untrusted
+from swarm.docker import go_json
+from swarm.docker.convert import Json, fields, from_json, replaced_values, unknown_keys
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.exchange import Exchange
@@ -26,6 +26,9 @@ _MAX_OBJECT_VERSION: Final = (1 << 64) - 1
 
 MAX_WARNINGS: Final = 16
 """Maximum number of unknown keys reported per request."""
+
+_REPEATED_PARAMETERS: Final = frozenset({"version", "registryAuthFrom"})
+"""Query parameters that dockerode repeats in the body."""
 
 M = TypeVar("M", bound=Message)
 
@@ -104,13 +107,15 @@ class Call:
         headers = {"Content-Type": content_type} if content_type else {}
         return Response(status=status, body=data, headers=headers)
 
-    async def body(self) -> Json:
+    async def body(self, *, optional: bool = False) -> Json:
         """Return the JSON object in the body."""
         data = await self.exchange.read_body()
+        if optional and not data:
+            return {}
         if not data.strip():
             raise RefusedError(400, "invalid JSON: got EOF while reading request body")
         try:
-            document = json_untrusted(data)
+            document = go_json.parse_untrusted(data)
         except ValueError as error:
             raise RefusedError(400, f"invalid JSON: {error}") from error
         fields(document)
@@ -124,7 +129,11 @@ def read_spec(kind: type[M], data: object) -> tuple[M, list[str]]:
     extra fields.
     """
     spec = from_json(kind, data)
-    warnings = _warnings(kind.DESCRIPTOR.name, unknown_keys(kind, data))
+    unknown = [key for key in unknown_keys(kind, data) if key not in _REPEATED_PARAMETERS]
+    warnings = _warnings(kind.DESCRIPTOR.name, unknown)
+    for warning in replaced_values(kind, data)[:MAX_WARNINGS]:
+        log.warning("request.value.replaced", detail=warning)
+        warnings.append(warning)
     if isinstance(spec, ServiceSpec):
         warnings += service_warnings(spec)
     return spec, warnings

@@ -27,7 +27,7 @@ _BOOLEANS: Final = {"1": True, "t": True, "true": True, "0": False, "f": False, 
 
 
 async def create(call: Call) -> Response:
-    body = await call.body()
+    body = await call.body(optional=True)
     if fields(body).get("clustervolumespec") is not None:  # an old engine would create a local one
         raise RefusedError(501, "cluster volumes are not supported: use a volume driver instead")
     return await call.ask_engine(body)

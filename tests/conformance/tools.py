@@ -19,7 +19,7 @@ class RefusedError(Exception):
 
 
 def _call(method, path, body=""):
-    data = body.encode()
+    data = os.fsencode(body)
     version = os.environ.get("API", "1.51")
     head = f"{method} /v{version}{path} HTTP/1.0\r\nContent-Type: application/json\r\n"
     with socket.socket(socket.AF_UNIX) as client:
