@@ -27,7 +27,9 @@ _SWITCHING_PROTOCOLS: Final = 101
 
 async def forward(exchange: Exchange, head: Head, upstream: socket.socket) -> None:
     """Send a request upstream with the given head, relay the response, and close ``upstream``."""
-    if b"upgrade" not in head.tokens(b"connection"):
+    # Go ignores Transfer-Encoding in HTTP/1.0, so it could read the body as a second request.
+    has_ambiguous_body = head.protocol == "1.0" and bool(head.values(b"transfer-encoding"))
+    if has_ambiguous_body or b"upgrade" not in head.tokens(b"connection"):
         others = [header for header in head.headers if header[0].lower() != b"connection"]
         head = head._replace(headers=[*others, (b"Connection", b"close")])
     with upstream:

@@ -86,6 +86,13 @@ async def test_both_directions_pass_unchanged(stand: Stand) -> None:
     assert answer == b"HTTP/1.1 101 Upgraded\r\n\r\n" + body[::-1]
 
 
+async def test_the_engine_cannot_mistake_a_body_for_another_request(stand: Stand) -> None:
+    head = "POST /build HTTP/1.0\nConnection: keep-alive, upgrade\nTransfer-Encoding: chunked"
+    await stand.ask(head, b"0\r\n\r\n")
+    assert "keep-alive" not in stand.heads[0]
+    assert "\r\nConnection: close\r\n" in stand.heads[0]
+
+
 async def test_the_engine_is_asked_in_its_own_version_and_for_one_answer(stand: Stand) -> None:
     await stand.ask("GET /v1.50/images/json?all=1 HTTP/1.1\nHost: x\nConnection: keep-alive")
     await stand.ask("GET /images/json HTTP/1.1\nHost: x")
