@@ -93,7 +93,8 @@ def _check_restrictions(spec: ServiceSpec, settings: Addressing) -> None:
 def _is_restriction(key: str, value: str) -> bool:
     """Return whether a label is meant to restrict published ports, even if its key is misspelt."""
     key, value = label_intent.intended_label(key, value)
-    return label_intent.resembles_key(key, PUBLISH) and label_intent.contains_address(value)
+    has_address = addressing.is_address_like(value) or label_intent.contains_address(value)
+    return has_address and label_intent.resembles_key(key, PUBLISH)
 
 
 def restricted_host_ports(spec: ServiceSpec) -> list[tuple[PortConfig, tuple[IPNetwork, ...]]]:

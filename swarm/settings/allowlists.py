@@ -30,6 +30,9 @@ Allowlist: TypeAlias = tuple[IPNetwork, ...] | None
 """The client prefixes that may use a port, or None if every client may."""
 
 _KEY: Final = re.compile(rf"{re.escape(CLIENTS)}(?:\.[1-9][0-9]{{0,4}}(?:/(?:tcp|udp|sctp))?)?")
+_VARIABLE: Final = re.compile(r"\$\D")
+_UNRELATED_KEY: Final = re.compile(r"overswarm\.client\.\D+$")
+"""Matches keys that describe a client and name no port, such as ``overswarm.client.cache``."""
 
 
 def is_setting(key: str, value: str) -> bool:
@@ -46,12 +49,15 @@ def is_intended(key: str, value: str) -> bool:
     key, value = label_intent.intended_label(key, value)
     if not label_intent.resembles_key(key, CLIENTS):
         return False
-    if value.lower() == NONE or label_intent.contains_address(value):
+    if label_intent.contains_address(value):
         return True
+    if value.lower() == NONE:
+        return not _UNRELATED_KEY.match(key)
     # The remaining signs are too weak for other keys, as in "overswarm.client=example.com".
     if not _KEY.fullmatch(key):
         return False
-    return not value or value.startswith("$") or label_intent.contains_host_name(value)
+    # An empty value is what an unset variable in a stack file becomes.
+    return not value or bool(_VARIABLE.match(value)) or label_intent.contains_host_name(value)
 
 
 def parse_label(key: str, value: str) -> Allowlist:

@@ -16,14 +16,16 @@ _WRAPPING: Final = " \t\r\n\\\"'`[](){}<>,;\u2018\u2019\u201c\u201d\u201e\u00ab\
 
 _ADDRESS: Final = re.compile(
     r"""
-      \d (?:\.\d{1,3}){3}                      # IPv4
-    | (?<![\w.]) \d{1,3} \.\d{1,3} [./] \d     # abbreviated: 10.1.2 or 10.1/16
-    | (?<![\w.]) \d{1,3} /8 \b                 # 10/8
-    | \d \. (?:\*|x\.x|\d{1,3}\.x)             # with wildcards: 10.* or 10.1.x.x
-    | (?<!\w) [\da-f]{0,4} : [\da-f]{0,4} :    # IPv6
+      \d (?:\.\d{1,3}){3}                                    # IPv4
+    | (?<![\w.]) \d{1,3} (?:\.\d{1,3}){1,2} \.? / \d         # abbreviated prefix: 10.1/16
+    | (?<![\w.]) \d{1,3} /8 \b                               # 10/8
+    | (?<![\w.]) (?:10|\d{3}) \.\d{1,3} \.(?:\d{1,3}|x) \b   # 10.1.2, but not the version 2.1.0
+    | \d \. (?:\*|x\.x|\d{1,3}\.\d{1,3}\.x)                  # with wildcards: 10.* or 10.1.x.x
+    | (?<!\w) [\da-f]{0,4} : [\da-f]{0,4} :                  # IPv6
     """,
     re.VERBOSE | re.IGNORECASE,
 )
+_TIME_OF_DAY: Final = re.compile(r"(?<![\w:])\d{1,2}:\d\d:\d\d(?![\da-f:])", re.IGNORECASE)
 _HOST_NAME: Final = re.compile(r"[\w*]\.[^\W\d_]{2}|\blocalhost\b", re.IGNORECASE)
 _MIN_SIMILARITY: Final = 0.8
 
@@ -58,7 +60,8 @@ def resembles_key(key: str, setting: str) -> bool:
 
 def contains_address(text: str) -> bool:
     """Return whether a string contains something like an IP address or prefix, valid or not."""
-    return bool(_ADDRESS.search(text))
+    without_times = _TIME_OF_DAY.sub(" ", text)
+    return bool(_ADDRESS.search(without_times))
 
 
 def contains_host_name(text: str) -> bool:

@@ -53,6 +53,11 @@ def update(world, spec):
         (CLIENTS, "office;10.0.0.1", "with commas"),
         (CLIENTS, "5432=10.0.0.1", "a port belongs"),
         (CLIENTS, "192.168.*", "as a prefix"),
+        (CLIENTS, '"203.0.113"', "remove the quotes"),
+        (CLIENTS, '"45.1.2/24"', "remove the quotes"),
+        (CLIENTS, '"45.1.2.x"', "remove the quotes"),
+        (CLIENTS, '"64:10:20::1"', "remove the quotes"),
+        ("overswarm.client.80", "none", "is unknown"),
         (CLIENTS, "10/8", "not an IP address"),
         (CLIENTS, "${OFFICE}", "not substituted"),
         (f"{CLIENTS}.99", '"10.0.0.1"', "remove the quotes"),
@@ -96,6 +101,24 @@ def test_a_value_without_an_address_is_the_users_own(world, spec, value):
     update(world, labelled(spec, {CLIENTS: value}))
     (finding,) = Specs([codec.encode(labelled(spec, {CLIENTS: value}))]).of_service("web")
     assert "has no effect" in str(finding)
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("overswarm.published", "2026-12-29 10:30:00"),
+        ("overswarm.published", "on 10.12.2026"),
+        ("overswarm.publisher", "buildx 0.17.1"),
+        ("overswarm.client.version", "28.3.1"),
+        ("overswarm.client.cache", "none"),
+        (CLIENTS, "sdk-1.2.3"),
+        (CLIENTS, "sdk 2.1.x"),
+        (CLIENTS, "$5 plan"),
+    ],
+)
+def test_dates_versions_and_prices_are_not_restrictions(world, spec, key, value):
+    update(world, labelled(spec, {key: value}))
+    assert world.store.view.services.require("web").spec.annotations.labels[key] == value
 
 
 @pytest.mark.parametrize(
