@@ -1,4 +1,4 @@
-"""The unix socket of the local API."""
+"""The gRPC server of the local API, which listens on a Unix socket."""
 
 from __future__ import annotations
 

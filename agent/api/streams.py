@@ -1,4 +1,4 @@
-"""Input and output of a container's command over a gRPC stream."""
+"""Relays the input and output of a container's command over a gRPC stream."""
 
 from __future__ import annotations
 

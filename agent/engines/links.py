@@ -58,7 +58,7 @@ def _is_free(name: str) -> bool:
 
 
 def rename_link(netns: str, old: str, new: str) -> None:
-    """Rename an interface, which loses its IPv6 addresses and routes.
+    """Rename an interface. As a side effect, it loses its IPv6 addresses and routes.
 
     This call blocks. It raises SwarmError or OSError on failure.
     """

@@ -51,7 +51,7 @@ class LogPosition:
         return options
 
     def advance(self, messages: Iterable[pb.LogMessage]) -> list[pb.LogMessage]:
-        """Return the messages that the client does not have yet, and move past them."""
+        """Return the messages that the client has not received, and advance the position."""
         unseen = []
         for message in messages:
             key = (message.context.task_id[:MAX_TASK_ID], message.stream)

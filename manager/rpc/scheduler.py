@@ -123,7 +123,7 @@ class Scheduler:
         return results
 
     async def Explain(self, request: pb.ExplainRequest, caller: Caller) -> pb.ExplainResponse:
-        """Return what CreateTasks would answer, without creating anything."""
+        """Perform a dry run of CreateTasks and return its results."""
         placements = _placements_untrusted(request.placements)
         task_ids = [
             derived_id(f"{caller.request_key}/{number}") for number in range(len(placements))

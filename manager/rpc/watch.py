@@ -280,7 +280,7 @@ def _addresses(item: object) -> dict[str, object]:
 
 
 def events_of(change: Change) -> Iterator[Event]:
-    """Yield the node and task lifecycle events that a store change represents."""
+    """Yield the node and task lifecycle events for a change in the store."""
     old, new = change.old, change.new
     if isinstance(change.item, Node):
         event = Event(

@@ -52,7 +52,7 @@ class Stringer:
 
 
 class Nil:
-    """Marks an empty value that JSON shows as ``null``."""
+    """Marker class for empty Go values that are encoded as ``null`` in JSON."""
 
 
 class _NilPointer(Nil, Stringer):

@@ -84,7 +84,7 @@ def _first(*values: Any, wanted: bool) -> Any:
 
 
 def _unescaped(values: tuple[Any, ...]) -> str:
-    """Return the text that ``html``, ``js`` and ``urlquery`` escape."""
+    """Join the arguments of ``html``, ``js`` or ``urlquery`` into the string to be escaped."""
     printable = [NO_VALUE if value is None else value for value in values]
     return from_bytes(to_bytes(sprint(*printable)))
 

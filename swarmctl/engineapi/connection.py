@@ -20,7 +20,7 @@ HEAD_SECONDS: Final = 30.0
 """Timeout for the request line and headers, counted from their first byte."""
 
 LINGER_SECONDS: Final = 0.5
-"""How long to discard input before closing, so that a client that still sends sees the response."""
+"""How long to drain input before closing, so that a client in mid-upload gets the response."""
 
 STOP_SECONDS: Final = 3.0
 """How long a stopping server waits for requests that have no response yet."""
@@ -49,7 +49,7 @@ class Connections:
 
     @property
     def unused_seconds(self) -> float:
-        """The time for which no client has been connected."""
+        """Seconds since the last client disconnected, or zero while any is connected."""
         return 0.0 if self._tasks else self._clock() - self._last_closed
 
     def add(self, sock: socket.socket, authorise: Authorise | None = None) -> None:

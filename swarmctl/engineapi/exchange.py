@@ -1,4 +1,4 @@
-"""One HTTP request and its response, on a connection that may carry many."""
+"""One HTTP request and its response, on a persistent connection."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MAX_PARAMETERS: Final = 10_000
 """Maximum number of query parameters for our handlers."""
 
 DISCARD_SECONDS: Final = 1.0
-"""How long to wait for a request body that no handler needs, in order to keep the connection."""
+"""Timeout for draining an unused request body, so that the connection can be reused."""
 
 NO_BODY_STATUSES: Final = frozenset({204, 304})
 

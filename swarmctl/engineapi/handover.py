@@ -42,12 +42,12 @@ async def send(path: Path, clients: Sequence[socket.socket]) -> None:
 
 
 def is_carrier(address: str | bytes) -> bool:
-    """Return whether the peer address of an accepted connection is that of a carrier."""
+    """Return whether a peer address belongs to an API process that is handing over its clients."""
     return isinstance(address, bytes) and address.startswith(f"\0{_CARRIER_PREFIX}".encode())
 
 
 def receive(carrier: socket.socket) -> list[socket.socket]:
-    """Return the connections in a carrier, and close it."""
+    """Receive client sockets from a carrier connection, and close that connection."""
     try:
         with carrier:
             carrier.settimeout(_RECEIVE_SECONDS)

@@ -53,7 +53,7 @@ class EngineFacts:
 
     @property
     def offered(self) -> Version:
-        """The newest version that clients can use."""
+        """The newest API version that clients can use."""
         return min(max(VERSION, self.newest), MAX_VERSION)
 
 

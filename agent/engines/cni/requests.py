@@ -361,7 +361,7 @@ def result(
 
 
 def expected_addresses(request: Request, attachment: Attachment) -> set[IPInterface]:
-    """Return the addresses that ``CHECK`` requires on our interface.
+    """Return the interface addresses that a CNI ``CHECK`` request must verify.
 
     Later plugins may have added some.
     """
