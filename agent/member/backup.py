@@ -1,4 +1,4 @@
-"""The encryption of backups with a passphrase.
+"""Encrypts and decrypts backups with a passphrase.
 
 A backup contains the private key of the cluster's CA, so it must never be stored in plaintext.
 """

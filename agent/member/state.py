@@ -88,7 +88,7 @@ class MemberInfo:
     addresses: Addresses
 
     def others(self, managers: Iterable[Peer]) -> tuple[Peer, ...]:
-        """Return the managers that are not this node."""
+        """Return all managers except this node."""
         return tuple(
             peer
             for peer in managers

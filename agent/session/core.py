@@ -62,7 +62,7 @@ URGENT_BACKOFF = 0.5
 """Maximum reconnection backoff while a user is waiting for the session, in seconds."""
 
 SLOW_ATTEMPT = 1.0
-"""Duration from which a failed connection attempt resets the backoff, in seconds.
+"""A failed connection attempt that took this many seconds resets the backoff.
 
 Retrying promptly lets the node notice the end of a network partition.
 """

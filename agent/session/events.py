@@ -109,7 +109,7 @@ class SessionLost:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeChanged:
-    """The node object changed in more than its status."""
+    """A field of the node object other than its status has changed."""
 
     node: Node
 
@@ -149,7 +149,7 @@ class RenewalDemanded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskAssigned:
-    """A task is new, or changed in more than its status."""
+    """A task is new, or a field other than its status has changed."""
 
     task: Task
 

@@ -149,7 +149,7 @@ class TaskContainer(Protocol):
         """Send the command its stop signal, and kill it after ``grace`` seconds."""
 
     async def stop_directly(self, grace: float) -> bool:
-        """Stop the command without a container engine. Return False if it is seen to survive."""
+        """Stop the command without a container engine. Return False if it is still running."""
 
     async def disconnect(self) -> None:
         """Release the resources that keep the container's network alive after it has exited."""

@@ -19,7 +19,7 @@ ENGINE_GRACE: Final = 2.0
 """How long Docker keeps a command's unread output after it has exited, in seconds."""
 
 ENGINE_BACKLOG: Final = 512 * 1024
-"""Number of late bytes from which a command's output is considered truncated.
+"""A command's output is considered truncated once this many bytes have arrived late.
 
 Docker drops output only if its 1 MB buffer is full, so at least this much arrives after a loss.
 """

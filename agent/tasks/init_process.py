@@ -44,7 +44,7 @@ class InitProcess:
 
     @classmethod
     def find(cls, container_id: str) -> InitProcess | None:
-        """Search all processes of the host. This blocks."""
+        """Find a container's init process by scanning /proc. This call blocks."""
         if not _CONTAINER_ID.fullmatch(container_id):
             return None  # a shorter string could match another container
         candidates = []
@@ -87,7 +87,7 @@ class InitProcess:
         return self.has_ended()
 
     def status(self) -> dict[str, list[str]]:
-        """Return the fields of its status file. Raise OSError if the process is gone."""
+        """Return the fields of /proc/PID/status. Raise OSError if the process is gone."""
         fields = {}
         for line in self._read("status").split("\n"):
             name, _, value = line.partition(":")

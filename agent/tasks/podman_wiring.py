@@ -24,7 +24,7 @@ from swarm.errors import UnimplementedError
 
 
 class PodmanWiring(Wiring):
-    """The networks of one task's container in Podman."""
+    """Connects one task's Podman container to its networks."""
 
     _engine_routes_ipv6 = True
     _netns = ""  # the path of the network namespace, if the agent has created one

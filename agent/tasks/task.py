@@ -1,4 +1,4 @@
-"""One service task, from its assignment until the manager removes it."""
+"""Manages the lifecycle of a service task, from its assignment to its removal."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ It exceeds the total rate of heartbeats, so no node pauses for a whole heartbeat
 """
 
 MANY_NODES: Final = 2000
-"""Number of nodes from which reconnections after a change of leader are staggered.
+"""Minimum cluster size at which reconnections after a change of leader are staggered.
 
 At this size, two heartbeat periods leave enough time to pause, try a manager that is cut off from
 the leader, and then reach another. In smaller swarms, nodes try another manager at once.

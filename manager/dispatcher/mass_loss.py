@@ -18,10 +18,10 @@ MIN_LOST: Final = 2
 """Smallest number of nodes whose loss can count as a mass loss."""
 
 HOLD: Final = 120 * SECOND
-"""How long the tasks of a node are not replaced after a mass loss, in nanoseconds."""
+"""Delay before a node's tasks are replaced after a mass loss, in nanoseconds."""
 
 RELEASE_INTERVAL: Final = 10 * SECOND
-"""Time between giving up one node of a mass loss and the next, in nanoseconds."""
+"""Minimum interval between releasing two nodes' tasks for replacement, in nanoseconds."""
 
 
 def is_mass_loss(nodes: Iterable[Node], silent: Collection[str]) -> bool:
@@ -53,7 +53,7 @@ class HeldNodes:
         self._next_release = 0
 
     def add(self, node_id: str, now: int) -> None:
-        """Hold a node's tasks for at least :data:`HOLD`."""
+        """Delay the replacement of a node's tasks by at least :data:`HOLD`."""
         self._deadlines.setdefault(node_id, now + HOLD)
 
     def discard(self, node_id: str) -> None:
@@ -61,7 +61,7 @@ class HeldNodes:
         self._deadlines.pop(node_id, None)
 
     def next_due(self, now: int) -> str | None:
-        """Return the node to give up now, if any. It stays in the queue until it is discarded."""
+        """Return a node whose tasks may now be replaced. It stays queued until it is discarded."""
         node_id = next(iter(self._deadlines), None)
         if node_id is None or now < max(self._deadlines[node_id], self._next_release):
             return None

@@ -93,11 +93,11 @@ class _Entry:
     held_until: int = 0
     """The earliest time at which the node may be declared down. A new session resets it."""
     registrations: deque[int] = field(default_factory=lambda: deque(maxlen=RATE_LIMIT))
-    """When the last sessions were opened."""
+    """The start times of the node's recent sessions, for rate limiting."""
 
 
 class Sessions:
-    """The session table of a leader.
+    """The leader's record of each node's session and heartbeat deadline.
 
     A node is only declared down if it had the chance to report. Nodes that were connected to the
     previous leader therefore get more time while others are still returning, and all nodes do while

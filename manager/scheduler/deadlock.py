@@ -47,7 +47,7 @@ def _has_pending_replacement(view: View, task: Task) -> bool:
 
 
 def _waits_only_for(view: View, task: Task, waiting: Sequence[Task], now: int) -> bool:
-    """Return whether other services' waiting tasks are what keeps a task's replacement pending."""
+    """Return whether a task's replacement is blocked only by other services' waiting tasks."""
     others = [other.id for other in waiting if other.service_id != task.service_id]
     return _fits(view, task, others, now) and not _fits(view, task, [], now)
 

@@ -68,7 +68,7 @@ The items are the failure score, the service's tasks in each of the node's sprea
 service's tasks on the node, all tasks on the node, and the node ID.
 """
 Choice: TypeAlias = tuple[str, tuple[GenericResource, ...]]
-"""The id of a node, and the generic resources that the task gets there."""
+"""The ID of the chosen node, and the generic resources assigned to the task."""
 
 
 def runs_first_release(node: Node) -> bool:
@@ -136,7 +136,7 @@ class NodeChooser:
         self._best: list[_Rank] | None = None
         """A heap of the nodes that may have room."""
         self._stale: set[str] = set()
-        """Nodes that got a task after they were ranked."""
+        """Nodes whose rank is out of date, because a task was assigned to them since."""
         self._explanation = ""
 
     def discount(self, task: Task, *, stops: bool) -> None:

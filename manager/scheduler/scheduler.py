@@ -66,7 +66,7 @@ class Scheduler:
         """The next planning times, by service ID and slot. The slot None means all slots."""
         self._caches: dict[str, _Cache] = {}
         self._waiting: dict[str, None] = {}
-        """Services with a task that has no node."""
+        """IDs of the services that have an unassigned task."""
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()

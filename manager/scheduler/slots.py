@@ -174,7 +174,7 @@ class Slot:
             self.kept = None
 
     def revert_to(self, task: Task, *, is_outdated: bool) -> None:
-        """Discard the current task, and make an earlier one that was kept current again."""
+        """Discard the current task, and restore a kept predecessor in its place."""
         if self.head is not None:
             self.retire(self.head)
         self.head, self.is_outdated, self.move_to = task, is_outdated, ""
