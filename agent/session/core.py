@@ -418,7 +418,8 @@ class SessionCore:
         old_times = {key.lamport_time for key in self.keys}
         if not keys or new_times == old_times:
             return
-        if (problem := find_key_problem(keys)) is not None:
+        problem = find_key_problem(keys)
+        if problem is not None:
             self._reject(problem)
             return
         self.keys = keys

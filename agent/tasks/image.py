@@ -127,7 +127,8 @@ class ImageContainer:
     def _read_file(self, kind: str, file_id: str) -> bytes | None:
         """Return the content of a secret or config, with any template expanded."""
         session = self._host.session
-        if (file := session.file(kind, file_id)) is None:
+        file = session.file(kind, file_id)
+        if file is None:
             return None
 
         def read_included(included_kind: str, included_id: str) -> bytes | None:

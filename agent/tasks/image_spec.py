@@ -207,7 +207,8 @@ def container_request(
         request["StopSignal"] = spec.stop_signal
     if spec.HasField("healthcheck"):
         request["Healthcheck"] = to_json(spec.healthcheck)
-    if (driver := task.log_driver or task.spec.log_driver) is not None:
+    driver = task.log_driver or task.spec.log_driver
+    if driver is not None:
         # Without a name, the options apply to the engine's default driver.
         request["HostConfig"]["LogConfig"] = {"Type": driver.name, "Config": dict(driver.options)}
     return request
@@ -254,7 +255,8 @@ def _limits(task: Task, spec: specs_pb2.ContainerSpec) -> dict[str, Any]:
     limits: dict[str, Any] = {}
     if memory := needs.limits.memory_bytes:
         limits["Memory"] = memory
-        if (swap := needs.swap_bytes) is not None:
+        swap = needs.swap_bytes
+        if swap is not None:
             limits["MemorySwap"] = -1 if swap < 0 else memory + swap  # -1 is unlimited
     if needs.limits.nano_cpus:
         # Engines refuse NanoCpus above the host's number of CPUs, and a service may run on small

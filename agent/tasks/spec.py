@@ -114,9 +114,8 @@ def resource_variables(task: Task) -> list[str]:
     """
     values: dict[str, list[str]] = {}
     for resource in specs.assigned_resources_of(task):
-        if (
-            assigned := resource.named_resource_spec or resource.discrete_resource_spec
-        ) is not None:
+        assigned = resource.named_resource_spec or resource.discrete_resource_spec
+        if assigned is not None:
             values.setdefault(assigned.kind.upper(), []).append(str(assigned.value))
     return [f"DOCKER_RESOURCE_{kind}={','.join(items)}" for kind, items in values.items()]
 

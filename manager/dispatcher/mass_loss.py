@@ -29,7 +29,8 @@ def is_mass_loss(nodes: Iterable[Node], silent: Collection[str]) -> bool:
 
     Nodes that were given up earlier or have never connected do not count.
     """
-    lost, remaining = [], []
+    lost = []
+    remaining = []
     for node in nodes:
         if is_presumed_alive(node):
             lost.append(node)

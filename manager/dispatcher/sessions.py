@@ -135,7 +135,8 @@ class Sessions:
 
     def hold(self, node_id: str, now: int) -> None:
         """Do not declare a node down until its next session, or for :data:`MAX_HOLD`."""
-        if (entry := self._entries.get(node_id)) is not None:
+        entry = self._entries.get(node_id)
+        if entry is not None:
             entry.held_until = now + MAX_HOLD
 
     def forget(self, node_id: str) -> None:

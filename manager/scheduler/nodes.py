@@ -270,7 +270,8 @@ class NodeChooser:
         if capacity is not None:
             generic = capacity.select(self._wanted) or ()
         self._given.setdefault(node.id, []).append(generic)
-        if (left := self._capacity(node)) is not None:
+        left = self._capacity(node)
+        if left is not None:
             left.take(self._wanted, generic, self._ports)
         return node.id, generic
 

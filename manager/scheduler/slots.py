@@ -177,7 +177,9 @@ class Slot:
         """Discard the current task, and restore a kept predecessor in its place."""
         if self.head is not None:
             self.retire(self.head)
-        self.head, self.is_outdated, self.move_to = task, is_outdated, ""
+        self.head = task
+        self.is_outdated = is_outdated
+        self.move_to = ""
         self.state = task.slot_state or EMPTY_STATE
 
     def remove(self, tasks: Iterable[Task]) -> None:

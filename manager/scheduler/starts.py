@@ -132,7 +132,8 @@ class Starter:
         # stay unassigned for as long as it has to wait.
         may_prepare = self.may_prepare and slot.key.number not in self.fixed
         if slot.kept is not None and not self.start_first:
-            may_prepare, new.predecessor = True, slot.kept
+            may_prepare = True
+            new.predecessor = slot.kept
         if obstacle:
             new.error = obstacle
         elif may_start or (may_prepare and new.desired_state is TaskState.READY):
