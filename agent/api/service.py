@@ -29,6 +29,7 @@ from swarm.api.overswarm.v1 import diagnostics_pb2, local_pb2
 from swarm.errors import PreconditionError
 from swarm.release import version
 from swarm.reports.facts import Question
+from swarm.reports.problems import problem_in
 
 MAX_GRACE: Final = 86_400.0
 
@@ -60,6 +61,12 @@ class LocalService:
             networks=len(self._network_names()),
         )
         convert.set_time(response.started_at, self._started_at)
+        status_problem = problem_in(member.problem)
+        if status_problem is not None:
+            response.status_problem.CopyFrom(codec.encode(status_problem))
+        engine_problem = problem_in(member.engine.state.value.problem)
+        if engine_problem is not None:
+            response.engine_problem.CopyFrom(codec.encode(engine_problem))
         info = member.info
         if info is not None:
             response.node_id = info.node_id

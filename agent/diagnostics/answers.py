@@ -45,7 +45,7 @@ from swarm.reports.facts import (
     Question,
     StatusFacts,
 )
-from swarm.reports.problems import Problem
+from swarm.reports.problems import Problem, problem_in
 from swarm.util.ip import IPAddress
 
 MAX_ITEMS: Final = 1000
@@ -212,6 +212,8 @@ class Answers:
             kernel=platform.release(),
             time=time.time_ns(),
             error=member.error,
+            status_problem=problem_in(member.problem),
+            engine_problem=problem_in(member.engine.state.value.problem),
             disk_free=disk.free,
             disk_size=disk.total,
             engine_disks=disks,

@@ -24,6 +24,7 @@ from agent.supervision import first_of
 from agent.watched import Watched, next_poll
 from swarm.contract import ENGINE_PROBLEM_PREFIX
 from swarm.errors import SwarmError, UnavailableError
+from swarm.reports.problems import status_message
 
 if TYPE_CHECKING:
     from agent.engines.adapter import Adapter
@@ -261,9 +262,10 @@ class HostEngine:
         since = max(self._alive_at, now - CHECK_INTERVAL - self._answer_timeout)
         clock = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time.time() - (now - since)))
         is_podman = path == PODMAN or (self.last is not None and self.last.version.podman)
-        problem = (
-            f"{ENGINE_PROBLEM_PREFIX}{path} has not answered since {clock}. "
-            f"See 'systemctl status {'podman.socket' if is_podman else 'docker'}' on that node"
+        problem = status_message(
+            f"{ENGINE_PROBLEM_PREFIX}{path} has not answered since {clock}",
+            f"See 'systemctl status {'podman.socket' if is_podman else 'docker'}' on that node",
+            separator=". ",
         )
         is_slow = isinstance(error, TimeoutError)
         self.state.set(EngineState(phase=Phase.DOWN, since=since, problem=problem, is_slow=is_slow))

@@ -28,6 +28,7 @@ from agent.member.address import (
 from agent.member.settings import AddressOptions
 from swarm.errors import InvalidArgumentError, SwarmError
 from swarm.net.sockets import join_address
+from swarm.reports.problems import status_message
 from swarm.util.ip import IPAddress
 
 AUTO: Final = "auto"
@@ -240,9 +241,9 @@ def missing(addresses: Addresses, host: HostView) -> str:
     for purpose, address in local(addresses).items():
         if not host.has(address):
             option = f"--{purpose.replace(' ', '-')}-addr"
-            return (
-                f"the {purpose} address {address} is no longer an address of this host: "
-                f"restore it, or run 'swarm node set-address {option} ADDRESS' on this node"
+            return status_message(
+                f"the {purpose} address {address} is no longer an address of this host",
+                f"restore it, or run 'swarm node set-address {option} ADDRESS' on this node",
             )
     return ""
 

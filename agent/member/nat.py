@@ -25,6 +25,7 @@ from swarm.api.overswarm.v1 import reachability_pb2, reachability_pb2_grpc
 from swarm.contract import GOSSIP_PORT
 from swarm.errors import HostError, InvalidArgumentError, SwarmError
 from swarm.net.dialer import TlsDialer
+from swarm.reports.problems import status_message
 
 CALL_SECONDS: Final = 6.0
 REPEAT_SECONDS: Final = 10.0
@@ -40,22 +41,24 @@ def explain(addresses: Addresses, source: str) -> str:
     """
     advertise = addresses.advertise
     if source == advertise:
-        return (
+        return status_message(
             "this node is behind NAT, and managers cannot connect to its public address "
-            f"{advertise}: forward or open port {GOSSIP_PORT} (TCP and UDP) and the data path "
-            "port (UDP), or connect the nodes through a VPN"
+            f"{advertise}",
+            f"forward or open port {GOSSIP_PORT} (TCP and UDP) and the data path "
+            "port (UDP), or connect the nodes through a VPN",
         )
     if source == addresses.local_advertise:
-        return (
+        return status_message(
             f"this node advertises {advertise}, "
-            "which is neither its own address nor forwarded to it by NAT: "
-            f"run 'swarm node set-address --advertise-addr {source}' on this node"
+            "which is neither its own address nor forwarded to it by NAT",
+            f"run 'swarm node set-address --advertise-addr {source}' on this node",
         )
-    return (
+    return status_message(
         f"this node is behind NAT: its connections come from {source}, "
-        f"and managers cannot connect to {advertise}. "
+        f"and managers cannot connect to {advertise}",
         f"If the NAT is 1:1, run 'swarm node set-address --advertise-addr {source}' on this node; "
-        "otherwise connect the nodes through a VPN"
+        "otherwise connect the nodes through a VPN",
+        separator=". ",
     )
 
 
@@ -158,8 +161,9 @@ class NatCheck:
         return explain(self._addresses, str(source)) if answer.error else ""
 
     def _set_problem(self, problem: str) -> None:
-        if problem != self.problem:
-            self.problem = problem
+        has_changed = problem != self.problem
+        self.problem = problem  # an equal message that was read from disk has no separate remedy
+        if has_changed:
             self._changed()
             try:
                 self._state_dir.save_nat_problem(problem)

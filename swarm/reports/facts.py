@@ -222,6 +222,8 @@ class NodeFacts:
     drift: int = 0
     fast_path: str = ""
     fast_path_problem: Problem | None = None
+    status_problem: Problem | None = None
+    engine_problem: Problem | None = None
     data_path_port: int = 0
     unconfined: Mapping[str, str] = field(default_factory=dict, hash=False)
 

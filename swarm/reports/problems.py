@@ -26,6 +26,30 @@ class Problem:
         return f"{self.text}{separator}{self.remedy}"
 
 
+class _StatusMessage(str):  # noqa: SLOT000  # a subclass of str cannot have named slots
+    """A one-line message that also carries the problem from which it was built."""
+
+    problem: Problem
+
+
+def status_message(text: str, remedy: str, separator: str = ": ") -> str:
+    """Join a problem and its remedy for Docker's node status, which has only one text field.
+
+    :func:`problem_in` recovers both parts, unless the string has been edited or serialized.
+    """
+    problem = Problem(text=text, remedy=remedy)
+    message = _StatusMessage(problem.joined(separator))
+    message.problem = problem
+    return message
+
+
+def problem_in(message: str) -> Problem | None:
+    """Return the problem that a status message describes, or None if the message is empty."""
+    if isinstance(message, _StatusMessage):
+        return message.problem
+    return Problem(text=message) if message else None
+
+
 class FixableHostError(HostError):
     """A host error with a known remedy."""
 

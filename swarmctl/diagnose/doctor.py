@@ -11,7 +11,7 @@ from typing import Final
 from swarm.api import codec
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
-from swarm.contract import ENCRYPT_NETWORKS_LABEL, ENGINE_PROBLEM_PREFIX, GOSSIP_PORT, VXLAN_PORT
+from swarm.contract import ENCRYPT_NETWORKS_LABEL, GOSSIP_PORT, VXLAN_PORT
 from swarm.errors import SwarmError
 from swarm.net.sockets import split_target
 from swarm.reports.facts import (
@@ -28,6 +28,7 @@ from swarmctl.diagnose.check import Check, failed, passed, warning
 from swarmctl.diagnose.cluster import judge_cluster
 from swarmctl.diagnose.cluster_facts import ClusterFacts, Connection
 from swarmctl.diagnose.collect import QUICK_TIMEOUT, read_cluster, with_answers
+from swarmctl.diagnose.compat_problems import local_engine_problem, local_status_problem
 from swarmctl.diagnose.confinement import judge_confinement
 from swarmctl.diagnose.host import check_host
 from swarmctl.diagnose.members import judge_engine, judge_problem
@@ -77,7 +78,7 @@ def examine(
         yield from judge_confinement(_ask_this_host(client))
         return
     if info.problem:
-        yield judge_problem("daemon", "this node", info.problem)
+        yield judge_problem("daemon", "this node", local_status_problem(info))
     elif info.lifecycle in _STATES:
         locked = info.lifecycle == local_pb2.NODE_LIFECYCLE_LOCKED
         remedy = "swarm unlock" if locked else "see 'journalctl -u swarm'"
@@ -90,9 +91,9 @@ def examine(
         yield passed("daemon", f"version {info.version} is running and connected to a manager")
     nodes = Nodes(client)
     if nodes.limit:  # Otherwise, the managers' state includes this node's engine problem.
-        for text in info.error.split("; "):
-            if text.startswith(ENGINE_PROBLEM_PREFIX):
-                yield judge_engine("this node", text)
+        engine_problem = local_engine_problem(info)
+        if engine_problem is not None:
+            yield judge_engine("this node", engine_problem)
     if nodes.limit and not info.manager:
         text = "this node is a worker, so the other nodes are not checked"
         yield warning("cluster", text, "run 'swarm doctor' on a manager")

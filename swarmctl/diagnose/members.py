@@ -8,10 +8,13 @@ from typing import Final
 
 from swarm.contract import AGENT_VERSION_LABEL, CLONE_PREFIX, ENGINE_PROBLEM_LABEL, REFUSED_PREFIX
 from swarm.model import Node, NodeState, Reachability, SlotHome, Task, TaskState
+from swarm.reports.facts import NodeFacts
 from swarm.reports.homes import status_of
+from swarm.reports.problems import Problem
 from swarm.settings.local_data import unprotected_data
 from swarmctl.diagnose.check import Check, failed, note, passed, warning
 from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.compat_problems import split_status, status_problem
 from swarmctl.text import listed
 
 _PLAIN_NAME: Final = re.compile(r"(?!self$)\w[\w.-]*", re.ASCII)
@@ -22,23 +25,16 @@ def judge_nodes(facts: ClusterFacts) -> Iterator[Check]:
         yield from (check.about(node=node.id) for check in _judge_node(facts, name, node))
 
 
-def judge_problem(check: str, node: str, problem: str) -> Check:
-    """Report a node that cannot run tasks, given its status message.
-
-    Docker's node status has a single text field, so the message ends with the remedy.
-    """
-    delimiter = ". " if ". " in problem else ": "
-    cause, separator, remedy = problem.rpartition(delimiter)
-    if not separator:
-        cause = problem
-        remedy = "see 'journalctl -u swarm' on that node"
-    return failed(check, f"{node} gets no tasks: {cause}", remedy, "cut-off")
+def judge_problem(check: str, node: str, problem: Problem) -> Check:
+    """Return a failed check for a node that cannot run tasks."""
+    remedy = problem.remedy or "see 'journalctl -u swarm' on that node"
+    return failed(check, f"{node} gets no tasks: {problem.text}", remedy, "cut-off")
 
 
-def judge_engine(node: str, problem: str) -> Check:
+def judge_engine(node: str, problem: Problem) -> Check:
     """Return a failed check for a node whose container engine is down."""
-    cause, _, remedy = problem.partition(". ")
-    return failed("engine", f"{node} runs no images: {cause}", remedy or "start the engine")
+    remedy = problem.remedy or "start the engine"
+    return failed("engine", f"{node} runs no images: {problem.text}", remedy)
 
 
 def judge_managers(facts: ClusterFacts) -> Check:
@@ -72,21 +68,23 @@ def _judge_node(facts: ClusterFacts, name: str, node: Node) -> Iterator[Check]:
     state = node.status.state
     message = node.status.message
     engine = node.description.engine if node.description else None
+    answer = facts.answers.get(name, NodeFacts())
     if state is NodeState.DISCONNECTED and message:
-        yield judge_problem("nodes", name, message)
+        yield judge_problem("nodes", name, status_problem(message, answer.status_problem))
     elif state is NodeState.DOWN and message.startswith(REFUSED_PREFIX):
-        cause, _, remedy = message.rpartition("; ")
-        yield failed("nodes", f"{name} is {cause}", remedy, "refused")
+        problem = split_status(message, "; ")
+        yield failed("nodes", f"{name} is {problem.text}", problem.remedy, "refused")
     elif state is NodeState.DOWN:
         yield _judge_lost(facts, name, node)
     elif state is not NodeState.READY:
         text = f"{name} is {state.name.lower()}: {message or 'it has not connected yet'}"
         yield failed("nodes", text, f"if this lasts, run 'swarm doctor' on {name}", "down")
     elif engine and engine.labels.get(ENGINE_PROBLEM_LABEL):
-        yield judge_engine(name, engine.labels[ENGINE_PROBLEM_LABEL])
+        problem = status_problem(engine.labels[ENGINE_PROBLEM_LABEL], answer.engine_problem)
+        yield judge_engine(name, problem)
     if message.startswith(CLONE_PREFIX):
-        cause, _, remedy = message.partition(". ")
-        yield failed("nodes", f"{name}: {cause}", remedy, "clone")
+        problem = split_status(message, ". ")
+        yield failed("nodes", f"{name}: {problem.text}", problem.remedy, "clone")
 
 
 def _judge_lost(facts: ClusterFacts, name: str, node: Node) -> Check:

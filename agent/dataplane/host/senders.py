@@ -30,6 +30,7 @@ from agent.dataplane.plan.objects import (
 )
 from agent.dataplane.plan.wanted import WantedNetworks
 from swarm.errors import HostError, SwarmError
+from swarm.reports.problems import status_message
 from swarm.util.ip import IPAddress
 
 
@@ -73,9 +74,8 @@ class Senders:
     def check(self) -> CheckResult:
         """Compare the rules with what the networks need, and repair them."""
         result = self.repair(self._networks.vteps()) if self._networks else self.remove()
-        self.problem = result.problem(
-            f"cannot restore the nftables table {TUNNEL_TABLE} ({{}}): check the host's firewall"
-        )
+        text = result.problem(f"cannot restore the nftables table {TUNNEL_TABLE} ({{}})")
+        self.problem = status_message(text, "check the host's firewall") if text else ""
         return result
 
     def accept(self, vteps: Iterable[IPAddress]) -> None:

@@ -11,6 +11,7 @@ from agent.dataplane.model import DataplaneSettings, OverlayNetwork
 from agent.dataplane.mtu import ESP_IN_UDP_EXTRA, ETHERNET_MTU, VXLAN_OVERHEAD, network_mtu
 from agent.dataplane.plan.wanted import WantedNetworks
 from swarm.errors import HostError
+from swarm.reports.problems import status_message
 from swarm.util.ip import IPAddress
 
 MAX_EXAMINED: Final = 1024
@@ -19,9 +20,9 @@ MAX_EXAMINED: Final = 1024
 
 def missing_address(settings: DataplaneSettings) -> str:
     """Return the error message for a host that lacks the data path address."""
-    return (
-        f"no interface has the data path address {settings.source}: "
-        "restore it, or choose another one"
+    return status_message(
+        f"no interface has the data path address {settings.source}",
+        "restore it, or choose another one",
     )
 
 
@@ -56,7 +57,7 @@ class Underlay:
         if device is None:
             return missing_address(self._settings)
         down = f"interface {device.name}, which carries the data path, is down"
-        return "" if device.up else f"{down}: run 'ip link set {device.name} up'"
+        return "" if device.up else status_message(down, f"run 'ip link set {device.name} up'")
 
     def has_changed(self) -> bool:
         """Return whether the underlay interface or uplink MTU changed since the last call."""
