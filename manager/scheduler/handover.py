@@ -14,12 +14,11 @@ from manager.cluster.tasks import (
     is_active,
     is_assigned,
     is_current,
-    is_on_down_node,
     is_pull_only,
 )
 from manager.scheduler.capacity import Capacity, host_ports
 from manager.scheduler.deadlock import is_deadlocked
-from manager.scheduler.nodes import lacks_resources
+from manager.scheduler.nodes import has_lost_engine, lacks_resources
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import Slot, SlotKey
 from manager.scheduler.updates import Update
@@ -73,13 +72,19 @@ class Handover:
         return True
 
     def is_serving(self, slot: Slot) -> bool:
-        """Return whether a slot has a running task that is to stay, on a node that is not down."""
+        """Return whether a slot has a running task that is to stay, on a node that works."""
         return any(
             task.status.state is TaskState.RUNNING
             and is_active(slot.planned(task))
-            and not is_on_down_node(self._view, task)
+            and self._is_observed(task)
             for task in slot.tasks
         )
+
+    def _is_observed(self, task: Task) -> bool:
+        node = self._view.nodes.get(task.node_id)
+        if node is None or node.status.state is NodeState.DOWN:
+            return False
+        return not has_lost_engine(node, task)
 
     def obstacle(self) -> str:
         """Return what the update waits for and how to go on; empty if it is making progress."""

@@ -631,7 +631,9 @@ class _Planner:
         if self._start_first:
             return True
         node = self._view.nodes.require(task.node_id)
-        return self._can_hand_over and not runs_first_release(node)
+        if runs_first_release(node) and task in self._view.tasks.reserving(node.id):
+            return False  # its replacement cannot be prepared while it holds ports or resources
+        return self._can_hand_over
 
     def _may_linger(self, task: Task) -> bool:
         """Return whether a task may stay on its drained node until its replacement is running."""

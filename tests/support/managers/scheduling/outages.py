@@ -17,6 +17,12 @@ def _slot_of(task):
     return task.service_id, task.slot or task.node_id
 
 
+def _is_down(node):
+    engine = node.description and node.description.engine
+    has_lost_engine = bool(engine) and "overswarm.engine-lost" in engine.labels
+    return node.status.state is NodeState.DOWN or has_lost_engine
+
+
 class OutageRules:
     """Checks every order to stop a running task of a service."""
 
@@ -79,7 +85,7 @@ class OutageRules:
         if any(other.status.state is RUNNING for other in successors):
             return
         self._checker.counts["handovers"] += 1
-        is_down = node.status.state is NodeState.DOWN
+        is_down = _is_down(node)
         # A pull-only task is removed in the same commit if the old task's node is down.
         is_prepared = any(
             TaskState.READY <= other.status.state < RUNNING
@@ -126,4 +132,4 @@ class OutageRules:
     def _is_serving(self, task):
         if task.status.state is not RUNNING:
             return False
-        return self._world.store.view.nodes.require(task.node_id).status.state is not NodeState.DOWN
+        return not _is_down(self._world.store.view.nodes.require(task.node_id))
