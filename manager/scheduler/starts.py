@@ -48,6 +48,9 @@ class Starter:
             if slot.new is None and head and slot.is_occupied and not slot.is_backing_off:
                 if not is_assigned(head):
                     slot.new = NewTask(task_id=head.id, desired_state=head.desired_state)
+                elif self._needs_other_node(slot, head):
+                    slot.retire(head)
+                    slot.add_task(slot.state)
                 elif head.desired_state < TaskState.RUNNING and self._may_start(slot, head):
                     self._start(slot, head)
             if slot.new is not None:
@@ -70,9 +73,37 @@ class Starter:
             obstacle = (
                 obstacles.get(None)
                 or obstacles.get(slot.key.number)
+                or self._why_unconfirmed(slot)
                 or self._why_expected_back(slot, are_returning=are_returning and bool(new.task_id))
             )
             self._assign(slot, new, obstacle)
+
+    def _needs_other_node(self, slot: Slot, head: Task) -> bool:
+        """Return whether a kept task's replacement is waiting on a node that cannot run tasks.
+
+        Such a node may keep sending heartbeats, so nothing else would end the wait.
+        """
+        if slot.kept is None or slot.is_outdated or slot.key.node_id:
+            return False
+        node = self.view.nodes.get(head.node_id)
+        is_disconnected = node is not None and node.status.state is NodeState.DISCONNECTED
+        return is_disconnected and head.desired_state is TaskState.READY
+
+    def _why_unconfirmed(self, slot: Slot) -> str:
+        """Name a disconnected node that has yet to discard an earlier replacement, if any.
+
+        Until it does, a new task could not start, so the kept task must not stop for one.
+        """
+        if slot.kept is None or self.start_first:
+            return ""
+        for task in slot.tasks:
+            if task is slot.kept or not self._may_be_running(task):
+                continue
+            node = self.view.nodes.require(task.node_id)
+            if node.status.state is NodeState.DISCONNECTED:
+                name = name_of(node) or node.id
+                return f"waiting for node {name} to discard task {task.id}: {node.status.message}"
+        return ""
 
     def _start(self, slot: Slot, head: Task) -> None:
         if not is_pull_only(head):

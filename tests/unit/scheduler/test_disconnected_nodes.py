@@ -1,0 +1,37 @@
+"""A replacement does not wait on a node that has reported that it cannot run tasks."""
+
+import pytest
+from support.managers.scheduling.queries import deploy, running, seconds_until, status, tasks
+
+from manager.cluster.nodes import set_node_state
+from swarm.model import NodeState, TaskState
+
+
+@pytest.mark.parametrize("cause", ["update", "dead node"])
+def test_a_waiting_replacement_leaves_a_disconnected_node(world, cause):
+    deploy(world, world.spec("web", "replicated", 1))
+    (old,) = running(world)
+    world.agents.cut_off.update({"n1", "n2", "n3"})  # so that no node prepares the replacement
+    if cause == "update":
+        deploy(world, world.spec("web", "replicated", 1))
+    else:
+        world.write(lambda tx: set_node_state(tx, old.node_id, NodeState.DOWN, ""))
+    seconds_until(world, lambda: tasks(world, TaskState.ASSIGNED))
+    (waiting,) = tasks(world, TaskState.ASSIGNED)
+
+    world.agents.cut_off.intersection_update({waiting.node_id})
+    if cause == "dead node":
+        world.agents.cut_off.add(old.node_id)
+    world.write(lambda tx: set_node_state(tx, waiting.node_id, NodeState.DISCONNECTED, "NAT"))
+    world.run(60)
+    assert world.store.view.tasks.require(old.id).desired_state is TaskState.RUNNING
+    (pending,) = tasks(world, TaskState.PENDING)
+    assert pending.status.err.endswith(f"to discard task {waiting.id}: NAT")
+
+    world.agents.reconnect(waiting.node_id)
+    world.run(60)
+
+    (new,) = [task for task in running(world) if task.desired_state is TaskState.RUNNING]
+    assert new.id not in {old.id, waiting.id}
+    if cause == "update":
+        assert status(world) == "completed"
