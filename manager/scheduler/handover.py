@@ -87,7 +87,7 @@ class Handover:
         return not has_lost_engine(node, task)
 
     def obstacle(self) -> str:
-        """Return what the update waits for and how to go on; empty if it is making progress."""
+        """Describe what blocks the update and how to proceed. Return "" if nothing does."""
         pending = [slot for slot in self._slots if _placement_error(slot)]
         for slot in pending:
             name, error = self._name(slot), _placement_error(slot)
@@ -219,7 +219,7 @@ def _has_ever_run(slot: Slot) -> bool:
 
 
 def _placement_error(slot: Slot) -> str:
-    """Return why a slot's task has no node; empty if it has one, or none was looked for yet."""
+    """Return the error from the last attempt to assign a slot's task, or an empty string."""
     if slot.new is not None:
         return slot.new.error
     if slot.head is None or is_assigned(slot.head):
