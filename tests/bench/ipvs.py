@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict
 from functools import partial
@@ -19,6 +19,7 @@ from kernel import machine
 from kernel.test_engine import CALL_SECONDS, prepare_kernel
 from support.docker.mixed import engine_lab, engines_in
 from support.lab.cluster import Cluster
+from support.lab.failover import virtual_address
 from support.namespaces import conversations
 
 from bench import exchanges
@@ -35,6 +36,11 @@ OURS, PEER = "Overswarm", "Docker Swarm"
 
 
 def run() -> Sequence[Row]:
+    return run_emulated("bench.ipvs")
+
+
+def run_emulated(module: str) -> Sequence[Row]:
+    """Run a module in the emulated machine, and return the rows that it writes to its argument."""
     if missing := missing_programs():
         raise SkippedError(f"needs {', '.join(missing)}")
     try:
@@ -43,7 +49,7 @@ def run() -> Sequence[Row]:
         raise SkippedError(f"needs an emulated machine: {error}") from error
     with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder:
         guest = machine.run(
-            [sys.executable, "-m", "bench.ipvs", "/run/out/rows.json"],
+            [sys.executable, "-m", module, "/run/out/rows.json"],
             cache=cache,
             share=Path(folder),
             timeout=TIMEOUT,
@@ -73,13 +79,19 @@ def _service(name: str) -> tuple[str, ...]:
     return "service", "create", "-d", f"--name={name}", *flags, "-p", f"{PORTS[name]}:{PORTS[name]}"
 
 
-def _ours(lab: Lab) -> dict[str, Route]:
+def form_ours(lab: Lab) -> tuple[Callable[..., str], str]:
+    """Form a swarm of m1 and w1; return its command line and the ID of the network ``net``."""
     progress(f"setting up {OURS}")
     cluster, manager = Cluster(lab), lab.state.require("m1").address
     swarm = partial(cluster.swarm, "m1")
     swarm("init", "--advertise-addr", manager, "--dispatcher-heartbeat=90s")
     cluster.swarm("w1", "join", "--token", lab.tokens("m1")["worker"], manager)
-    network = cluster.network("net")
+    return swarm, cluster.network("net")
+
+
+def _ours(lab: Lab) -> dict[str, Route]:
+    swarm, network = form_ours(lab)
+    manager = lab.state.require("m1").address
     for name in PORTS:
         swarm(*_service(name), "--", "sleep", "3600")
     wait_until(
@@ -87,30 +99,31 @@ def _ours(lab: Lab) -> dict[str, Route]:
     )
     tasks = [conversations.container_netns(lab, host, "") for host in ("m1", "w1")]
     return _routes(
-        lab, manager, _virtual_address(swarm("service", "inspect", "far"), network), tasks
+        lab, manager, virtual_address(swarm("service", "inspect", "far"), network), tasks
     )
 
 
-def _theirs(lab: Lab, manager: DockerEngine, worker: DockerEngine) -> dict[str, Route]:
+def form_theirs(manager: DockerEngine, worker: DockerEngine) -> tuple[Callable[..., str], str]:
+    """Form a Docker swarm; return its command line and the ID of the network ``net``."""
     progress(f"setting up {PEER}")
     docker = partial(manager.docker, timeout=CALL_SECONDS)
     docker("swarm", "init", "--advertise-addr", manager.address, "--dispatcher-heartbeat=90s")
     token = docker("swarm", "join-token", "-q", "worker").strip()
     worker.docker("swarm", "join", "--token", token, manager.address, timeout=CALL_SECONDS)
-    network, tasks = docker("network", "create", "-d", "overlay", "net").strip(), []
+    return docker, docker("network", "create", "-d", "overlay", "net").strip()
+
+
+def _theirs(lab: Lab, manager: DockerEngine, worker: DockerEngine) -> dict[str, Route]:
+    docker, network = form_theirs(manager, worker)
+    tasks = []
     for name in PORTS:
         docker(*_service(name), "--no-resolve-image", IMAGE, "sleep", "3600")
     for engine in (manager, worker):
         running = partial(engine.docker, "ps", "-q")
         wait_until(running, seconds=30, what=f"no task on {engine.host}", pause=2)
         tasks.append(conversations.engine_netns(engine, running().strip()))
-    address = _virtual_address(docker("service", "inspect", "far"), network)
+    address = virtual_address(docker("service", "inspect", "far"), network)
     return _routes(lab, manager.address, address, tasks)
-
-
-def _virtual_address(inspected: str, network: str) -> str:
-    entries = json.loads(inspected)[0]["Endpoint"]["VirtualIPs"]
-    return next(vip["Addr"].partition("/")[0] for vip in entries if vip["NetworkID"] == network)
 
 
 def _routes(lab: Lab, entry: str, virtual: str, tasks: Sequence[str]) -> dict[str, Route]:

@@ -60,10 +60,10 @@ def task_netns(lab: Lab, host: str, service: str) -> str:
     return f"/proc/{eventually(pids, bool)[0]}/ns/net"
 
 
-def virtual_addresses(inspected: str, network_id: str) -> list[str]:
-    """Return a service's addresses on a network, from the output of ``service inspect``."""
+def virtual_address(inspected: str, network_id: str) -> str:
+    """Return a service's address on a network, from the output of ``service inspect``."""
     entries = json.loads(inspected)[0]["Endpoint"]["VirtualIPs"]
-    return [vip["Addr"].partition("/")[0] for vip in entries if vip["NetworkID"] == network_id]
+    return next(vip["Addr"].partition("/")[0] for vip in entries if vip["NetworkID"] == network_id)
 
 
 @contextmanager
