@@ -1,4 +1,4 @@
-"""``make demo-stack``: the example stack through an update and the loss of a node."""
+"""``make demo-stack``: the example stack through an update, a blocked tunnel and a lost node."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from support.application import dumps, images
 from support.application.client import Request, failures
 from support.application.registry import ADDRESS
 from support.application.site import site_on
+from support.lab.failover import TUNNEL, dropping, entering
 from swarm.errors import SwarmError
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.demo import Demo, Steps
@@ -46,6 +47,7 @@ class StackDemo(Demo):
             ("Create a swarm of three hosts, and a registry", self.create_swarm),
             ("Deploy the stack", self.deploy),
             ("Deploy a new release while a client writes rows", self.update),
+            ("Block a node's tunnel while the client writes rows", self.block_tunnel),
             ("Lose a node while the client writes rows", self.lose_node),
             ("Back up the database, and restore the dump", self.back_up),
         )
@@ -75,9 +77,27 @@ class StackDemo(Demo):
         self.say(f"release {first} answered the first request, and release {last} the last")
         self.check(last == "2", "release 2", last)
 
+    def block_tunnel(self) -> None:
+        node = self.site.stateless_worker()
+        self.say(f"dropping VXLAN packets to {node}, as a wrong firewall rule would")
+        with dropping(self.lab, f"{entering(node)} {TUNNEL}"):
+            requests = [self.client.write(self.site.mesh("m1")) for _ in range(50)]
+            self.docker("node", "ls")
+            doctor = self.lab.run("m1", "swarm", "doctor").stdout
+        self.say(f"{node} stayed Ready, but m1 sent new connections to the other replicas")
+        self.report(requests)
+        failed = failures(requests)
+        self.check(not failed, "no failed request", "\n".join(map(str, failed[:10])))
+        slowest = max(request.ended - request.began for request in requests)
+        self.say(f"the slowest request took {slowest:.1f} s; 'swarm doctor' reported:")
+        findings = [line for line in doctor.splitlines() if "VXLAN p" in line or "avoided" in line]
+        self.check(bool(findings), "a report of the blocked tunnel", doctor)
+        self.print_output("\n".join(findings))
+        self.client.await_service()
+
     def lose_node(self) -> None:
         node, proxy = self.site.stateless_worker(), self.site.proxy("m1")
-        self.say(f"cutting {node} off; requests that are sent to it fail until that is noticed")
+        self.say(f"cutting {node} off; requests on connections that are open to it will fail")
         self.client.timeout = 5
         with self.client.writing(proxy) as requests, self.site.unplugged(node):
             self.stack.await_converged()
