@@ -159,3 +159,18 @@ def test_lasting_ipsec_errors_alert_on_nodes_with_encrypted_networks(tmp_path: P
     path = tmp_path / "rules.yml"
     path.write_text(json.dumps({"rule_files": [str(MONITORING / "alerts.yml")], "tests": [case]}))
     subprocess.run(["promtool", "test", "rules", path], check=True)
+
+
+def test_a_flapping_path_alerts_but_a_single_outage_does_not(tmp_path: Path) -> None:
+    failures = 'overswarm_path_failures_total{instance="%s"}'
+    series = {failures % "flapping": "0+1x30", failures % "once": "0+0x8 40+0x22"}
+    firing = 'count by (instance) (max_over_time(ALERTS{alertstate="firing"}[30m]))'
+    expected = [{"labels": '{instance="flapping"}', "value": 1}]
+    case = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        "promql_expr_test": [{"expr": firing, "eval_time": "30m", "exp_samples": expected}],
+    }
+    path = tmp_path / "rules.yml"
+    path.write_text(json.dumps({"rule_files": [str(MONITORING / "alerts.yml")], "tests": [case]}))
+    subprocess.run(["promtool", "test", "rules", path], check=True)

@@ -252,3 +252,9 @@ def test_addresses_outside() -> None:
 
 def test_texts_of_other_nodes_cannot_control_the_terminal() -> None:
     assert printable("a\x1b[2Jb\nc✓") == "a?[2Jb?c✓"
+
+
+def test_an_avoided_node_is_reported_beside_the_cause() -> None:
+    hops = list(judge_path(replace(PATH, probe=replace(SILENT, avoided=True), probe_back=SILENT)))
+    assert first_failure(hops).fault == "blocked"
+    assert any("the tasks on w2 are avoided by w1" in hop.text for hop in hops)
