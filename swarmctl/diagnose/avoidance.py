@@ -9,17 +9,22 @@ from swarmctl.diagnose.check import Check, warning
 
 
 def judge_avoidance(probes: Mapping[tuple[str, str], ProbeFacts]) -> Iterator[Check]:
-    """Yield a warning for each avoided node, given tunnel probes by source and target."""
+    """Yield warnings about avoided nodes, given tunnel probes by source and target."""
     avoiding: dict[tuple[str, str], list[str]] = {}
     for (source, target), probe in sorted(probes.items()):
         if probe.avoided or probe.encrypted_avoided:
             scope = "" if probe.avoided else " on encrypted networks"
             avoiding.setdefault((target, scope), []).append(source)
+    # An isolated node avoids all others, which is one finding.
+    grouped: dict[str, list[str]] = {}
     for (target, scope), sources in avoiding.items():
+        grouped.setdefault(", ".join(sources) + scope, []).append(target)
+    for avoiders, targets in grouped.items():
         yield warning(
             "load balancing",
-            f"the tasks on {target} are avoided by {', '.join(sources)}{scope}, because liveness "
+            f"the tasks on {', '.join(targets)} are avoided by {avoiders}, because liveness "
             "probes went unanswered",
-            f"repair the tunnel to {target}. Its tasks get connections again a few seconds later",
+            "repair the tunnels between these nodes. The tasks get connections again a few "
+            "seconds later",
             "avoided",
         )
