@@ -30,7 +30,7 @@ SPARE_MEMORY = 6 << 20
 
 @pytest.fixture(scope="module")
 def hosts():
-    with docker_lab("clients", LEADER, FOLLOWER) as hosts:
+    with docker_lab("apic", LEADER, FOLLOWER) as hosts:
         hosts.lab.form([LEADER, FOLLOWER])
         yield hosts
 
