@@ -178,7 +178,7 @@ class BackendTable:
         return self._services.keys()
 
     def put(self, key: str, backend: Backend, now: float) -> None:
-        """Add or replace a backend; several may have the same target."""
+        """Add or replace a backend. Several backends may share a target."""
         if self._backends.get(key) == backend:
             return
         self.remove(key, now)

@@ -286,7 +286,7 @@ class Balancer:
     async def _move_connections(
         self, place: RouterOrHost, backends: BackendTable, frontends: Iterable[Frontend]
     ) -> None:
-        """Make the connections to these services' unreachable backends choose another one."""
+        """Rebalance the connections that lead to these services' unreachable backends."""
         avoided = []
         for frontend in frontends:
             avoided += backends.avoided(frontend)

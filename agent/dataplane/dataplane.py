@@ -126,7 +126,7 @@ class Dataplane:
 
     @property
     def lacks_address(self) -> bool:
-        """Whether ``problem`` is that no interface has the data path address."""
+        """Whether the current problem is that no interface has the data path address."""
         return self.problem == missing_address(self._settings)
 
     @property

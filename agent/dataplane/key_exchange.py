@@ -27,7 +27,7 @@ MAX_BATCH: Final = 64
 
 
 class KeyExchange:
-    """Passes announcements to and from the worker thread, and the ESP socket to the keeper.
+    """Relays handshake messages for the worker thread, and hands the ESP socket to the keeper.
 
     Attributes:
         send: sends announcements through a channel that is authenticated but may lose them.
@@ -83,7 +83,7 @@ class KeyExchange:
                 self._kept.keep(current)
 
     def close(self) -> None:
-        """Close the socket, except for the keeper's copy."""
+        """Close the ESP socket. The keeper process's copy stays open."""
         if self._socket is not None:
             self._socket.close()
             self._socket = None

@@ -30,7 +30,7 @@ from swarm.reports.problems import Problem
 from swarm.util.ip import IPAddress
 
 REFRESH_PAUSE: Final = 0.25
-"""Minimum seconds between two readings of the networks' endpoints."""
+"""Minimum interval between updates of the set of probed paths, in seconds."""
 RETRY_PAUSE: Final = 5.0
 """Seconds until the next attempt after the kernel has refused the table or the NFLOG group."""
 SEND_BATCH: Final = 64
@@ -40,7 +40,7 @@ log = structlog.get_logger(component="agent.dataplane")
 
 
 class Liveness:
-    """Knows which peers this node's tunnels reach.
+    """Tracks which peers are reachable through this node's tunnels.
 
     Attributes:
         outdated: set this after the networks or their endpoints have changed.
@@ -63,7 +63,7 @@ class Liveness:
 
     @property
     def failures(self) -> int:
-        """How often a reachable path has become unreachable."""
+        """The number of times that a reachable path has become unreachable."""
         return self._detector.failures
 
     def watch(self, changed: Callable[[], None]) -> None:
@@ -71,7 +71,7 @@ class Liveness:
         self._watchers.append(changed)
 
     def unreachable(self, *, encrypted: bool) -> dict[IPAddress, Reachability]:
-        """Return the state of each peer that plain or encrypted networks do not reach."""
+        """Return the state of each unreachable peer, for either plain or encrypted paths."""
         failed = self._detector.failed.items()
         return {path.vtep: state for path, state in failed if path.encrypted == encrypted}
 
@@ -91,7 +91,7 @@ class Liveness:
                     self._due.set()
 
     async def run(self) -> None:
-        """Probe paths until cancelled, and then remove the table, which only serves this task."""
+        """Probe paths until cancelled, and then remove the liveness table from the kernel."""
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._follow_networks())
@@ -121,7 +121,7 @@ class Liveness:
             await asyncio.sleep(REFRESH_PAUSE)
 
     def _update_table(self, node: Reconciler) -> Origins:
-        """Make the kernel report on the paths that can be probed, and return those paths."""
+        """Update the liveness table for the paths that can be probed, and return those paths."""
         origins = liveness_probe.origins(node.networks, node.mesh.network_id, node.mesh.address)
         if not origins:
             self._remove_table(node)
@@ -143,7 +143,7 @@ class Liveness:
         self._announce()
 
     def _suspend(self, reason: str) -> None:
-        """Stop judging paths, because their answers would not be seen."""
+        """Stop probing and treat all peers as reachable, because answers cannot be received."""
         if self.problem is None:
             log.warning("liveness.suspended", reason=reason)
         self.problem = Problem(

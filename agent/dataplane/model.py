@@ -206,7 +206,7 @@ class IpsecKey:
 
     @property
     def tag(self) -> int:
-        """The part of the lamport time that SPIs are derived from."""
+        """The part of the Lamport time that SPIs are derived from."""
         return self.lamport & 0xFFFFFFFF
 
 
@@ -369,7 +369,7 @@ class WantedState:
 
 @dataclass(frozen=True, slots=True)
 class ReconcileFailure:
-    """An object that is not in its wanted state, and why."""
+    """An object that could not be reconciled, with the reason."""
 
     kind: Literal["network", "endpoint", "peer"]
     id: str

@@ -38,9 +38,9 @@ Within these limits, the interval grows with the cluster so that about one path 
 second. A path that has just failed or changed is probed ten times as often.
 """
 SILENT_AFTER: Final = 2
-"""Number of consecutive measurements with encrypted losses after which these are reported."""
+"""Number of consecutive measurements that must lose encrypted probes before that is reported."""
 ANSWER_TIME: Final = 1.0
-"""Seconds that a host gets to show that it is still running."""
+"""Seconds to wait for an answer when checking whether a host is still running."""
 
 log = structlog.get_logger(component="agent.dataplane")
 

@@ -97,7 +97,7 @@ class Reconciler:
         )
 
     def counters(self, network_id: str) -> VxlanCounters:
-        """Return a network's traffic between this node and others."""
+        """Return the counters of a network's traffic to and from other nodes."""
         devices = map(names.vxlan_name, self.networks[network_id].requested.vnis)
         return self.kernel.counters(names.router_name(network_id), devices)
 

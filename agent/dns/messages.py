@@ -38,7 +38,7 @@ MAX_UDP: Final = 4096
 MAX_ADDITIONAL: Final = 3
 """Maximum number of additional records in a query (EDNS, TSIG or SIG(0), and one to spare)."""
 MAX_QUERY: Final = 4096
-"""Maximum size of a query, in bytes. One with the longest name and padding has 468."""
+"""Maximum size of a query, in bytes. A padded query for the longest name takes 468 bytes."""
 MAX_OPTIONS: Final = 16
 """Maximum number of EDNS options in a query."""
 MAX_OTHER_DATA: Final = 32

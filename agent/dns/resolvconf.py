@@ -1,4 +1,4 @@
-"""The name servers that this host uses."""
+"""Reads the host's name servers from resolv.conf."""
 
 from __future__ import annotations
 

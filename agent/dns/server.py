@@ -41,7 +41,7 @@ MAX_BATCH: Final = 32
 A prepared reply costs one unit per record. A query that has to be parsed uses the whole budget.
 """
 FORWARD_COST: Final = 4
-"""The share of :data:`MAX_BATCH` that forwarding a previously seen query uses."""
+"""Cost of forwarding a previously seen query, counted against :data:`MAX_BATCH`."""
 LABEL_SECONDS: Final = 1.0
 """Timeout for a forwarded query for a single-label name, in seconds.
 

@@ -1,4 +1,4 @@
-"""Addresses that managers allocate to containers of this node.
+"""Obtains addresses for this node's containers from the managers.
 
 ``AttachNetwork`` creates a task without a service: an attachment. The manager allocates its
 addresses and sends it with this node's assignments. They stay allocated until ``DetachNetwork``.

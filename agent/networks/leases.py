@@ -69,7 +69,7 @@ class Leases:
         return self._tasks[lease_id]
 
     def end(self, lease_id: str) -> None:
-        """Forget a lease: its addresses belong to an endpoint now, or are free again."""
+        """Forget a lease whose addresses were released or taken over by an endpoint."""
         del self._tasks[lease_id]
 
     def release(self, lease_id: str) -> None:

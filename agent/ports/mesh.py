@@ -210,7 +210,7 @@ class RoutingMesh:
         return ingress.network.id, key, record.encode()
 
     def warnings(self) -> Iterator[Problem]:
-        """Yield a problem for each port that has another use here."""
+        """Yield a problem for each published port that is already in use on this host."""
         for protocol, number in sorted(self._claims.ignored):
             yield Problem(
                 text=f"another program uses published port {number}/{protocol}, so clients that"

@@ -276,7 +276,7 @@ def _put_subnet_route(address: IPInterface, index: int) -> Message:
 
 
 def _has_basics(netlink: RouteSocket, wanted: ContainerInterface, index: int) -> bool:
-    """Return whether ``lo`` is up, and the IPv6 next hop has its neighbour entry."""
+    """Return whether ``lo`` is up and the IPv6 next hop has a neighbour entry."""
     loopback = netlink.link("lo")
     if loopback is not None and not loopback.up:
         return False

@@ -32,7 +32,7 @@ def is_used(nft: Nftables) -> bool:
 
 
 def observe(nft: Nftables) -> Iterator[TrustedInterface]:
-    """Yield our interfaces that firewalld trusts."""
+    """Yield those of the agent's interfaces that are in firewalld's trusted zone."""
     trusted = set()
     for item in _zone_chain(nft):
         match item.get("rule", {}).get("expr"):

@@ -88,7 +88,7 @@ def change(rule: AcceptRule, *, put: bool) -> None:
 
 
 def _policy_index(program: str, rules: list[Rule]) -> int:
-    """Return the index at which a chain's final catch-all refusals begin, or else its length."""
+    """Return the index of a chain's trailing catch-all deny rules, or else the chain's length."""
     index = len(rules)
     for rule in reversed(rules):
         if rule.text in _OURS:

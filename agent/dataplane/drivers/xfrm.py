@@ -234,7 +234,7 @@ def parse_policy(body: bytes) -> IpsecPolicy | None:
 
 
 def outer_templates(body: bytes) -> bytes:
-    """Return the templates of a policy after the first."""
+    """Return all of a policy's templates except the first."""
     return attributes(body, _POLICY_SIZE).get(_XFRMA_TMPL, b"")[_TEMPLATE.size :]
 
 

@@ -44,7 +44,7 @@ from swarm.util.ip import IPAddress
 
 
 def peer_formats(*networks: WantedNetwork) -> set[tuple[bool, bool, IPAddress]]:
-    """Return the distinct (is alive, supports ESP in UDP, tunnel address) of remote endpoints."""
+    """Return a set of (is alive, supports ESP in UDP, tunnel address) tuples for the peers."""
     return {
         (not endpoint.stale, endpoint.esp_in_udp, endpoint.vtep)
         for network in networks
@@ -353,7 +353,7 @@ class Encryption:
         self._state |= after
 
     def formats(self) -> dict[IPAddress, Format]:
-        """Return how packets are encrypted to each node that shares an encrypted network."""
+        """Return the packet format in use for each peer on an encrypted network."""
         default = Format.DOCKER if self._keyring and self._keyring.live else Format.PENDING
         _, peers = self._encrypted()
         formats = dict.fromkeys(peers, default)

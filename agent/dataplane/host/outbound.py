@@ -1,4 +1,4 @@
-"""Outbound access: how containers reach the world outside the overlay.
+"""Gives containers outbound access to destinations outside their overlay networks.
 
 An overlay has no default route. A container that needs one gets a second interface, ``gw0``. This
 is a veth pair to the host with a node-local address, which the host masquerades. It has IPv6 if the

@@ -79,7 +79,7 @@ class Senders:
         return result
 
     def accept(self, vteps: Iterable[IPAddress]) -> None:
-        """Accept packets from further nodes, before anything is sent to them."""
+        """Accept packets from additional nodes. Call this before sending anything to them."""
         missing = {
             key: item for key, item in self._elements(vteps).items() if key not in self._state
         }
@@ -103,7 +103,7 @@ class Senders:
             self._vnis[network.router] = network.requested.vnis
 
     def take_over(self, networks: Iterable[OverlayNetwork], vteps: Iterable[IPAddress]) -> None:
-        """Filter the packets of exactly these networks."""
+        """Replace the set of networks whose packets are filtered."""
         self._vnis = {router_name(network.id): network.vnis for network in networks}
         self.repair(vteps)
 

@@ -1,4 +1,4 @@
-"""The underlay network: its MTU, and whether checksums can be offloaded."""
+"""Tracks the underlay network's MTU and its support for checksum offload."""
 
 from __future__ import annotations
 

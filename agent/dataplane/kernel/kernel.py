@@ -321,7 +321,7 @@ class Kernel:
             )
 
     def has_lasting_routers(self) -> bool:
-        """Return whether routers outlive this process."""
+        """Return whether the routers' namespaces persist after this process exits."""
         return self._routers.is_lasting()
 
     def iptables_programs(self, version: int) -> list[str]:

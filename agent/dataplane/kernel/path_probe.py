@@ -136,7 +136,7 @@ class ProbeDevice:
             self.mtu = mtu
 
     def set_peers(self, peers: Collection[IPAddress]) -> None:
-        """Make exactly these tunnel endpoints reachable."""
+        """Replace the set of peers to which the probe device has routes."""
         for peer in self.peers.symmetric_difference(peers):
             mac = names.vxlan_mac(peer, self.vni)
             target = ipaddress.ip_network(peer)
@@ -266,7 +266,7 @@ class PathProber:
 
     @property
     def peers(self) -> frozenset[IPAddress]:
-        """The tunnel endpoints that the device reaches."""
+        """The tunnel addresses of the peers that can be probed."""
         return self._device.peers
 
     def close(self) -> None:

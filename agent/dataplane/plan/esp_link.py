@@ -33,7 +33,7 @@ LINGER: Final = 2.0
 
 
 class Format(enum.StrEnum):
-    """How this node encrypts packets to another one."""
+    """The format of the encrypted packets that this node sends to a peer."""
 
     UDP = "esp-in-udp"
     DOCKER = "esp"

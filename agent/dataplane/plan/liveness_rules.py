@@ -42,7 +42,7 @@ _PREFIXES: Final = {
 
 
 class Report(NamedTuple):
-    """The kernel has seen either an answer or outbound traffic on a path."""
+    """A kernel notification of either a probe's answer or outbound traffic on a path."""
 
     path: Path
     is_answer: bool

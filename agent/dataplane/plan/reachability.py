@@ -16,7 +16,7 @@ from swarm.util.ip import IPAddress
 INTERVAL: Final = 0.25
 """Time between the probes of a path that is in use or unreachable."""
 RETRY_INTERVAL: Final = 0.05
-"""Time between the repetitions of an unanswered probe."""
+"""Time between the retries of an unanswered probe."""
 LOST_INTERVAL: Final = 1.0
 """Time between the probes of a lost path."""
 BATCH_WINDOW: Final = 0.02
@@ -44,7 +44,7 @@ STABLE_AFTER: Final = 30.0
 SURVEY_SIZE: Final = 64
 """Maximum number of idle paths that are checked because another path has failed."""
 SURVEY_PAUSE: Final = 5.0
-"""Minimum time between two such surveys."""
+"""Minimum time between two surveys of idle paths."""
 
 
 class Path(NamedTuple):
@@ -125,7 +125,7 @@ class _Session:
 
 
 class Detector:
-    """Judges the paths to other nodes by the answers to liveness probes.
+    """Derives the reachability of each path from the answers to liveness probes.
 
     Attributes:
         failed: the state of each path that is not reachable.

@@ -122,12 +122,12 @@ class Topic(enum.Enum):
     ANYTHING = enum.auto()
     """Any of the data plane's objects in the namespace may have changed."""
     FORWARDING = enum.auto()
-    """The host's forwarding, and our rules in other firewalls."""
+    """The host's forwarding settings, or our rules in other firewalls, may have changed."""
     ENCRYPTION = enum.auto()
     CONFIGURATION = enum.auto()
-    """The host's own links and routes."""
+    """The host's own links or routes may have changed."""
     TUNNELS = enum.auto()
-    """The host's own VXLAN devices."""
+    """The host's own VXLAN devices may have changed."""
 
 
 Subject = Topic | IPAddress | str
