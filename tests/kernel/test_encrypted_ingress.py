@@ -3,26 +3,18 @@
 from __future__ import annotations
 
 import json
-import mmap
 import re
 import socket
-import struct
 import sys
 
 import pytest
 from kernel.test_engine import CALL_SECONDS
+from kernel.wiretap import Wiretap
 from support.lab.labs import clean_lab
 from support.waiting import eventually
 
 from swarm.linux.netns import in_netns
 from swarmctl.lab.hosts import port_name
-
-SOL_PACKET = 263
-PACKET_RX_RING = 5
-PACKET_STATISTICS = 6
-ETH_P_ALL = 3
-FRAME_SIZE = 4096
-MAX_FRAMES = 4096
 
 SECRET = b"card 4111-1111 "
 ECHO = """
@@ -54,23 +46,17 @@ def echoes(lab):
         return False
 
 
-def is_readable_between_hosts(lab):
-    """Use the port, and search the frames of all protocols on the cable of the task's node.
+def tap_task_node(lab):
+    """Search both directions of the cable of the task's node for the secret."""
+    wiretap = Wiretap(lab.state.underlay_netns, port_name("w1"), outgoing=True)
+    wiretap.forbid(SECRET)
+    return wiretap
 
-    A ring buffer copies each frame as it passes. A frame in an ordinary socket's queue shares its
-    memory with the packet, which the receiving host of the lab then decrypts in place.
-    """
-    with in_netns(lab.state.underlay_netns):
-        capture = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
-    layout = struct.pack("4I", FRAME_SIZE, MAX_FRAMES, FRAME_SIZE, MAX_FRAMES)
-    capture.setsockopt(SOL_PACKET, PACKET_RX_RING, layout)
-    with capture, mmap.mmap(capture.fileno(), FRAME_SIZE * MAX_FRAMES) as ring:
-        capture.bind((port_name("w1"), ETH_P_ALL))
-        eventually(lambda: echoes(lab), True, seconds=20)
-        frames, dropped = struct.unpack("2I", capture.getsockopt(SOL_PACKET, PACKET_STATISTICS, 8))
-        assert frames > 0
-        assert dropped == 0
-        return ring.find(SECRET) >= 0
+
+def is_readable_between_hosts(lab, wiretap):
+    """Use the port, and return whether the wiretap has seen the secret since its last check."""
+    eventually(lambda: echoes(lab), True, seconds=20)
+    return bool(wiretap.take_leaks())
 
 
 def replace_ingress(lab, remove, create):
@@ -99,14 +85,16 @@ def test_the_init_option_and_the_doctors_remedy_encrypt_published_ports(monkeypa
             "-p", "7000:7", "--constraint", "node.role==worker", "-l", "overswarm.grace=0",
             "--update-monitor", "1s", "--", sys.executable, "-ISc", ECHO,
         )  # fmt: skip
-        assert not is_readable_between_hosts(lab)
+        wiretap = tap_task_node(lab)
+        assert not is_readable_between_hosts(lab, wiretap)
 
         create_plain = "network create --ingress --opt encrypted=false ingress"
         replace_ingress(lab, "network rm ingress", create_plain)
-        assert is_readable_between_hosts(lab)
+        assert is_readable_between_hosts(lab, wiretap)
 
         report = lab.run("m1", "swarm", "doctor", "--format", "json", timeout=300).stdout
         checks = {check["Name"]: check for check in json.loads(report)[0]["Checks"]}
         assert "port 7000/tcp of echo crosses hosts unencrypted" in checks["ingress"]["Text"]
         replace_ingress(lab, *re.findall("'swarm (.*?)'", checks["ingress"]["Fix"]))
-        assert not is_readable_between_hosts(lab)
+        wiretap.take_leaks()  # Discard late retransmissions from the unencrypted phase.
+        assert not is_readable_between_hosts(lab, wiretap)

@@ -32,12 +32,15 @@ _active = []
 
 
 class Wiretap:
-    """Records the frames that arrive on some devices of a namespace, by default on all."""
+    """Records the frames that arrive on some devices of a namespace, by default on all.
 
-    def __init__(self, netns, *devices):
+    With ``outgoing``, it also records the frames that leave through them.
+    """
+
+    def __init__(self, netns, *devices, outgoing=False):
         self._patterns = set()
         with in_netns(netns):
-            self._rings = [_Ring(device) for device in devices or [None]]
+            self._rings = [_Ring(device, outgoing) for device in devices or [None]]
         _active.append(self)
 
     def forbid(self, data):
@@ -85,14 +88,14 @@ class _Ring:
     may then decrypt in place. That would look like a leak.
     """
 
-    def __init__(self, device):
+    def __init__(self, device, outgoing):
         self._slots = SLOTS_PER_DEVICE if device else SLOTS_PER_NAMESPACE
         self._next = 0
         size = self._slots * SLOT_SIZE
         layout = struct.pack("4I", _BLOCK_SIZE, size // _BLOCK_SIZE, SLOT_SIZE, self._slots)
         protocol = 0 if device else socket.htons(_ETH_P_ALL)
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, protocol)
-        self._socket.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
+        self._socket.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, not outgoing)
         self._socket.setsockopt(_SOL_PACKET, _PACKET_RX_RING, layout)
         self._memory = mmap.mmap(self._socket.fileno(), size)
         if device:
