@@ -54,7 +54,8 @@ class Liveness:
         self._detector = Detector()
         self._origins: Origins = {}
         self._reports: PacketLog | None = None
-        self._has_table = False
+        self._table_may_exist = True  # An agent that was killed leaves its table behind.
+        self._can_send = True
         self._due = Wakeup()
         self._watchers: list[Callable[[], None]] = []
         self.outdated = Wakeup()
@@ -128,14 +129,14 @@ class Liveness:
             return origins
         table = liveness_rules.table(self._settings.port, self._settings.vtep.version)
         node.tables.put(HOST, table, liveness_rules.elements(origins))
-        self._has_table = True
+        self._table_may_exist = True
         return origins
 
     def _remove_table(self, node: Reconciler) -> None:
-        if self._has_table:
+        if self._table_may_exist:
             with contextlib.suppress(SwarmError):  # The table affects no packet.
                 node.tables.remove(HOST, liveness_rules.NAME)
-                self._has_table = False
+                self._table_may_exist = False
 
     def _set_origins(self, origins: Origins) -> None:
         self._origins = origins
@@ -169,15 +170,28 @@ class Liveness:
             self._due.clear()
 
     def _send(self, probes: Collection[Probe]) -> None:
-        self.probes += len(probes)
-        by_encryption: dict[bool, list[tuple[bytes, IPAddress]]] = {False: [], True: []}
+        for encrypted in (False, True):
+            selected = [probe for probe in probes if probe.path.encrypted == encrypted]
+            for start in range(0, len(selected), SEND_BATCH):
+                self._send_batch(selected[start : start + SEND_BATCH], encrypted=encrypted)
+
+    def _send_batch(self, probes: Collection[Probe], *, encrypted: bool) -> None:
+        packets = []
         for path, attempt in probes:
             origins = self._origins[path]
             packet = liveness_probe.packet(origins[attempt % len(origins)], path.vtep)
-            by_encryption[path.encrypted].append((packet, path.vtep))
-        for encrypted, packets in by_encryption.items():
-            for start in range(0, len(packets), SEND_BATCH):
-                send_vxlan(self._settings, packets[start : start + SEND_BATCH], encrypted=encrypted)
+            packets.append((packet, path.vtep))
+        try:
+            send_vxlan(self._settings, packets, encrypted=encrypted)
+        except OSError as error:  # For example, this process has run out of file descriptors.
+            if self._can_send:
+                log.warning("liveness.send_failed", reason=str(error))
+            self._can_send = False
+            for probe in probes:
+                self._detector.not_sent(probe)
+        else:
+            self._can_send = True
+            self.probes += len(probes)
 
     def _receive(self) -> None:
         """Pass the kernel's waiting reports to the detector, and announce any changes."""

@@ -41,6 +41,8 @@ SILENT_AFTER: Final = 2
 """Number of consecutive measurements that must lose encrypted probes before that is reported."""
 ANSWER_TIME: Final = 1.0
 """Seconds to wait for an answer when checking whether a host is still running."""
+ANSWER_STEPS: Final = 4
+"""Number of sleeps that make up ``ANSWER_TIME``, so that a stalled event loop cannot use it up."""
 
 log = structlog.get_logger(component="agent.dataplane")
 
@@ -260,7 +262,8 @@ class Paths:
         self._liveness.check(vteps)
         unprobed = [vtep for vtep in vteps if not self._liveness.can_probe(vtep)]
         before = await self._received(unprobed)
-        await asyncio.sleep(ANSWER_TIME)
+        for _ in range(ANSWER_STEPS):
+            await asyncio.sleep(ANSWER_TIME / ANSWER_STEPS)
         after = await self._received(unprobed)
         sending = {vtep for vtep in unprobed if after[vtep] > before[vtep]}
         return sending | {vtep for vtep in vteps if self._liveness.last_answer(vtep) >= start}

@@ -180,10 +180,13 @@ def send_vxlan(
     """Send prebuilt VXLAN packets from the host to their peers, treating errors as packet loss.
 
     With ``encrypted``, the source port is one that the IPsec policies match.
+
+    Raises:
+        OSError: no socket could be opened, which says nothing about the path.
     """
     first, last = names.source_ports(encrypted=encrypted)
     version = settings.vtep.version
-    with contextlib.suppress(OSError), _open_socket(version, _PMTUDISC_DONT) as sock:
+    with _open_socket(version, _PMTUDISC_DONT) as sock, contextlib.suppress(OSError):
         if version == 4:  # NAT cannot correct a checksum that is encrypted
             _disable_checksum(sock, 4)
         sock.bind((str(settings.source), first + secrets.randbelow(last - first)))

@@ -203,6 +203,10 @@ class Detector:
             session.count_probe(now)
         return probes
 
+    def not_sent(self, probe: Probe) -> None:
+        """Stop counting a probe from the latest :meth:`tick` as unanswered."""
+        self._sessions[probe.path].unanswered = probe.attempt
+
     def _survey(self, failed: Path, now: float) -> None:
         """Check other paths, so that rescued connections do not run into the same fault."""
         self.check(Path(failed.vtep, not failed.encrypted))
