@@ -159,6 +159,23 @@ class Checker:
             for (_, place), record in self._slots.items():
                 record.taken &= place != node.id  # it is unavailable for another reason now
 
+        if old is not None and old.status.state is NodeState.DOWN != node.status.state:
+            for task in filter(is_active, self._view.tasks.by_node(node.id)):
+                self._returned(task)
+
+    def _returned(self, task):
+        """Failed attempts to replace a task do not count once it is back."""
+        record = self._slots.get((task.service_id, task.slot))
+        if record is None or record.revision != revision_of(task):
+            return
+        others = [it for it in self._view.tasks.by_slot(task.service_id, task.slot) if it != task]
+        is_replaced = any(
+            it.node_id and is_active(it) and it.desired_state is RUNNING for it in others
+        )
+        if task.desired_state is RUNNING and not is_replaced:
+            record.ended = None
+            record.restarts = [time for time in record.restarts if time <= task.meta.created_at]
+
     def _is_in_place(self, service, task):
         """Whether a task's node has given no reason to stop it."""
         node = self._view.nodes.require(task.node_id)
@@ -449,7 +466,8 @@ class Checker:
             if not is_new:
                 self.require(all(active), "completed with an old task", slot)
             elif record.created_at > service.update_status.started_at:
-                is_waiting = any(active) and not record.has_run
+                is_running = all(task.status.state is RUNNING for task in tasks if is_active(task))
+                is_waiting = any(active) and not (record.has_run or is_running)
                 self.require(not is_waiting, "completed before a task has run", slot)
                 self.require(
                     not (is_strict and record.failed_early and self._was_watched(slot, record)),
