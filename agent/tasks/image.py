@@ -446,7 +446,8 @@ class ImageContainer:
             known = last
             restarts = self._restarts.count.value
             try:
-                async for lines in self._read_log(options):
+                batches = self._read_log(options)
+                while lines := await self._next_lines(batches, patient=options.follow):
                     last = lines[-1].seconds, lines[-1].nanos
                     if known:  # skip the lines that were sent before the restart
                         yield [line for line in lines if (line.seconds, line.nanos) > known]
@@ -460,6 +461,18 @@ class ImageContainer:
             await self._engine.up()
             if last or options.tail is not None:
                 options = replace(options, tail=None, since=last[0] if last else asked_at)
+
+    async def _next_lines(
+        self, batches: AsyncIterator[Sequence[LogLine]], *, patient: bool
+    ) -> Sequence[LogLine] | None:
+        """Return the next batch, or None at the end. Fail in an outage, unless ``patient``."""
+        if patient:
+            return await anext(batches, None)
+        engine = self._engine
+        reading = asyncio.ensure_future(anext(batches, None))
+        if await first_of(reading, engine.state.until(lambda: engine.state.value.problem)) != 0:
+            raise UnavailableError(engine.state.value.problem)
+        return reading.result()
 
     async def _has_restarted(self, engine_state: EngineState, restarts: int | None) -> bool:
         """Return whether a log stream ended because of a restart, waiting until that is known."""

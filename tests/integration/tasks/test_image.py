@@ -508,6 +508,15 @@ async def test_an_interrupted_start_names_its_cause(
     assert expected in reports[0].err
 
 
+async def test_reading_a_log_ends_when_the_engine_hangs(engine, images, monkeypatch):
+    container = await started(ImageContainer(images, task(tty=True)))
+    assert len([lines async for lines in container.logs(LogOptions())]) == 1
+    monkeypatch.setattr("agent.engines.host.ANSWER_TIMEOUT", 0.01)
+    engine.answering.clear()
+    with pytest.raises(UnavailableError, match="has not answered"):
+        await anext(container.logs(LogOptions()))
+
+
 async def test_a_closed_client_counts_as_an_unavailable_engine(engine, images):
     adapter = await images.engine.up()
     await adapter.api.close()
