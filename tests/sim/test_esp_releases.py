@@ -41,7 +41,7 @@ def old_modules():
                 pytest.skip(f"needs commit {RELEASE}: clone the whole history")
             module = ModuleType(name)
             patch.setitem(sys.modules, name, module)
-            exec(compile(shown.stdout, path, "exec"), vars(module))  # our own code
+            exec(compile(shown.stdout, f"<{path}>", "exec"), vars(module))  # our own code
             modules.append(module)
     return modules
 

@@ -170,8 +170,9 @@ def test_contradictory_ipam_options(
 SLOW = {"click", "dataclasses", "inspect", "pathlib"}
 
 
-def test_simple_commands_import_little() -> None:
+def test_simple_commands_import_little(monkeypatch) -> None:
     """Otherwise ``swarm node ls`` would take much longer than ``docker node ls``."""
+    monkeypatch.delenv("COVERAGE_PROCESS_CONFIG", raising=False)  # coverage has its own imports
     host = {"SWARM_HOST": "unix:///nowhere/swarm.sock"}
     code = (
         "import sys; from swarmctl.cli.main import invoke; "

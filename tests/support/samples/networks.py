@@ -223,6 +223,9 @@ class FakeDataplane:
     esp_in_udp: bool = True
     liveness: FakeLiveness = field(default_factory=FakeLiveness)
 
+    async def set_routes(self, network_id, routes) -> None:
+        """Accept the routes, which a background task sets if a test runs long enough."""
+
     async def answering(self, vteps: set[IPAddress]) -> set[IPAddress]:
         await asyncio.sleep(0.001)
         self.liveness_probes += 1

@@ -69,7 +69,7 @@ def test_words_that_look_like_images():
 @pytest.mark.parametrize("name", ["swarm service create", "swarm service update"])
 def test_arguments_are_not_listed_as_options(contexts, name):
     _, _, others = contexts[name].get_help().partition("Other options:")
-    assert re.findall(r"(?m)^  (\S+)", others) == ["-h,", "--no-resolve-image"]
+    assert re.findall(r"(?m)^  (?:-h, )?(\S+)", others) == ["--help", "--no-resolve-image"]
 
 
 def test_no_option_shows_two_defaults(contexts):
