@@ -44,7 +44,9 @@ _HEADINGS: Final = {
     "Networking": "publish* network* endpoint-mode vip slot-address* srv* discovery dns* host*",
     "Storage": "mount* sticky secret* config*",
     "Placement": "constraint* placement-pref* replicas-max-per-node",
-    "Resources": "limit-* reserve-* generic-resource* device* ulimit* oom-score-adj sysctl*",
+    "Resources": (
+        "limit-* reserve-* memory-swap* generic-resource* device* ulimit* oom-score-adj sysctl*"
+    ),
     "Health and restarts": "health-* no-healthcheck restart-*",
     "Updates and rollbacks": "update-* rollback-*",
     "Jobs": "schedule* max-concurrent",
