@@ -6,6 +6,8 @@ from unittest.mock import patch
 import pytest
 from support.harness import seeds
 from support.managers.scheduling import outages, scenario
+from support.managers.scheduling.queries import deploy
+from support.managers.scheduling.world import running_world
 
 from manager.cluster import file_versions, schedules
 from manager.process import task_reaper
@@ -40,7 +42,6 @@ def test_the_scheduler_keeps_its_rules(block):
         (Update, "completion", lambda *_: None, "an update never ends"),
         (planner, "after_restart", lambda _, state, now: state, "restart|too fast"),
         (planner, "ended_unstarted", lambda _: False, "tasks are created too fast"),
-        (planner._Planner, "_must_leave", lambda *_: False, "a task stays on an excluded node"),
         (Slot, "stick", lambda self, home: setattr(self, "stored_home", home), "leaves its data"),
         (planner, "must_stop_first", lambda _: False, "a volume has two writers"),
         (starts, "why_wait", lambda *_: {}, "a volume has two writers"),
@@ -59,3 +60,21 @@ def test_the_checks_find_a_bug(owner, name, bug, rule):
 
     with patch.object(owner, name, bug), pytest.raises(AssertionError, match=rule):
         run_seeds()
+
+
+def test_the_checks_find_a_task_that_is_never_evicted():
+    """Few seeds exclude a task's node and then leave the task alone, so this test does it."""
+
+    def exclude_node():
+        with running_world() as world:
+            deploy(world, world.spec("web", replicas=3, constraints=["node.labels.ok==yes"]))
+            world.set_label("n1", "no")
+            world.run(60)
+            world.checker.check_converged()
+
+    exclude_node()
+    with (
+        patch.object(planner._Planner, "_must_leave", lambda *_: False),
+        pytest.raises(AssertionError, match="a task stays on an excluded node"),
+    ):
+        exclude_node()
