@@ -617,7 +617,8 @@ class Dispatcher:
             self._clones.expire(self._now())
             try:
                 await self._store_expired()
-                await self._release_held()
+                for node_id in self._held.due(self._store.view, self._now()):
+                    await self._release_held(node_id)
                 await self._store_clones()
             except InvariantError:
                 raise
@@ -649,11 +650,8 @@ class Dispatcher:
         unexplained = {node_id for node_id in silent if not self._is_restarting(node_id)}
         return is_mass_loss(self._store.view.nodes, unexplained)
 
-    async def _release_held(self) -> None:
-        """Let the scheduler replace the tasks of the next node that a mass loss has held back."""
-        node_id = self._held.next_due(self._now())
-        if node_id is None:
-            return
+    async def _release_held(self, node_id: str) -> None:
+        """Let the scheduler replace the tasks of a node that a mass loss has held back."""
 
         def build(tx: Transaction) -> None:
             node = tx.nodes.get(node_id)

@@ -12,7 +12,8 @@ from typing import Final
 
 from manager.cluster.nodes import is_presumed_alive
 from manager.dispatcher.sessions import SECOND
-from swarm.model import Node, NodeRole, NodeState
+from manager.store import View
+from swarm.model import Node, NodeAvailability, NodeRole, NodeState
 
 MIN_LOST: Final = 2
 """Smallest number of nodes whose loss can count as a mass loss."""
@@ -27,7 +28,9 @@ RELEASE_INTERVAL: Final = 10 * SECOND
 def is_mass_loss(nodes: Iterable[Node], silent: Collection[str]) -> bool:
     """Return whether most nodes, or all workers, are silent.
 
-    Nodes that were given up earlier or have never connected do not count.
+    Nodes that were given up earlier or have never connected do not count. Nor do silent nodes that
+    are drained, because they were probably powered off. A drained node that still answers counts:
+    it shows that the managers are reachable.
     """
     lost = []
     remaining = []
@@ -40,10 +43,15 @@ def is_mass_loss(nodes: Iterable[Node], silent: Collection[str]) -> bool:
             lost.append(node)
         else:
             remaining.append(node)
+    lost = [node for node in lost if not _is_drained(node)]
     if len(lost) >= MIN_LOST and len(lost) > len(remaining):
         return True
     lost_workers = sum(node.role is NodeRole.WORKER for node in lost)
     return lost_workers >= MIN_LOST and all(node.role is NodeRole.MANAGER for node in remaining)
+
+
+def _is_drained(node: Node | None) -> bool:
+    return node is not None and node.spec.availability is NodeAvailability.DRAIN
 
 
 class HeldNodes:
@@ -61,10 +69,16 @@ class HeldNodes:
         """Forget a node that has returned, was removed or was given up."""
         self._deadlines.pop(node_id, None)
 
-    def next_due(self, now: int) -> str | None:
-        """Return a node whose tasks may now be replaced. It stays queued until it is discarded."""
+    def due(self, view: View, now: int) -> list[str]:
+        """Return the nodes to give up now. They stay queued until they are discarded.
+
+        Drained nodes have no tasks left to protect, so they neither wait nor delay the others.
+        """
+        drained = [node_id for node_id in self._deadlines if _is_drained(view.nodes.get(node_id))]
+        if drained:
+            return drained
         node_id = next(iter(self._deadlines), None)
         if node_id is None or now < max(self._deadlines[node_id], self._next_release):
-            return None
+            return []
         self._next_release = now + RELEASE_INTERVAL
-        return node_id
+        return [node_id]

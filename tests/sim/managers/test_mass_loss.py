@@ -10,8 +10,9 @@ from support.managers.scheduling.world import running_world
 
 from manager.clock import Clock
 from manager.dispatcher.dispatcher import Dispatcher
+from manager.dispatcher.mass_loss import is_mass_loss
 from manager.dispatcher.sessions import SECOND
-from swarm.model import NodeRole, NodeState, TaskState
+from swarm.model import NodeAvailability, NodeRole, NodeState, TaskState
 
 
 class Swarm:
@@ -51,6 +52,11 @@ class Swarm:
         self.world.run(18)
         for node_id in node_ids:
             assert self.world.store.view.nodes.require(node_id).status.state is NodeState.DOWN
+
+    def drain(self, *node_ids):
+        for node_id in node_ids:
+            self.world.set_availability(node_id, NodeAvailability.DRAIN)
+        self.world.run(5)
 
     def replaced(self):
         tasks = map(self.world.store.view.tasks.require, self._original)
@@ -108,3 +114,33 @@ def test_nodes_that_stay_away_are_given_up_one_at_a_time(swarm, has_new_leader):
     assert 110 < seconds_until(swarm.world, lambda: swarm.replaced() == 1) < 122
     assert 9 < seconds_until(swarm.world, lambda: swarm.replaced() == 2) < 12
     assert 9 < seconds_until(swarm.world, lambda: swarm.replaced() == 3) < 12
+
+
+def test_powering_off_drained_nodes_does_not_delay_a_dead_nodes_tasks(swarm):
+    swarm.drain("n4", "n5")
+    assert swarm.replaced() == 2
+    swarm.lose("n3", "n4", "n5")
+    assert swarm.replaced() == 3
+
+
+def test_a_drained_worker_and_a_dead_one_are_not_a_loss_of_all_workers(swarm):
+    swarm.drain("n5")
+    for node_id in ("n1", "n2", "n3"):
+        swarm.world.edit_node(node_id, lambda node: replace(node, role=NodeRole.MANAGER))
+    nodes = swarm.world.store.view.nodes
+    assert not is_mass_loss(nodes, silent={"n4", "n5"})
+
+
+def test_drained_nodes_that_answer_show_that_the_managers_are_not_cut_off(swarm):
+    swarm.drain("n1", "n2")
+    swarm.lose("n4", "n5")
+    assert swarm.replaced() == 4
+
+
+@pytest.mark.parametrize("drained", [("n2", "n3"), ("n4", "n5")])
+def test_no_node_waits_behind_drained_ones_after_a_mass_loss(swarm, drained):
+    swarm.lose("n2", "n3", "n4", "n5")
+    swarm.drain(*drained)
+    assert swarm.replaced() == 2
+    assert 105 < seconds_until(swarm.world, lambda: swarm.replaced() == 3) < 117
+    assert 9 < seconds_until(swarm.world, lambda: swarm.replaced() == 4) < 12
