@@ -11,6 +11,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final
 
+from manager.cluster.nodes import has_stopped_daemon
 from manager.cluster.tasks import is_active, is_assigned
 from manager.store import Transaction, View, name_of
 from swarm.contract import STICKY_LABEL
@@ -112,6 +113,7 @@ def release_slot(
             and not force
             and node is not None
             and node.status.state is not NodeState.DOWN
+            and not has_stopped_daemon(node)
             and node.spec.availability is not NodeAvailability.DRAIN
         ):
             raise PreconditionError(

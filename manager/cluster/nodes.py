@@ -16,7 +16,13 @@ from manager.cluster.cluster import refuse_certificate
 from manager.cluster.node_move import overrule
 from manager.raft import MAX_VOTERS
 from manager.store import Transaction
-from swarm.contract import AGENT_VERSION_LABEL, ENGINE_PROBLEM_LABEL, PROCESS_KIND, RUNTIME_PLUGIN
+from swarm.contract import (
+    AGENT_VERSION_LABEL,
+    ENGINE_PROBLEM_LABEL,
+    PROCESS_KIND,
+    RESTART_NOTICE,
+    RUNTIME_PLUGIN,
+)
 from swarm.errors import ExhaustedError, PreconditionError
 from swarm.model import (
     Certificate,
@@ -140,6 +146,11 @@ def set_node_state(tx: Transaction, node_id: str, state: NodeState, message: str
         tx.update(replace(node, status=replace(node.status, state=state, message=message)))
 
 
+def has_stopped_daemon(node: Node) -> bool:
+    """Return whether a node's daemon has announced a planned stop, and has not returned yet."""
+    return node.status.message == RESTART_NOTICE
+
+
 def is_presumed_alive(node: Node) -> bool:
     """Return whether a node is down, but its tasks must not be replaced yet."""
     return node.status.state is NodeState.DOWN and node.status.message == MASS_LOSS
@@ -179,7 +190,8 @@ def remove_node(
             f"node {node_id} is a cluster manager and is a member of the raft cluster. "
             "It must be demoted to worker before removal"
         )
-    if node.status.state in {NodeState.READY, NodeState.DISCONNECTED} and not force:
+    is_up = node.status.state in {NodeState.READY, NodeState.DISCONNECTED}
+    if is_up and not has_stopped_daemon(node) and not force:
         raise PreconditionError(f"node {node_id} is not down and can't be removed")
     cluster = refuse_certificate(tx.clusters.only(), node, tx.now)
     tx.update(replace(cluster, exposed_key_clock=cluster.encryption_key_lamport_clock))

@@ -69,7 +69,7 @@ def update(world, spec):
         (f"{PUBLISH}: 10.0.0.1", "", "is unknown"),
         ("overswarm.outbound", '"none"', "invalid rule"),
         ("overswarm.outbound: none", "", "has no label"),
-        ("overswarm.alow", '"none"', "has no label"),
+        ("overswarm.alow", '"none"', "has no label"),  # codespell:ignore
     ],
 )
 def test_a_mistyped_restriction_is_refused_unless_it_is_stored(world, spec, key, value, cause):

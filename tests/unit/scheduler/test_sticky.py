@@ -15,13 +15,13 @@ from support.managers.scheduling.runs import OFTEN
 from support.managers.scheduling.services import labelled, scaled
 
 from manager.cluster import homes
-from manager.cluster.nodes import remove_node
+from manager.cluster.nodes import remove_node, set_node_state
 from manager.cluster.service_spec import check_service_spec
 from manager.cluster.services import create_service, remove_service
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.contract import AGENT_VERSION_LABEL, SCHEDULE_LABEL, STICKY_LABEL
+from swarm.contract import AGENT_VERSION_LABEL, RESTART_NOTICE, SCHEDULE_LABEL, STICKY_LABEL
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
-from swarm.model import EngineDescription, NodeAvailability, NodeDescription, NodeRole
+from swarm.model import EngineDescription, NodeAvailability, NodeDescription, NodeRole, NodeState
 from swarm.settings.local_data import risk_of
 
 STICKY = {STICKY_LABEL: "true"}
@@ -97,6 +97,19 @@ def test_a_slot_that_becomes_sticky_during_a_drain_returns_to_its_data(world):
     seconds_until(world, lambda: not running(world))
     deploy(world, labelled(spec, STICKY))
     assert (places(world), stored_homes(world)) == ({}, {1: "n1"})
+
+
+def test_a_node_with_a_stopped_daemon_is_given_up_without_force(world):
+    deploy(world, labelled(world.spec("web", volume="data"), STICKY))
+
+    def give_up(tx):
+        set_node_state(tx, "n1", NodeState.DISCONNECTED, RESTART_NOTICE)
+        homes.release_slot(tx, tx.services.require("web"), 1, "n2")
+        remove_node(tx, "n1", {}, force=False)
+
+    world.call(give_up)
+    assert stored_homes(world) == {1: "n2"}
+    assert "n1" not in world.store.view.nodes
 
 
 def test_a_running_slot_is_moved_only_by_force(world):
