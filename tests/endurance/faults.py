@@ -13,6 +13,7 @@ from typing import Literal
 
 from support.waiting import wait_until
 
+from endurance import partial_faults
 from endurance.testbed import COMMAND_SECONDS, HOSTS, Testbed
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
@@ -48,6 +49,7 @@ class Kind:
         freezes: the balancers of its hosts do not learn of replaced tasks.
         partitions: its hosts may look dead, so balancers may reset connections from and to them.
         fails_requests: the application may fail requests, even though its tasks keep running.
+        alone: its round has no other fault, because it checks requests while it lasts.
         outage: it lasts until the cluster has recovered without this engine or host.
     """
 
@@ -61,6 +63,7 @@ class Kind:
     freezes: bool = False
     partitions: bool = False
     fails_requests: bool = False
+    alone: bool = False
     outage: Literal["", "engine", "host"] = ""
 
     @property
@@ -179,6 +182,7 @@ def _find(bed: Testbed, host: str, role: str) -> int:
 
 
 _crash = partial(stop_agent, signal.SIGKILL, others=("manager", "front", "api"))
+_tunnel_fault = partial(Kind, partitions=True, fails_requests=True, alone=True)
 
 FAULTS = {
     "restart-agent": Kind(partial(stop_agent, signal.SIGTERM), kills=True, freezes=True),
@@ -202,6 +206,9 @@ FAULTS = {
     "cut-one-way": Kind(cut_one_way, hosts=2, stops_tasks=True, partitions=True),
     "block-2377": Kind(block_manager_port, moves_tasks=True),
     "block-2377-everywhere": Kind(block_manager_port, hosts=len(HOSTS), moves_tasks=True),
+    "block-tunnels": _tunnel_fault(partial_faults.block_tunnels),
+    "block-tunnel-pair": _tunnel_fault(partial_faults.block_pair, hosts=2),
+    "block-tunnel-one-way": _tunnel_fault(partial_faults.block_one_way, hosts=2),
     "lose-packets": Kind(lose_packets, fails_requests=True),
     "fill-disk": Kind(fill_disk, kills=True, fails_requests=True),
     "slow-registry": Kind(lambda bed: bed.site.stack.registry.slow(), hosts=0),

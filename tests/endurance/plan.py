@@ -141,6 +141,8 @@ class Planner:
         for _ in range(self._fault_rng.choice(FAULTS_PER_ROUND)):
             if fault := self._faults.deal(lambda name: self._fault(name, now, faults)):
                 faults.append(fault)
+                if fault.kind.alone:
+                    break
         outage = _outage(faults)
         hosts = [host for host in HOSTS if not outage or host != outage.host]
         choice = Choice(now, hosts, self._rng, self._stack)
@@ -163,6 +165,8 @@ class Planner:
             and ((host in now.active and can_spare(now, host)) or not kind.outage)
         ]
         if len(hosts) < kind.hosts or (kind.outage and _outage(others)):
+            return None
+        if kind.alone and others:
             return None
         if not kind.hosts and _affect_registry(others):
             return None

@@ -25,6 +25,7 @@ from endurance.connections import Connections
 from endurance.etcd import Etcd
 from endurance.faults import NoProcessError
 from endurance.journal import Journal
+from endurance.partial_faults import NoFailoverError
 from endurance.plan import PlannedFault, PlannedOperation, Planner, Round
 from endurance.resources import Resources
 from endurance.snapshot import Container, Outage, Snapshot
@@ -171,6 +172,8 @@ class Run:
                 time.sleep(0 if fault.kind.instant else fault.seconds)
         except NoProcessError as error:
             self._journal.step(f"no {fault}: {error}")
+        except NoFailoverError as error:
+            self._fail(None, [f"requests keep failing during {fault}: {error}"])
 
     @contextmanager
     def _applied(self, fault: PlannedFault) -> Iterator[None]:
