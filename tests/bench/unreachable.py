@@ -96,8 +96,11 @@ def _failures(lab: Lab, routes: Mapping, matches: Sequence[str]) -> dict[tuple, 
 
     def connect(key, began):
         with Clients() as clients:
-            if ask(clients.dial(*routes[key]), CLIENT_TIMEOUT) not in {"m1", "d1"}:
-                failures[key].append(began)
+            answer = ask(clients.dial(*routes[key]), CLIENT_TIMEOUT)
+        if answer in WORKERS.values():
+            raise RuntimeError(f"the fault has no effect: {answer} still answers")
+        if answer not in {"m1", "d1"}:
+            failures[key].append(began)
 
     attempts = []
     threads = len(routes) * RATE * (CLIENT_TIMEOUT + 1)

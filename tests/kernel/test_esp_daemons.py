@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import re
 import shutil
 import signal
+import socket
+from functools import partial
 from pathlib import Path
 
 import pytest
 from kernel.encrypted_lab import SECONDS, EncryptedLab
 from kernel.test_engine import CALL_SECONDS, hold, prepare_kernel, show
 from support.docker.mixed import engines_in, require_engine
-from support.lab import releases
+from support.lab import failover, releases
+from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
 from support.namespaces import packets
 from support.waiting import eventually
@@ -98,6 +102,42 @@ def command_line(pid):
         return Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:
         return b""
+
+
+@pytest.mark.release
+def test_a_fault_of_the_encrypted_path_moves_only_its_own_tcp_and_sctp_clients(lab):
+    def sctp_socket(host):
+        kind = socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_SCTP
+        sock = hosts.run_in_netns(Path(tasks[host]), lambda: socket.socket(*kind))
+        sock.setblocking(False)
+        return clients.enter_context(sock)
+
+    lab.build(PAIR)
+    EncryptedLab(lab)
+    cluster = Cluster(lab)
+    networks = cluster.network("plain"), cluster.network("private", "--opt=encrypted")
+    flags = "--name=web", "--mode=global", "--network=plain", "--network=private"
+    cluster.swarm("m1", "service", "create", "-d", *flags, "--", "sleep", "3600")
+    tasks = {host: failover.task_netns(lab, host, "web") for host in PAIR}
+    inspected = cluster.swarm("m1", "service", "inspect", "web")
+    plain, private = (failover.virtual_address(inspected, network) for network in networks)
+    with failover.serving(tasks), failover.Clients() as clients:
+        for host in PAIR:
+            listener = sctp_socket(host)
+            listener.bind(("", failover.PORT))
+            listener.listen(64)
+            clients.dial_server(host, tasks["m1"], private)
+        associations = [sctp_socket("m1") for _ in range(12)]
+        with failover.dropping(lab, f"{failover.TUNNEL} udp sport 4789"):
+            for sock in associations:
+                sock.connect_ex((private, failover.PORT))
+            for sock in [clients.dial(tasks["m1"], private) for _ in range(12)]:
+                assert failover.ask(sock) == "m1"
+            for sock in associations:
+                connect_again = partial(sock.connect_ex, (private, failover.PORT))
+                eventually(connect_again, errno.EISCONN, seconds=SECONDS)
+            clients.dial_server("w1", tasks["m1"], plain)
+        clients.dial_server("w1", tasks["m1"], private)
 
 
 def test_only_the_documented_ports_are_needed(lab):

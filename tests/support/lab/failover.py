@@ -41,7 +41,8 @@ def dropping(lab: Lab, *matches: str) -> Iterator[None]:
 
     table = f"table bridge dropping{next(_tables)}"
     rules = "".join(f"{match} drop; " for match in matches)
-    run(f"{table} {{ chain forward {{ type filter hook forward priority 0; {rules}}}; }}")
+    # The chain must run before the hooks of br_netfilter, which Docker loads.
+    run(f"{table} {{ chain forward {{ type filter hook forward priority -200; {rules}}}; }}")
     try:
         yield
     finally:
