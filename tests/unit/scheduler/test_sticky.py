@@ -101,13 +101,10 @@ def test_a_slot_that_becomes_sticky_during_a_drain_returns_to_its_data(world):
 
 def test_a_node_with_a_stopped_daemon_is_given_up_without_force(world):
     deploy(world, labelled(world.spec("web", volume="data"), STICKY))
-
-    def give_up(tx):
-        set_node_state(tx, "n1", NodeState.DISCONNECTED, RESTART_NOTICE)
-        homes.release_slot(tx, tx.services.require("web"), 1, "n2")
-        remove_node(tx, "n1", {}, force=False)
-
-    world.call(give_up)
+    world.call(lambda tx: set_node_state(tx, "n1", NodeState.DISCONNECTED, RESTART_NOTICE))
+    world.release("web", 1, "n2")
+    world.run(10)
+    world.call(lambda tx: remove_node(tx, "n1", {}, force=False))
     assert stored_homes(world) == {1: "n2"}
     assert "n1" not in world.store.view.nodes
 
