@@ -39,8 +39,8 @@ class SlotRecord:
 
     revision: object = None
     created_at: int = 0
-    has_run: bool = False
-    """A task has begun to run, or has ended by itself."""
+    first_ran_at: int = 0
+    """When a task first began to run, or ended by itself."""
     failed_early: bool = False
     """The first task ended within the monitoring period."""
     ended: Task | None = None
@@ -54,6 +54,10 @@ class SlotRecord:
     restarts: list[int] = field(default_factory=list)
     taken: bool = False
     """An update has stopped its running task, and no other has run yet."""
+
+    @property
+    def has_run(self):
+        return bool(self.first_ran_at)
 
 
 def slot_of(service, task):
@@ -227,12 +231,13 @@ class Checker:
         self.counts["tasks created"] += is_new
         if is_new:
             self._check_rate(service, slot, task)
-        # A resumed update starts afresh in a slot that still runs its old task.
+        # A resumed update starts afresh in a slot that still runs its old task. An attempt that
+        # was still under way when the update began is part of that update.
         is_resumed = (
             is_new
             and record.has_run
             and state_of(service) in ACTIVE
-            and record.created_at < service.update_status.started_at
+            and record.first_ran_at <= service.update_status.started_at
             and task.slot_state.update == service.update_status.started_at
             and any(
                 is_active(it) and not is_same(it.spec, task.spec)
@@ -409,7 +414,8 @@ class Checker:
             is_returning = time - self._nodes_changed[task.node_id] < RETURN_GRACE
             if is_returning and not (task.job_iteration and state is TaskState.COMPLETE):
                 return  # it counts as lost with its node
-        record.has_run, record.taken = True, False
+        record.first_ran_at = record.first_ran_at or time
+        record.taken = False
         if state is not RUNNING:
             record.ended, record.ran_for = task, ran_for
             monitor = self._world.revision_of(task.spec).monitor * SECOND
