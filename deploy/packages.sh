@@ -110,6 +110,8 @@ for group in "$@"; do
       need iperf3 program iperf3
       need dnsperf program dnsperf
       need wrk program wrk
+      need openssh-client program ssh
+      need openssh-server program sshd
       ;;
     kernel)
       need qemu-system-x86 program qemu-system-x86_64
@@ -129,7 +131,7 @@ printf '==> installing %s\n' "${missing[*]}"
 exec 8< /var/lib/dpkg
 flock 8
 
-# docker.io and etcd-server would start services for the whole machine.
+# docker.io, etcd-server and openssh-server would start services for the whole machine.
 policy=/usr/sbin/policy-rc.d
 if [ ! -e "$policy" ]; then
   printf '#!/bin/sh\nexit 101\n' > "$policy"

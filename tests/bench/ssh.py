@@ -54,6 +54,8 @@ def _prepare(folder: Path) -> None:
     service = {"image": "busybox", "deploy": {"replicas": 0}}
     services = {f"web{number}": service for number in range(SERVICES)}
     (folder / "stack.yml").write_text(json.dumps({"version": "3.8", "services": services}))
+    # sshd requires this directory, which only its service creates.
+    Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)
     key = folder / "key"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
     (folder / "server").write_text(
