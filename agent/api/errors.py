@@ -13,6 +13,7 @@ import structlog
 from agent.runtime.spec import CommandError
 from swarm.contract import EXIT_CODE_KEY
 from swarm.errors import InvariantError, SwarmError, first_error
+from swarm.process.stream_garbage import stream_ended
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 Handler: TypeAlias = Callable[[Any, Context], Awaitable[Any]]
@@ -24,7 +25,7 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):
     """Converts a handler's :class:`SwarmError` to a gRPC status. Bugs are reported as INTERNAL.
 
     If a container's command cannot be executed, the trailing metadata has the exit code a shell
-    would return (126 or 127).
+    would return (126 or 127). Streams that end are counted towards the next garbage collection.
     """
 
     async def intercept_service(
@@ -35,13 +36,14 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):
             return None
         kind = next(kind for kind in _KINDS if getattr(handler, kind) is not None)
         method = handler_call_details.method
-        return handler._replace(**{kind: _with_errors(getattr(handler, kind), method)})
+        wrapped = _with_errors(getattr(handler, kind), method, is_stream=handler.response_streaming)
+        return handler._replace(**{kind: wrapped})
 
 
 _KINDS = ("unary_unary", "unary_stream", "stream_stream")
 
 
-def _with_errors(handler: Handler, method: str) -> Handler:
+def _with_errors(handler: Handler, method: str, *, is_stream: bool) -> Handler:
     @functools.wraps(handler)
     async def wrapped(request: Any, context: Context) -> Any:
         try:
@@ -63,5 +65,8 @@ def _with_errors(handler: Handler, method: str) -> Handler:
                 metadata = ((EXIT_CODE_KEY, str(error.exit_code)),)
             await context.abort(grpc.StatusCode[error.status], str(error), metadata)
             raise
+        finally:
+            if is_stream:
+                stream_ended()
 
     return wrapped

@@ -20,6 +20,7 @@ from swarm.api.overswarm.v1.exec_pb2_grpc import ExecStub
 from swarm.api.overswarm.v1.local_pb2 import StreamOpen, StreamResponse
 from swarm.contract import INPUT_WINDOW
 from swarm.errors import InvalidArgumentError, SwarmError
+from swarm.process.stream_garbage import stream_ended
 
 HANGUP_TIMEOUT: Final = 3.0
 """How long a command has to exit after SIGHUP, in seconds.
@@ -48,6 +49,8 @@ async def serve_commands(session: Session, start: Start) -> None:
             log.debug("exec.disconnected", reason=str(error))
         except Exception:  # a bug here must not end the node's tasks
             log.exception("exec.failed")
+        finally:
+            stream_ended()
 
     async with asyncio.TaskGroup() as group:
         await session.follow(read_commands)

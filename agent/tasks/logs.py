@@ -22,6 +22,7 @@ from swarm.api.docker.swarmkit import logbroker_pb2 as pb
 from swarm.api.docker.swarmkit.logbroker_pb2_grpc import LogBrokerStub
 from swarm.errors import SwarmError
 from swarm.model import Task
+from swarm.process.stream_garbage import stream_ended
 
 MAX_SUBSCRIPTIONS: Final = 64
 """Maximum number of log subscriptions served at once. Further ones wait.
@@ -80,6 +81,8 @@ async def publish_logs(session: Session, containers: Containers) -> None:
                     await _publish(channel, _messages(message, containers))
         except SwarmError as error:
             log.debug("logs.unsent", reason=str(error))
+        finally:
+            stream_ended()
 
     async with asyncio.TaskGroup() as group:
         await session.follow(read_subscriptions)

@@ -5,5 +5,6 @@ The modules are independent of each other.
 - ``log`` configures logging.
 - ``notify`` reports readiness to systemd or to the agent.
 - ``footprint`` reduces memory use.
+- ``stream_garbage`` frees the memory of streams that have ended.
 - ``daemon_socket`` locates the local daemon's socket.
 """

@@ -10,6 +10,7 @@ from typing import Final, TypeAlias
 
 import structlog
 
+from swarm.process.stream_garbage import stream_ended
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.exchange import Exchange, format_refusal
 from swarmctl.engineapi.head import parse_head_untrusted, read_head
@@ -125,6 +126,8 @@ class Connections:
             await self._handle(exchange)
         finally:
             self._exchanges.remove(exchange)
+            if client.half_closed.is_set() or not exchange.is_response_complete:
+                stream_ended()
         return exchange.keep_alive and exchange.is_response_complete
 
 

@@ -5,7 +5,9 @@ import http.client
 import json
 import signal
 import socket
+import statistics
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -16,7 +18,7 @@ from support.docker.docker_clients import docker_lab
 from support.waiting import eventually
 
 from swarm.api.docker.swarmkit import logbroker_pb2
-from swarm.api.overswarm.v1 import local_pb2
+from swarm.api.overswarm.v1 import diagnostics_pb2, local_pb2
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
 from swarmctl.lab.processes import find_module, send_signal
 
@@ -148,6 +150,8 @@ def streams(hosts):
     started = hosts.lab.run(FOLLOWER, "swarm", "run", "-d", "--name", "plain", "--", *QUIET)
     assert started.returncode == 0, started.stderr
     over_http = {
+        "GET /ui/state": b"quiet",
+        f"GET /ui/logs?service={service}": b"hello",
         "GET /services/quiet/logs?stdout=1&follow=1": b"hello",
         f"GET /tasks/{task}/logs?stdout=1&follow=1": b"hello",
         'GET /events?since=1&filters={"service":["quiet"]}': b"create",
@@ -158,6 +162,9 @@ def streams(hosts):
     over_grpc = {
         "/docker.swarmkit.v1.Logs/SubscribeLogs": logbroker_pb2.SubscribeLogsRequest(
             selector={"service_ids": [service]}, options={"follow": True}
+        ),
+        "/overswarm.v1.Diagnostics/Ask": diagnostics_pb2.AskRequest(
+            question={"status": {}}, timeout=30
         ),
         "/overswarm.v1.Events/WatchEvents": None,
         "/overswarm.v1.Scheduler/Watch": None,
@@ -179,39 +186,55 @@ def streams(hosts):
         yield kinds
 
 
-def resources(hosts):
-    """Return the number of descriptors and the anonymous memory of each of our processes."""
-    usage = {}
+def resources(pid):
+    """Return the number of descriptors and the anonymous memory of a process."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    memory = int(status.partition("RssAnon:")[2].split()[0]) << 10
+    return len(list(Path(f"/proc/{pid}/fd").iterdir())), memory
+
+
+def usual_resources(hosts):
+    """Return the resources of each of our processes, by host, module and PID.
+
+    This takes the median of several samples, because an agent's descriptor count dips briefly
+    from time to time.
+    """
+    samples = {}
     for host in (LEADER, FOLLOWER):
         for module in ("agent", "manager", "swarmctl.engineapi"):
             for pid in find_module(hosts.lab.state, host, module):
-                status = Path(f"/proc/{pid}/status").read_text()
-                memory = int(status.partition("RssAnon:")[2].split()[0]) << 10
-                usage[host, module, pid] = len(list(Path(f"/proc/{pid}/fd").iterdir())), memory
-    return usage
+                samples[host, module, pid] = []
+    for _ in range(7):
+        time.sleep(0.5)
+        for (_, _, pid), values in samples.items():
+            values.append(resources(pid))
+    return {process: statistics.median_high(values) for process, values in samples.items()}
 
 
 @pytest.mark.parametrize(
-    ("count", "commands"), [(70, 8), pytest.param(2000, 100, marks=pytest.mark.release)]
+    ("count", "slow_count"), [(70, 8), pytest.param(2000, 100, marks=pytest.mark.release)]
 )
-def test_abandoned_streams_are_released(hosts, streams, count, commands):
+def test_abandoned_streams_are_released(hosts, streams, count, slow_count):
     """Subscriptions are limited, so later streams would get no output if they leaked."""
 
-    def abandon_all(count, commands):
+    def abandon_all(count, slow_count):
         for kind, abandon in streams.items():
+            # Each command starts a process, and the web page sends logs only twice a second.
+            is_slow = "Exec" in kind or "/ui/logs" in kind
             with ThreadPoolExecutor(4) as pool:
-                list(pool.map(abandon, range(commands if "Exec" in kind else count)))
+                list(pool.map(abandon, range(slow_count if is_slow else count)))
 
     def grown():
         processes = {}
-        for process, (descriptors, memory) in resources(hosts).items():
-            growth = descriptors - before[process][0], memory - before[process][1]
+        for process, (old_descriptors, old_memory) in before.items():
+            descriptors, memory = resources(pid=process[-1])
+            growth = descriptors - old_descriptors, memory - old_memory
             if growth[0] > SPARE_DESCRIPTORS or growth[1] > SPARE_MEMORY:
                 processes[process] = growth
         return processes
 
     abandon_all(4, 1)  # loads modules and opens channels
-    before = resources(hosts)
-    abandon_all(count, commands)
-    eventually(grown, {})
+    before = usual_resources(hosts)
+    abandon_all(count, slow_count)
+    eventually(grown, {}, seconds=180)  # idle connections to the engine must expire
     assert hosts.docker(FOLLOWER, "service", "logs", "--raw", "quiet") == "hello"
