@@ -15,6 +15,7 @@ from agent.member.manager_client import explain_outage
 from swarm.contract import MANAGER_SOCKET
 from swarm.net import grpc_options
 from swarm.net.grpc_errors import explain
+from swarm.net.grpc_streams import copy_responses
 
 EXEC: Final = "/overswarm.v1.Exec/Run"
 """The only forwarded RPC that uses bidirectional streaming."""
@@ -94,8 +95,7 @@ class ManagerProxy(grpc.GenericRpcHandler):
         stream: Any = make_stub(method)
         call = stream(request, metadata=context.invocation_metadata())
         try:
-            async for message in call:
-                await context.write(message)
+            await copy_responses(call, context.write)
         except grpc.aio.AioRpcError as error:
             await self._fail(error, context)
         finally:

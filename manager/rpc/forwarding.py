@@ -27,6 +27,7 @@ from swarm.errors import SwarmError
 from swarm.net import grpc_options
 from swarm.net.dialer import TlsDialer
 from swarm.net.grpc_errors import explain
+from swarm.net.grpc_streams import copy_responses
 
 MAX_WAIT: Final = 8.0
 """Maximum time that a unary call waits for a leader, in seconds."""
@@ -214,9 +215,11 @@ class _StreamCopy:
     started = False
 
     async def run(self, call: AsyncIterator[bytes], context: Context) -> None:
-        async for message in call:
+        async def write(message: bytes) -> None:
             self.started = True
             await context.write(message)
+
+        await copy_responses(call, write)
 
 
 def _is_leader_change(error: grpc.aio.AioRpcError) -> bool:

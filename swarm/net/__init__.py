@@ -7,6 +7,7 @@ Start reading at ``listener``, the server side, or ``dialer``, the client side.
 - ``tls`` creates TLS contexts, and ``sockets`` opens TCP and unix sockets.
 - ``grpc_errors`` translates gRPC's transport errors into readable messages.
 - ``grpc_options`` defines the options of all gRPC channels and servers.
+- ``grpc_streams`` forwards a stream without leaking its messages.
 - ``limiter`` and ``pacer`` keep a flood of connections from starving other clients.
 
 A manager serves gRPC like this::
