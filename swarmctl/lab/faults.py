@@ -72,7 +72,8 @@ def nft_commands(faults: Iterable[Fault]) -> str:
     if rules:
         commands += [
             f"add table {_TABLE}",
-            f"add chain {_TABLE} forward {{ type filter hook forward priority 0; }}",
+            # The chain must run before the hooks of br_netfilter, which Docker loads.
+            f"add chain {_TABLE} forward {{ type filter hook forward priority -200; }}",
             *(f"add rule {_TABLE} forward {rule} drop" for rule in rules),
         ]
     return "\n".join(commands)
