@@ -204,8 +204,10 @@ def test_the_database_waits_for_its_lost_node_and_loses_no_row(site):
                 lambda: any(home in task["Error"] for task in stack.tasks("db", "Pending")),
                 f"the database does not wait for {home}",
             )
-        site.await_replacement("db", database)
+        stack.wait(lambda: not stack.tasks("db", "Pending"), "the database still waits")
+        stack.await_converged()
     site.client.await_service()
+    assert stack.running("db") == database, "the returning node keeps its task"
     assert stack.node_of("db") == home
     assert not site.client.lost()
 

@@ -331,7 +331,7 @@ def api(run: Podman) -> Iterator[Api]:
         api.kill()
 
 
-def test_a_task_is_given_up_in_a_long_outage_and_stopped_afterwards(run: Podman, api: Api) -> None:
+def test_a_task_that_cannot_move_serves_through_a_long_outage(run: Podman, api: Api) -> None:
     def tasks() -> str:
         shown = ("--no-trunc", "--format", "{{.CurrentState}} {{.Error}}")
         return run.cluster.swarm("m1", "service", "ps", *shown, "db")
@@ -346,14 +346,14 @@ def test_a_task_is_given_up_in_a_long_outage_and_stopped_afterwards(run: Podman,
     old = run("ps", "-q", "--filter", "name=^db")
     api.kill()
     try:
-        wait_until(lambda: "engine did not answer" in tasks(), seconds=60, what=tasks)
+        wait_until(lambda: "container engine is down" in tasks(), seconds=60, what=tasks)
+        assert run.cluster.eventually_fetches("m1", "blue", "http://db:8080/")
         assert "systemctl status podman.socket" in run.cluster.swarm("w1", "info")
         assert run("ps", "-q", "--filter", "name=^db") == old
     finally:
         api.start()
     wait_until(lambda: tasks().startswith("Running"), seconds=60, what=tasks)
-    (new,) = run("ps", "-q", "--filter", "name=^db").split()
-    assert new != old
+    assert run("ps", "-q", "--filter", "name=^db") == old
     assert run.cluster.eventually_fetches("m1", "blue", "http://db:8080/") == "hello from podman\n"
 
 

@@ -164,7 +164,7 @@ class Host:
                 self.networks.local.set_gossip(self)
                 member = SimpleNamespace(
                     networks=lambda: self.networks,
-                    running=SimpleNamespace(dataplane=self.plane, flows=flows),
+                    running=SimpleNamespace(dataplane=self.plane, flows=flows, data_path_port=4789),
                     info=SimpleNamespace(addresses=SimpleNamespace(data_path=str(self.vtep))),
                 )
                 self.answers = Answers(member, SimpleNamespace(list=list))
