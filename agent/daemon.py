@@ -112,7 +112,12 @@ async def serve(
     api = ApiServer(
         run_dir / DAEMON_SOCKET,
         LocalService(member, runtime, containers),
-        ManagerProxy(run_dir, member.require_manager, lambda: member.manager_problem),
+        ManagerProxy(
+            run_dir,
+            member.require_manager,
+            lambda: member.manager_problem,
+            member.is_manager_starting,
+        ),
         group=options.socket_group,
     )
     docker = DockerSocket(settings, keeper)

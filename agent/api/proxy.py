@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -47,6 +49,11 @@ STREAMS: Final = frozenset(
 TIMEOUT: Final = 60.0
 """Maximum duration of a forwarded unary call, in seconds."""
 
+START_SECONDS: Final = 10.0
+"""Maximum time that a call waits for a manager process that is starting."""
+
+START_POLL_SECONDS: Final = 0.1
+
 CLOSE_GRACE: Final = 1.0
 """Grace period for pending calls when a failed channel is closed, in seconds."""
 
@@ -65,14 +72,20 @@ class ManagerProxy(grpc.GenericRpcHandler):
         run_dir: contains the manager process's socket.
         require_manager: raises unless this node is a manager.
         problem: returns why the manager is not serving, if it has reported a reason.
+        is_starting: returns whether the manager process is about to open its socket.
     """
 
     def __init__(
-        self, run_dir: Path, require_manager: Callable[[], object], problem: Callable[[], str]
+        self,
+        run_dir: Path,
+        require_manager: Callable[[], object],
+        problem: Callable[[], str],
+        is_starting: Callable[[], bool] = lambda: False,
     ) -> None:
         self._target = f"unix:{run_dir / MANAGER_SOCKET}"
         self._require_manager = require_manager
         self._problem = problem
+        self._is_starting = is_starting
         self._channel: grpc.aio.Channel | None = None
 
     def service(self, handler_call_details: Any) -> Any:
@@ -124,6 +137,19 @@ class ManagerProxy(grpc.GenericRpcHandler):
         await context.abort(code, text, metadata)
 
     async def _connect(self) -> grpc.aio.Channel:
+        """Return the channel to the manager, after a bounded wait if the manager is starting."""
+        deadline = time.monotonic() + START_SECONDS
+        while True:
+            channel = await self._usable_channel()
+            if not self._is_starting() or time.monotonic() >= deadline:
+                return channel
+            if channel is self._channel:  # otherwise, a concurrent call has closed it
+                state = channel.get_state(try_to_connect=True)
+                if state is grpc.ChannelConnectivity.READY:
+                    return channel
+            await asyncio.sleep(START_POLL_SECONDS)
+
+    async def _usable_channel(self) -> grpc.aio.Channel:
         """Return the channel to the manager, replacing it if it has failed.
 
         A failed channel would reject calls until its next connection attempt.

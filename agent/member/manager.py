@@ -163,6 +163,11 @@ class ManagerProcess:
         """The reported reason why the manager is not serving, or an empty string if none."""
         return "" if self._serving else self.status or self._failure
 
+    @property
+    def is_starting(self) -> bool:
+        """Whether the manager is starting, and has reported no problem so far."""
+        return not self._settled.is_set() and not self.problem
+
     async def ready(self, within: float) -> None:
         """Wait until the manager is serving.
 

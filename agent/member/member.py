@@ -255,6 +255,9 @@ class Member:
         """The reason why this node's manager is not serving. Empty if it is, or on a worker."""
         return "" if self.manager is None else self.manager.problem
 
+    def is_manager_starting(self) -> bool:
+        return self.manager is not None and self.manager.is_starting
+
     @property
     def log_kind(self) -> str:
         """The manager's storage backend, ``raft`` or ``etcd``. Empty on a worker."""

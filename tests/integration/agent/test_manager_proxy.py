@@ -8,6 +8,7 @@ import gc
 import grpc
 import grpc.aio
 import pytest
+from support.waiting import until
 
 from agent.api.proxy import ManagerProxy
 from swarm.contract import MANAGER_SOCKET
@@ -36,6 +37,42 @@ async def test_a_manager_that_has_just_started_is_reached_at_once(tmp_path):
             manager.add_insecure_port(f"unix:{tmp_path / MANAGER_SOCKET}")
             await manager.start()
             assert await call(b"now") == b"now"
+    finally:
+        await proxy.close()
+        await agent.stop(None)
+        await manager.stop(None)
+
+
+async def test_calls_wait_for_a_starting_manager_but_not_forever(tmp_path, monkeypatch):
+    polls = []
+
+    def is_starting():
+        polls.append(None)
+        return True
+
+    async def echo(request, _):
+        return request
+
+    proxy = ManagerProxy(tmp_path, lambda: None, str, is_starting)
+    agent = grpc.aio.server(handlers=[proxy])
+    agent.add_insecure_port(f"unix:{tmp_path}/agent.sock")
+    handlers = {METHOD: grpc.unary_unary_rpc_method_handler(echo)}
+    manager = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler(SERVICE, handlers)])
+    await agent.start()
+    try:
+        async with grpc.aio.insecure_channel(f"unix:{tmp_path}/agent.sock") as channel:
+            call = channel.unary_unary(f"/{SERVICE}/{METHOD}")
+            monkeypatch.setattr("agent.api.proxy.START_SECONDS", 0.1)
+            with pytest.raises(grpc.aio.AioRpcError, match="it is starting or stopping"):
+                await call(b"too early")
+
+            monkeypatch.setattr("agent.api.proxy.START_SECONDS", 200)
+            waiting = asyncio.gather(call(b"one"), call(b"two"))
+            await until(lambda: len(polls) > 8)
+            (tmp_path / MANAGER_SOCKET).parent.mkdir(exist_ok=True)
+            manager.add_insecure_port(f"unix:{tmp_path / MANAGER_SOCKET}")
+            await manager.start()
+            assert await waiting == [b"one", b"two"]
     finally:
         await proxy.close()
         await agent.stop(None)
