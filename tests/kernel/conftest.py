@@ -30,7 +30,15 @@ from support.namespaces.world import Child, Node, World, network_of
 INSIDE = "OVERSWARM_GUEST" in os.environ
 TIMEOUT = 3000
 """Seconds without output after which a guest counts as hung."""
-LAST = ("test_encryption_doctor", "test_esp_daemons", "test_underlays", "test_demo", "test_engine")
+LAST = (
+    "test_encryption_doctor",
+    "test_esp_daemons",
+    "test_underlays",
+    "test_demo",
+    "test_engine",
+    "test_readme",
+    "test_encrypted_ingress",
+)
 """These start gRPC's threads in pytest, which the other tests fork."""
 REAL_TIME = ("half_migrated",)
 """These have their timeouts and heartbeat period for the real clock."""

@@ -39,7 +39,7 @@ from swarm.model import NodeDescription, NodeRole, NodeTLSInfo, Peer, TaskState,
 
 
 @dataclass
-class Manager:
+class Manager(networks_pb2_grpc.AttachableNetworksServicer):
     """A dispatcher that a test controls."""
 
     beats: int = 0
