@@ -84,6 +84,7 @@ def test_objects_are_usable_as_soon_as_a_follower_has_created_them(hosts):
             api.call(f"POST /services/{name}/update?version={version}", **spec)
             (usage,) = api.call(f"GET /networks/{name}")["Status"]["IPAM"]["Subnets"].values()
             assert usage["IPsInUse"] + usage["DynamicIPsAvailable"] == 256
+    assert "IPsInUse" in hosts.lab.run(FOLLOWER, "swarm", "network", "inspect", "-v", "a").stdout
 
 
 def test_a_busy_connection_loses_no_request_when_the_daemon_restarts(hosts):

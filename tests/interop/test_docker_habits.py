@@ -104,7 +104,6 @@ def test_network_inspect(mixed: Mixed, guests: Mixed, network: str) -> None:
     for each in (theirs, ours):
         each["Containers"], each["Labels"] = {}, {}
     assert keys(theirs) - keys(ours) <= {".Peers", ".Peers[].Name", ".Peers[].IP", ".EnableIPv4"}
-    assert ours.pop("Status")["IPAM"]["Subnets"]  # Docker has this since version 29
     assert keys(ours) - keys(theirs) <= {".EnableIPv4"}
     assert list(ours)[:6] == ["Name", "Id", "Created", "Scope", "Driver", "EnableIPv4"]
 
