@@ -26,6 +26,8 @@ DATA = {("secret", "s"): b"pass", ("config", "c"): b"page"}
 
 @pytest.fixture
 def run_dir(tmp_path: Path) -> Iterator[Path]:
+    if os.geteuid() != 0:
+        pytest.skip("needs root: mounts a tmpfs and changes the owners of files")
     yield tmp_path
     remove_others(tmp_path, ())
     assert not [*memory_dir(tmp_path).glob("*")]
