@@ -72,7 +72,7 @@ def _how_to_encrypt(network: Network) -> str:
     ipv6 = " --ipv6" if network.spec.ipv6_enabled else ""
     return (
         "replace the ingress network: remove the published ports of all services (--publish-rm),"
-        f" run 'swarm network rm {name}' and"
+        f" wait for the updates to end, run 'swarm network rm {name}' and"
         f" 'swarm network create --ingress --opt encrypted{ipv6} {name}', and publish them again"
         " with the same addresses and allowlists"
     )

@@ -60,7 +60,7 @@ def is_readable_between_hosts(lab, wiretap):
 
 
 def replace_ingress(lab, remove, create):
-    swarm(lab, "service", "update", "--publish-rm", "7", "echo")
+    swarm(lab, "service", "update", "--detach=false", "--publish-rm", "7", "echo")
     swarm(lab, *remove.split())
     swarm(lab, *create.split())
     swarm(lab, "service", "update", "--publish-add", "7000:7", "echo")
