@@ -469,11 +469,11 @@ class _Planner:
         """Replace a slot's current task now, regardless of the pace of a rolling update."""
         # A rollback may return to a task that was kept, but that cannot stay.
         may_be_running = self._is_serving(head) or self._is_stranded(head)
-        is_restored = may_be_running and any(
+        is_restored = self._update.is_active and any(
             task.slot_state and (task.meta.created_at or 0) > (head.meta.created_at or 0)
             for task in slot.tasks
         )
-        if slot.is_outdated or (is_restored and self._update.is_active):
+        if slot.is_outdated or (is_restored and may_be_running):
             is_under_way = state.paced and state.settled_at is None
             first = self._update.first_state(paced=is_under_way or not is_active(head))
             state = replace(
@@ -482,6 +482,9 @@ class _Planner:
                 evicted_task=state.evicted_task,
                 moved_task=state.moved_task,
             )
+        elif is_restored:
+            # The kept task has just ended. The rollback is not complete until its successor runs.
+            state = replace(state, update=self._first_state.update, settled_at=None, failed_task="")
         if self._is_serving(head) and self._may_linger(head):
             slot.change(head, slot_state=None)
             state = replace(state, moved_task=head.id)

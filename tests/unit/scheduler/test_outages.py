@@ -259,3 +259,17 @@ def test_two_services_swap_resources_only_if_both_can_run(world, mode, gpus, out
     world.run(60)
     assert (status(world), len(running(world, "other"))) == (outcome, 3)
     assert (serving(world) == old) == (outcome == "updating")
+
+
+@pytest.mark.parametrize("kind", ["plain", "sticky", "global"])
+def test_a_rollback_waits_for_the_restart_of_a_kept_task_that_has_just_crashed(world, kind):
+    old = start(world, make(world, kind))
+    deploy(world, make(world, kind, gpus=2))
+    # The scheduler pauses after each change, so it sees the crashes and the rollback together.
+    world.set_label("n1", "changed")
+    world.run(0.001)
+    for task in running(world):
+        end(world, task)
+    world.write(lambda tx: roll_back_service(tx, tx.services.require("web")))
+    seconds_until(world, lambda: status(world) == "rollback_completed")
+    assert serving(world) - old
