@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import re
 import shutil
-import statistics
 import subprocess
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
@@ -19,12 +18,13 @@ from support.application.site import Site, site_on
 from support.application.stack import WITHOUT_IPVS
 from support.docker.docker_clients import docker_lab
 
-from bench.table import Row, SkippedError, of_rates, of_times, progress
+from bench.rounds import alternate, compare, compare_times
+from bench.table import Row, SkippedError, progress
 from swarmctl.lab.engine import missing_programs
 
-TURNS, SECONDS = 5, 2
+ROUNDS, SECONDS = 20, 1
 CONNECTIONS, SESSIONS = 16, 4
-PEER = "Docker Swarm"
+OURS, PEER = "Overswarm", "Docker Swarm"
 UNITS = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
 
 
@@ -32,29 +32,21 @@ def run() -> Sequence[Row]:
     if missing := missing_programs() + ([] if shutil.which("wrk") else ["wrk"]):
         raise SkippedError(f"needs {', '.join(missing)}")
     with _site(swarm_mode=False) as ours, _site(swarm_mode=True) as docker:
-        (rates, tails), (peer_rates, peer_tails) = (
-            zip(*results, strict=True) for results in _in_turns(_wrk, ours, docker)
-        )
+        reports = alternate({OURS: partial(_wrk, ours), PEER: partial(_wrk, docker)}, ROUNDS)
+        rates, tails = zip(*reports[OURS], strict=True)
+        peer_rates, peer_tails = zip(*reports[PEER], strict=True)
         rows = [
-            _row(of_rates, "wrk: requests", rates, peer_rates),
-            _row(of_times, "wrk: 99th percentile", tails, peer_tails),
+            compare("wrk: requests", rates, peer_rates, unit="/s", peer=PEER),
+            compare_times("wrk: 99th percentile", tails, peer_tails, peer=PEER),
         ]
         for where, host in (("same node", "m1"), ("two nodes", "w1")):
-            results = _in_turns(partial(_transactions, host), ours, docker)
-            rows.append(_row(of_rates, f"pgbench, select only: {where}", *results))
+            measure = partial(_transactions, host)
+            rates = alternate(
+                {OURS: partial(measure, ours), PEER: partial(measure, docker)}, ROUNDS
+            )
+            title = f"pgbench, select only: {where}"
+            rows.append(compare(title, rates[OURS], rates[PEER], unit="/s", peer=PEER))
         return rows
-
-
-def _row(kind: Callable[..., Row], what: str, ours: Sequence[float], peer: Sequence[float]) -> Row:
-    return kind(what, ours, floor=statistics.median(peer), floor_name=PEER)
-
-
-def _in_turns(measure: Callable[[Site], object], *sites: Site) -> list[list]:
-    results: list[list] = [[] for _ in sites]
-    for turn in range(TURNS):
-        for site, own in list(zip(sites, results, strict=True))[:: -1 if turn % 2 else 1]:
-            own.append(measure(site))
-    return results
 
 
 @contextmanager

@@ -9,9 +9,9 @@ link.
 
 from __future__ import annotations
 
-import statistics
 import tempfile
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,10 +20,11 @@ from support.namespaces.balanced import Nodes
 from support.namespaces.ingress import Ingress
 from support.namespaces.world import World, network_of
 
+from bench.rounds import alternate, compare
 from bench.table import Row, progress
 from bench.traffic import tcp
 
-ROUNDS = 5
+ROUNDS = 16
 CONNECTIONS = 400
 VIP, BACKEND, PORT, IPERF = "10.0.1.200", "10.0.1.12", 8000, 5201
 
@@ -69,47 +70,21 @@ def _rates(
     what: str, one: Any, ours: tuple[str, int], other: Any, bare: tuple[str, int], floor: str
 ) -> list[Row]:
     """Measure connections a second, one after the other: connect, one line, close."""
-    found: tuple[list[float], list[float]] = ([], [])
-    for turn in range(ROUNDS):
-        for which in (0, 1) if turn % 2 else (1, 0):
-            box, place = ((one, ours), (other, bare))[which]
-            found[which].append(
-                box.call(service_traffic.connections_per_second, *place, CONNECTIONS)
-            )
-    mine, theirs = found
-    progress(f"{what}: {statistics.median(mine):.0f} connections/s")
-    return [
-        Row(
-            what=f"connections, {what}",
-            value=statistics.median(mine),
-            best=max(mine),
-            worst=min(mine),
-            count=ROUNDS,
-            unit="/s",
-            floor=statistics.median(theirs),
-            floor_name=floor,
-        )
-    ]
+    rate = service_traffic.connections_per_second
+    measures = {
+        what: partial(one.call, rate, *ours, CONNECTIONS),
+        floor: partial(other.call, rate, *bare, CONNECTIONS),
+    }
+    progress(what)
+    rates = alternate(measures, ROUNDS)
+    return [compare(f"connections, {what}", rates[what], rates[floor], unit="/s", peer=floor)]
 
 
 def _bytes(what: str, client: Any, backend: Any, ours: str, bare: str, floor: str) -> Row:
-    found: tuple[list[float], list[float]] = ([], [])
-    for turn in range(ROUNDS):
-        for which in (0, 1) if turn % 2 else (1, 0):
-            # The server is bound to its own address in both cases.
-            found[which].append(tcp(client, _Bound(backend, bare), (ours, bare)[which]))
-    mine, theirs = found
-    progress(f"{what}: {statistics.median(mine):.2f} Gbit/s")
-    return Row(
-        what=f"TCP, one stream, {what}",
-        value=statistics.median(mine) * 1e9 / 8 / 2**20,
-        best=max(mine) * 1e9 / 8 / 2**20,
-        worst=min(mine) * 1e9 / 8 / 2**20,
-        count=ROUNDS,
-        unit="MiB/s",
-        floor=statistics.median(theirs) * 1e9 / 8 / 2**20,
-        floor_name=floor,
-    )
+    # The server is bound to its own address in both cases.
+    stream = partial(tcp, client, _Bound(backend, bare))
+    rates = alternate({address: partial(stream, address) for address in (ours, bare)}, ROUNDS)
+    return compare(f"TCP, one stream, {what}", rates[ours], rates[bare], unit="Gbit/s", peer=floor)
 
 
 class _Bound:

@@ -7,17 +7,18 @@ real-time priority, so that other programs disturb only the processes that answe
 from __future__ import annotations
 
 import os
-import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from support.docker.docker_clients import docker_lab
 from support.docker.mixed import engines_in
 
+from bench.rounds import alternate, compare_times
 from bench.table import Row, SkippedError, of_times, progress
 from swarm.contract import DOCKER_SOCKET, SWARM_HOST
 from swarmctl.lab.engine import missing_programs
@@ -62,33 +63,26 @@ def run() -> Sequence[Row]:
             **{f"swarm {' '.join(words)}": ((swarm, *words), ours) for words in COMMANDS},
         }
         progress(f"{ROUNDS} rounds of {len(measured)} commands")
-        times: dict[str, list[float]] = {name: [] for name in measured}
-        for _ in range(ROUNDS):
-            for name, (command, environment) in measured.items():
-                times[name].append(_timed(command, environment))
+        times = alternate({name: partial(_timed, *call) for name, call in measured.items()}, ROUNDS)
         first = []
         for _ in range(5):
             send_signal(find_module(state, "m1", "swarmctl.engineapi"), 15)
             while find_module(state, "m1", "swarmctl.engineapi"):
                 time.sleep(0.05)
             first.append(_timed((swarm, "node", "ls"), ours))
-    floor = statistics.median(times["docker node ls, with an engine"])
-    return [
-        *(
-            of_times(name, found, floor=floor, floor_name="docker node ls", goal=_goal(name, floor))
-            for name, found in times.items()
-        ),
-        of_times("swarm node ls while the API process starts", first),
+    peer = times.pop("docker node ls, with an engine")
+    rows = [
+        compare_times(name, seconds, peer, peer="docker node ls", target=_target(name))
+        for name, seconds in times.items()
     ]
+    return [*rows, of_times("swarm node ls while the API process starts", first)]
 
 
-def _goal(name: str, floor: float) -> str:
-    """Return the time budget of a command, relative to ``docker node ls``.
-
-    The factor is 1.5 for our equivalent, and 1.7 for our other commands.
-    """
-    factor = 1.5 if name == "swarm node ls" else 1.7
-    return f"<= {floor * 1000 * factor:.0f} ms" if name.startswith("swarm") else ""
+def _target(name: str) -> float | None:
+    """Return the speed that a command should reach, relative to ``docker node ls``."""
+    if name == "swarm node ls":
+        return 1 / 1.5
+    return 1 / 1.7 if name.startswith("swarm") else None
 
 
 def _timed(command: Sequence[str], environment: Mapping[str, str]) -> float:

@@ -151,7 +151,7 @@ def _in_guest(folder: Path) -> list[Row]:
         raise RuntimeError(
             f"the guest left no result: {done.console[-500:]}\n{done.output[-3000:]}"
         )
-    return [Row(**row) for row in json.loads(report.read_text(encoding="utf-8"))]
+    return [Row.from_dict(row) for row in json.loads(report.read_text(encoding="utf-8"))]
 
 
 def main() -> None:

@@ -9,18 +9,19 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
-import statistics
 import tempfile
 import time
 from collections.abc import Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from support.docker.docker_clients import docker_lab
 from support.docker.mixed import engines_in
 
+from bench.rounds import alternate, compare_times
 from bench.simulated_nodes import Fleet
-from bench.table import Row, SkippedError, of_times, progress
+from bench.table import Row, SkippedError, progress
 from swarm.contract import DOCKER_SOCKET, MANAGER_PORT
 from swarmctl.lab.engine import missing_programs
 from swarmctl.lab.hosts import run_in_netns
@@ -59,16 +60,7 @@ def run() -> Sequence[Row]:
         rows = []
         for name, target in LISTS.items():
             mine, found = _in_turns(target, ours, theirs)
-            floor = statistics.median(found)
-            rows.append(
-                of_times(
-                    name,
-                    mine,
-                    floor=floor,
-                    floor_name="an engine",
-                    goal=f"<= {floor * 2000:.1f} ms",
-                )
-            )
+            rows.append(compare_times(name, mine, found, peer="an engine", target=0.5))
         for name, target in PROXIED.items():
             mine, found = _in_turns(target, ours, state.engine_socket("m1"))
             # The shortest times, because other programs delay two processes more than one.
@@ -85,13 +77,12 @@ def run() -> Sequence[Row]:
 
 
 def _in_turns(target: str, ours: Path, theirs: Path) -> Iterable[list[float]]:
-    times: dict[Path, list[float]] = {ours: [], theirs: []}
-    for _ in range(ROUNDS):
-        for path, found in times.items():
-            start = time.perf_counter()
-            _ask(path, "GET", target)
-            found.append(time.perf_counter() - start)
-    return times.values()
+    def timed(path: Path) -> float:
+        start = time.perf_counter()
+        _ask(path, "GET", target)
+        return time.perf_counter() - start
+
+    return alternate({path: partial(timed, path) for path in (ours, theirs)}, ROUNDS).values()
 
 
 def _ask(path: Path, method: str, target: str, body: object = None) -> Any:

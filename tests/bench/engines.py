@@ -6,7 +6,6 @@ The first response is there when another host has accepted a connection of the n
 from __future__ import annotations
 
 import socket
-import statistics
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
@@ -19,11 +18,12 @@ from support.docker.engines import Engines
 from support.docker.mixed import engine_lab
 from support.lab.cluster import Cluster
 
+from bench.rounds import alternate, compare_times
 from bench.table import Row
 from swarm.linux.netns import in_netns
 from swarmctl.lab.engine import IMAGE, destroy_engines, start_engines
 
-ROUNDS = 7
+ROUNDS = 12
 MANY = 500
 """Containers on one host and network."""
 
@@ -134,9 +134,7 @@ def _compare(hosts: Engines, ours: Target, plain: Target, beside: str = "") -> l
         target.measure(hosts)  # the first container of a network takes longer
         target.starts.clear()
         target.removals.clear()
-    for _ in range(ROUNDS):
-        for target in (ours, plain):
-            target.measure(hosts)
+    alternate({"ours": lambda: ours.measure(hosts), "plain": lambda: plain.measure(hosts)}, ROUNDS)
     return [
         _row(f"docker run until the first response{beside}", ours.starts, plain.starts),
         _row(f"docker rm -f{beside}", ours.removals, plain.removals),
@@ -144,15 +142,4 @@ def _compare(hosts: Engines, ours: Target, plain: Target, beside: str = "") -> l
 
 
 def _row(what: str, ours: list[float], plain: list[float]) -> Row:
-    floor = 1000 * statistics.median(plain)
-    return Row(
-        what=what,
-        value=1000 * statistics.median(ours),
-        best=1000 * min(ours),
-        worst=1000 * max(ours),
-        count=len(ours),
-        unit="ms",
-        floor=floor,
-        floor_name="a bridge network of the engine",
-        goal=f"<= {LIMIT * floor:.0f} ms",
-    )
+    return compare_times(what, ours, plain, peer="a bridge network of the engine", target=1 / LIMIT)

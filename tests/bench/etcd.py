@@ -10,16 +10,18 @@ import asyncio
 import statistics
 import time
 from collections import defaultdict
+from dataclasses import replace
 
 from support.store.etcd import Etcd, running_etcd
 
 from bench.failover import gap
 from bench.group import Group, managers
+from bench.rounds import compare_times
 from bench.table import Row, of_times, progress
 from bench.writes import latencies
 
-ROUNDS = 4
-KILLS = 5
+ROUNDS = 10
+KILLS = 6
 
 
 def run() -> list[Row]:
@@ -29,24 +31,15 @@ def run() -> list[Row]:
     members: list[float] = []
     with running_etcd(3, durable=True) as etcd:
         asyncio.run(_measure(etcd, creates, kills, members))
-    raft = statistics.median(creates["raft"]), statistics.median(kills["raft"])
+    peer = "with embedded Raft"
+    failover = compare_times(
+        "leading manager SIGKILL to next write, etcd", kills["etcd"], kills["raft"], peer=peer
+    )
     return [
-        of_times("network create, embedded Raft", creates["raft"]),
-        of_times(
-            "network create, etcd",
-            creates["etcd"],
-            floor=raft[0],
-            floor_name="with embedded Raft",
-            goal="no slower than Raft",
+        compare_times(
+            "network create, etcd", creates["etcd"], creates["raft"], peer=peer, target=1
         ),
-        of_times("leading manager SIGKILL to next write, Raft", kills["raft"]),
-        of_times(
-            "leading manager SIGKILL to next write, etcd",
-            kills["etcd"],
-            floor=raft[1],
-            floor_name="with embedded Raft",
-            goal="<= 100 ms",
-        ),
+        replace(failover, goal="<= 100 ms"),
         of_times("leading etcd member SIGKILL to next write", members, goal="<= 3000 ms"),
     ]
 
@@ -63,7 +56,7 @@ async def _measure(
             progress(f"writes, round {number + 1} of {ROUNDS}")
             for kind, group in groups.items():
                 control = (await group.leader()).control
-                creates[kind] += await latencies(control, f"r{number}")
+                creates[kind].append(statistics.median(await latencies(control, f"r{number}")))
         for number in range(KILLS):
             progress(f"SIGKILL {number + 1} of {KILLS}")
             for kind, group in groups.items():

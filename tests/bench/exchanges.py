@@ -1,25 +1,22 @@
-"""Measures established connections by the CPU time of the one thread that holds both ends.
-
-The paths take turns.
-"""
+"""Measures TCP connections by the CPU time of the one thread that holds both ends."""
 
 from __future__ import annotations
 
 import socket
-import statistics
 import struct
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from support.namespaces import conversations
 from support.namespaces.conversations import Conversation
 
-from bench.table import Row, progress
+from swarm.linux.netns import in_netns
 
-TURNS = 41
-ROUND_TRIPS = 1000
-BULK = 16 << 20
+ROUND_TRIPS = 400
+CONNECTIONS = 50
+BULK = 8 << 20
 """Bytes in one batch."""
 
 
@@ -41,27 +38,6 @@ def connects(route: Route) -> bool:
     except OSError:
         return False
     return True
-
-
-def in_turns(measures: Mapping[str, Callable[[], float]]) -> dict[str, list[float]]:
-    rates: dict[str, list[float]] = {name: [] for name in measures}
-    for turn in range(TURNS):
-        for name in list(measures)[:: 1 if turn % 2 else -1]:
-            rates[name].append(measures[name]())
-    progress(str({name: round(statistics.median(each), 2) for name, each in rates.items()}))
-    return rates
-
-
-def absolute(title: str, unit: str, rates: Mapping[str, Sequence[float]]) -> Iterator[Row]:
-    for name, each in rates.items():
-        value = statistics.median(each)
-        what = f"{title}: {name}"
-        yield Row(what=what, value=value, best=max(each), worst=min(each), count=TURNS, unit=unit)
-
-
-def ratio(title: str, rates: Mapping[str, Sequence[float]], a: str, b: str, goal: str) -> Row:
-    value = statistics.median(x / y for x, y in zip(rates[a], rates[b], strict=True))
-    return Row(what=f"{title}: {a} / {b}", value=value, unit="", count=TURNS, goal=goal)
 
 
 def blocking(*ends: socket.socket) -> None:
@@ -97,3 +73,36 @@ def bulk(conversation: Conversation) -> float:
         while left:
             left -= server.recv_into(buffer)
     return 8 * done / (time.thread_time() - start) / 1e9
+
+
+def new_connections(route: Route) -> float:
+    """Return thousands of connections per CPU second, each with one request and one answer."""
+    with in_netns(route.server):
+        listener = socket.create_server(("", route.port))
+    with listener, in_netns(route.client):
+        blocking(listener)
+        target, start = (route.address, listener.getsockname()[1]), time.thread_time()
+        for _ in range(CONNECTIONS):
+            with socket.socket() as client:
+                client.connect(target)
+                with listener.accept()[0] as server:
+                    client.send(b"?")
+                    server.send(server.recv(1))
+                    client.recv(1)
+        return CONNECTIONS / (time.thread_time() - start) / 1e3
+
+
+def _established(measure: Callable[[Conversation], float], route: Route) -> float:
+    """Use a new connection for each batch, so that the state of one does not decide the result."""
+    with route.open() as conversation:
+        if measure is bulk:
+            bulk(conversation)  # lets the windows grow
+        return measure(conversation)
+
+
+WORKLOADS = (
+    ("round trips", "k/s", partial(_established, round_trips)),
+    ("bulk data", "Gbit/s", partial(_established, bulk)),
+    ("new connections", "k/s", new_connections),
+)
+"""The name and unit of each workload, and the function that measures one batch on a route."""

@@ -14,10 +14,9 @@ from __future__ import annotations
 
 import itertools
 import os
-import socket
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -30,27 +29,34 @@ from support.namespaces import conversations
 from support.waiting import eventually
 
 from bench import system
-from bench.exchanges import Route, absolute, blocking, bulk, connects, in_turns, ratio, round_trips
-from bench.table import Row, SkippedError
+from bench.exchanges import (
+    WORKLOADS,
+    Route,
+    connects,
+)
+from bench.rounds import alternate, compare
+from bench.table import Row, SkippedError, progress
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.linux.netns import in_netns
 from swarmctl.lab import engine
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.processes import wait_until
 
-CONNECTIONS = 100
+ROUNDS = 100
+ATTACHMENTS = 30
 PORT = 8000
 
 FAST, ORDINARY, DOCKER, HOSTS = "fast path", "ordinary path", "Docker", "the hosts' own network"
 SAME, TWO, VIRTUAL = "same node", "two nodes", "virtual address"
 MESH_SAME, MESH_OTHER = "published port, same node", "published port, other node"
 GOALS = {
-    SAME: (1.1, 1.1, 0.85),
-    TWO: (1.3, 1.3, 0.85),
-    MESH_SAME: (0.95, 0.95, 0.8),
-    MESH_OTHER: (0.65, 0.65, 0.55),
+    SAME: (1.1, 1.1, 1.0),
+    TWO: (1.3, 1.3, 1.0),
+    MESH_SAME: (0.95, 0.95, 0.85),
+    MESH_OTHER: (0.65, 0.65, 0.6),
 }
 """Against Docker: round trips, bulk data and new connections."""
+COMPARISONS = ((FAST, DOCKER), (ORDINARY, DOCKER), (FAST, HOSTS), (VIRTUAL, FAST))
 Routes = dict[str, dict[str, Route]]
 """By path, and then by what carries it."""
 NODES = {FAST: ("w1", "w2"), ORDINARY: ("w3", "w4")}
@@ -188,27 +194,14 @@ def _docker(lab: Lab, folder: Path) -> Iterator[dict[str, Route]]:
 
 
 def _traffic(path: str, routes: Mapping[str, Route], goals: Sequence[float]) -> Iterator[Row]:
-    measures = (
-        ("round trips", "k/s", partial(_established, round_trips)),
-        ("bulk data", "Gbit/s", partial(_established, bulk)),
-        ("new connections", "k/s", _connections),
-    )
-    for (what, unit, measure), goal in zip(measures, goals, strict=True):
-        rates = in_turns({name: partial(measure, route) for name, route in routes.items()})
-        title = f"{path}: {what} per CPU second"
-        yield from absolute(title, unit, {FAST: rates[FAST]})
-        yield ratio(title, rates, FAST, DOCKER, f">= {goal}")
-        for ours, peer in ((ORDINARY, DOCKER), (FAST, HOSTS), (VIRTUAL, FAST)):
-            if {ours, peer} <= rates.keys():
-                yield ratio(title, rates, ours, peer, "")
-
-
-def _established(measure: Callable[[conversations.Conversation], float], route: Route) -> float:
-    """Use a new connection for each batch, so that the state of one does not decide the result."""
-    with route.open() as conversation:
-        if measure is bulk:
-            bulk(conversation)  # lets the windows grow
-        return measure(conversation)
+    progress(path)
+    for (what, unit, measure), goal in zip(WORKLOADS, goals, strict=True):
+        rates = alternate({name: partial(measure, route) for name, route in routes.items()}, ROUNDS)
+        for ours, peer in COMPARISONS:
+            if ours in rates and peer in rates:
+                title = f"{path}: {what} per CPU second, {ours}"
+                target = goal if (ours, peer) == (FAST, DOCKER) else None
+                yield compare(title, rates[ours], rates[peer], unit=unit, peer=peer, target=target)
 
 
 def _attachments(lab: Lab) -> Iterator[Row]:
@@ -217,26 +210,11 @@ def _attachments(lab: Lab) -> Iterator[Row]:
     with ExitStack() as stack:
         container = stack.enter_context(system._container())
         clients = {name: stack.enter_context(lab.client(pair[0])) for name, pair in NODES.items()}
-        rates = in_turns({n: partial(_attachment, each, container) for n, each in clients.items()})
-    yield from absolute(title, "/s", rates)
-    yield ratio(title, rates, FAST, ORDINARY, ">= 0.9")
-
-
-def _connections(route: Route) -> float:
-    """Return thousands of connections per CPU second, each with one request and one answer."""
-    with in_netns(route.server):
-        listener = socket.create_server(("", route.port))
-    with listener, in_netns(route.client):
-        blocking(listener)
-        target, start = (route.address, listener.getsockname()[1]), time.thread_time()
-        for _ in range(CONNECTIONS):
-            with socket.socket() as client:
-                client.connect(target)
-                with listener.accept()[0] as server:
-                    client.send(b"?")
-                    server.send(server.recv(1))
-                    client.recv(1)
-        return CONNECTIONS / (time.thread_time() - start) / 1e3
+        measures = {
+            name: partial(_attachment, client, container) for name, client in clients.items()
+        }
+        rates = alternate(measures, ATTACHMENTS)
+    yield compare(title, rates[FAST], rates[ORDINARY], unit="/s", peer=ORDINARY, target=0.9)
 
 
 def _attachment(client: object, container: object) -> float:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import statistics
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Sequence
@@ -20,14 +19,15 @@ import grpc.aio
 from support.docker.docker_clients import docker_lab
 from support.store.common_requests import Requests
 
-from bench.table import Row, of_times, progress
+from bench.rounds import compare_times
+from bench.table import Row, progress
 from swarm.contract import DOCKER_SOCKET
 
 STACKS: Final = {"m1": 20, "m2": 200}
 """Each has a network, a config, two secrets, two services and ten tasks."""
 
 ROUNDS: Final = 16
-TOLERANCE: Final = 1.25
+TARGET: Final = 0.8
 
 
 def run() -> Sequence[Row]:
@@ -38,9 +38,7 @@ def run() -> Sequence[Row]:
         usual, large = asyncio.run(_measure(hosts.lab.state))
     rows = []
     for name, times in large.items():
-        floor = statistics.median(usual[name])
-        goal = f"<= {floor * 1000 * TOLERANCE:.2f} ms"
-        rows.append(of_times(name, times, floor=floor, floor_name="usual size", goal=goal))
+        rows.append(compare_times(name, times, usual[name], peer="usual size", target=TARGET))
     return rows
 
 

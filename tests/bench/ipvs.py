@@ -1,7 +1,7 @@
 """Virtual addresses and the routing mesh beside those of a Docker swarm, in an emulated machine.
 
 Docker needs IPVS for both, which Debian's stock kernel has. An emulator weighs instructions
-differently from a processor, so only the ratios are reported, and they are estimates.
+differently from a processor, so only the ratios are meaningful, and they are estimates.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import json
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -24,12 +23,15 @@ from support.namespaces import conversations
 
 from bench import exchanges
 from bench.exchanges import Route
+from bench.rounds import alternate, compare
 from bench.table import Row, SkippedError, progress
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import IMAGE, DockerEngine, missing_programs
 from swarmctl.lab.processes import wait_until
 
 TIMEOUT = 1200
+ROUNDS = 30
+TARGET = 1.1
 PORTS = {"near": 8000, "far": 8001}
 ROLES = {"near": "manager", "far": "worker"}
 OURS, PEER = "Overswarm", "Docker Swarm"
@@ -58,7 +60,7 @@ def run_emulated(module: str) -> Sequence[Row]:
         )
         if guest.status != 0:
             raise RuntimeError(f"the emulated machine has failed: {guest.console[-500:]}")
-        return [Row(**row) for row in json.loads(Path(folder, "rows.json").read_text())]
+        return [Row.from_dict(row) for row in json.loads(Path(folder, "rows.json").read_text())]
 
 
 def measure() -> list[Row]:
@@ -138,14 +140,14 @@ def _routes(lab: Lab, entry: str, virtual: str, tasks: Sequence[str]) -> dict[st
 def _rows(path: str, routes: Mapping[str, Route]) -> Iterator[Row]:
     for name, route in routes.items():
         wait_until(partial(exchanges.connects, route), seconds=10, what=f"{name} fails: {path}")
-    for what, step in (("round trips", exchanges.round_trips), ("bulk data", exchanges.bulk)):
-        with ExitStack() as stack:
-            talks = {name: stack.enter_context(route.open()) for name, route in routes.items()}
-            rates = exchanges.in_turns({name: partial(step, talk) for name, talk in talks.items()})
-        yield exchanges.ratio(f"emulated, {path}, {what} per CPU second", rates, OURS, PEER, "")
+    progress(path)
+    for what, unit, step in exchanges.WORKLOADS:
+        rates = alternate({name: partial(step, route) for name, route in routes.items()}, ROUNDS)
+        title = f"emulated, {path}, {what} per CPU second"
+        yield compare(title, rates[OURS], rates[PEER], unit=unit, peer=PEER, target=TARGET)
 
 
 if __name__ == "__main__":  # in the emulated machine
     prepare_kernel()
-    exchanges.TURNS, exchanges.ROUND_TRIPS, exchanges.BULK = 15, 100, 4 << 20
+    exchanges.ROUND_TRIPS, exchanges.CONNECTIONS, exchanges.BULK = 50, 15, 1 << 20
     Path(sys.argv[1]).write_text(json.dumps([asdict(row) for row in measure()]))

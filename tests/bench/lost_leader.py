@@ -8,24 +8,25 @@ alternately.
 from __future__ import annotations
 
 import contextlib
-import statistics
 import subprocess
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from support.docker.mixed import engine_lab, engines_in
 
-from bench.table import Row, SkippedError, of_times, progress
+from bench.rounds import alternate, compare_times
+from bench.table import Row, SkippedError, progress
 from swarm.contract import DOCKER_SOCKET
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import missing_programs
 from swarmctl.lab.faults import Partition
 from swarmctl.lab.processes import wait_until
 
-ROUNDS: Final = 3
+ROUNDS: Final = 6
 ATTEMPT_SECONDS: Final = 1.0
 """After this time, a command that still waits for the old leader is given up."""
 OURS: Final = ("m1", "m2", "m3")
@@ -44,14 +45,11 @@ def run() -> Sequence[Row]:
             token = first.docker("swarm", "join-token", "-q", "manager").strip()
             for engine in others:
                 engine.docker("swarm", "join", "--token", token, f"{first.address}:2377")
-            swarms = (
-                {host: lab.state.run_dir(host) / DOCKER_SOCKET for host in OURS},
-                {host: engine.socket for host, engine in engines.items()},
-            )
-            rounds = [[_outage(lab, sockets) for sockets in swarms] for _ in range(ROUNDS)]
-    ours, theirs = zip(*rounds, strict=True)
-    floor = statistics.median(theirs)
-    return [of_times("until the next write", ours, floor=floor, floor_name="a Docker swarm")]
+            ours = {host: lab.state.run_dir(host) / DOCKER_SOCKET for host in OURS}
+            theirs = {host: engine.socket for host, engine in engines.items()}
+            measures = {OURS: partial(_outage, lab, ours), THEIRS: partial(_outage, lab, theirs)}
+            times = alternate(measures, ROUNDS)
+    return [compare_times("until the next write", times[OURS], times[THEIRS], peer="Docker Swarm")]
 
 
 def _outage(lab: Lab, sockets: Mapping[str, Path]) -> float:

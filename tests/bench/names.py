@@ -38,6 +38,7 @@ from support.docker.mixed import engines_in
 
 from agent.dns.names import NameRecord, NameTable
 from agent.dns.service import DnsService
+from bench.rounds import alternate, compare
 from bench.table import Row, SkippedError, progress
 from swarm.linux.netns import in_netns
 from swarmctl.lab.engine import IMAGE, missing_programs
@@ -49,7 +50,8 @@ WINDOW = 20
 """Questions on the way at once, for the rate."""
 FLOOD = 100
 """The same for a container that floods."""
-ROUNDS = range(3)
+ROUNDS = 20
+ROUND_SECONDS = 0.25
 LIFETIME = 300.0
 """Seconds after which a helper process ends by itself."""
 SERVER = ("127.0.0.11", 53)
@@ -60,10 +62,10 @@ UNCACHED = "uncached"
 NAMES = {
     "a container": (["web"], 1.5),
     "an outside name, repeated": (["a.example"], 2.0),
-    "an outside name with a TTL of 0": ([f"{UNCACHED}.example"], 0),
-    "outside names, all different": ([f"h{number}.example" for number in range(100_000)], 0),
+    "an outside name with a TTL of 0": ([f"{UNCACHED}.example"], 1.0),
+    "outside names, all different": ([f"h{number}.*.example" for number in range(30_000)], 1.0),
 }
-"""What dnsperf asks for, and the goal as a multiple of Docker's rate."""
+"""What dnsperf asks for, and the target ratio. A star stands for a new label in each round."""
 
 
 def run() -> Sequence[Row]:
@@ -181,19 +183,10 @@ def _compare() -> list[Row]:
         both = (containers("m1", partial(hosts.docker, "m1")), containers("d1", engine.docker))
         peer, rows = f"Docker {engine.version()}", []
         for what, (names, goal) in NAMES.items():
-            rounds = [[_dnsperf(each[0], names) for each in both] for _ in ROUNDS]
-            ours, theirs = map(statistics.median, zip(*rounds, strict=True))
-            progress(f"{what}: {ours:.0f}/s, {peer} {theirs:.0f}/s")
+            progress(what)
+            rates = alternate({web: partial(_dnsperf, web, names) for web, _ in both}, ROUNDS)
             rows.append(
-                Row(
-                    what=f"queries, {what}",
-                    value=ours,
-                    unit="/s",
-                    count=len(ROUNDS),
-                    floor=theirs,
-                    floor_name=peer,
-                    goal=f">= {theirs * goal:.0f} ({goal:g} times Docker's)" if goal else "",
-                )
+                compare(f"queries, {what}", *rates.values(), unit="/s", peer=peer, target=goal)
             )
         times = []
         for quiet, loud in both:
@@ -217,10 +210,12 @@ def _compare() -> list[Row]:
 
 def _dnsperf(netns: str, names: Sequence[str]) -> float:
     """Return the successful queries per second."""
+    label = f"r{time.monotonic_ns()}"
+    names = [name.replace("*", label) for name in names]
     with in_netns(netns):  # dnsperf does not look for the address
         if not dns.query.udp(dns.message.make_query(names[0], "A"), SERVER[0], timeout=10).answer:
             raise ValueError(f"{names[0]} has no address")
-    options = ("-s", SERVER[0], "-q", str(WINDOW), "-l", f"{SECONDS:g}")
+    options = ("-s", SERVER[0], "-q", str(WINDOW), "-l", f"{ROUND_SECONDS:g}")
     with tempfile.NamedTemporaryFile("w") as queries:
         print("\n".join(f"{name} A" for name in names), file=queries, flush=True)
         command = ["nsenter", f"--net={netns}", "dnsperf", *options, "-d", queries.name]

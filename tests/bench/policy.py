@@ -20,13 +20,14 @@ from support.namespaces import policing, stopwatch
 from support.namespaces.policy_routers import Routers, routers_in, task
 
 from agent.endpoints import NetworkMember
+from bench.rounds import compare
 from bench.table import Row, of_times, progress
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.settings.policy import ALLOW
 
 CONTAINERS = 5000
 SERVICES = 100
-ROUNDS = 9
+ROUNDS = 20
 SLICES = 60
 DISCARD = 9
 
@@ -83,7 +84,7 @@ def in_routers(routers: Routers) -> Iterator[Row]:
     loads: list[float] = []
     for kind in ("no services", "with services"):
         progress(f"packets, {kind}")
-        costs = {(mode, name): [] for mode in ("open", "enforce") for name in servers}
+        rates = {(mode, name): [] for mode in ("open", "enforce") for name in servers}
         for _ in range(ROUNDS):
             routers.describe("open", services())
             for mode in ("open", "enforce"):
@@ -93,16 +94,15 @@ def in_routers(routers: Routers) -> Iterator[Row]:
                     seconds = client.process.call(
                         stopwatch.timed_datagrams, server.v4, DISCARD, SLICES
                     )
-                    costs[mode, name].append(seconds)
+                    rates[mode, name].append(1 / seconds)
         for name in servers:
-            rate, floor = (1 / min(costs[mode, name]) for mode in ("enforce", "open"))
-            yield Row(
-                what=f"datagrams on an enforcing network, {name}, {kind}",
-                value=rate,
+            yield compare(
+                f"datagrams on an enforcing network, {name}, {kind}",
+                rates["enforce", name],
+                rates["open", name],
                 unit="/s",
-                floor=floor,
-                floor_name="the same network, open",
-                goal=f">= {0.85 * floor:.0f}",
+                peer="the same network, open",
+                target=0.85,
             )
         routers.virtual("10.0.9.1", client)
     yield of_times(f"a router starts to enforce, {CONTAINERS} containers", loads)

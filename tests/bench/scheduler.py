@@ -53,7 +53,7 @@ def run() -> list[Row]:
             many,
             floor=statistics.median(few),
             floor_name=f"{small:,} replicas",
-            goal=f"ratio at most {large // small}",
+            goal=f"ratio at least {small / large:g}",
         ),
         of_times(
             f"scale from 0 to {small:,} assigned tasks",

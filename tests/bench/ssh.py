@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import statistics
 import subprocess
 import tempfile
 import time
@@ -18,7 +17,8 @@ from pathlib import Path
 from support.docker.docker_clients import docker_lab
 from support.docker.mixed import engines_in
 
-from bench.table import Row, SkippedError, of_times, progress
+from bench.rounds import compare_times
+from bench.table import Row, SkippedError, progress
 from swarm.contract import DOCKER_SOCKET
 from swarmctl.lab.engine import missing_programs
 
@@ -89,10 +89,8 @@ def _compare(what: str, arguments: str, sockets: Sequence[Path], folder: Path) -
             times[path].append(time.perf_counter() - start)
             logins[path].append(len((folder / "logins").read_text()))
     ours, theirs = sockets
-    peer = statistics.median(times[theirs])
-    goal = f"<= {peer * 1000:.0f} ms"
     return [
-        of_times(what, times[ours], floor=peer, floor_name="Docker", goal=goal),
+        compare_times(what, times[ours], times[theirs], peer="Docker", target=1),
         Row(
             what=f"{what}: most logins",
             value=max(logins[ours]),

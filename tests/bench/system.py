@@ -24,13 +24,14 @@ from support.namespaces import packets
 from support.namespaces.world import Child
 
 from bench import traffic
+from bench.rounds import alternate, compare
 from bench.table import Row, progress
 from swarm.api.overswarm.v1 import local_pb2
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import IMAGE, DockerEngine, installed_version, missing_programs
 
 TURNS = 30
-RATES = 10
+RATES = 16
 TCP = "TCP between two containers on two hosts"
 FIRST = "attach call to the first answer across hosts"
 OURS = "Overswarm"
@@ -71,22 +72,9 @@ def run() -> Sequence[Row]:
 
 
 def _speeds(streams: dict[str, Stream]) -> list[Row]:
-    rounds = [{name: stream() for name, stream in streams.items()} for _ in range(RATES)]
-    ours = [each[OURS] for each in rounds]
-    return [
-        Row(
-            what=TCP,
-            value=statistics.median(ours),
-            best=max(ours),
-            worst=min(ours),
-            count=RATES,
-            unit="Gbit/s",
-            floor=statistics.median(each[name] for each in rounds),
-            floor_name=name,
-        )
-        for name in streams
-        if name != OURS
-    ]
+    rates = alternate(streams, RATES)
+    ours = rates.pop(OURS)
+    return [compare(TCP, ours, theirs, unit="Gbit/s", peer=name) for name, theirs in rates.items()]
 
 
 def _by_hand(lab: Lab, stack: ExitStack) -> Stream:

@@ -12,14 +12,46 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-WIDTH = 140
+WIDTH = 180
 """Columns where the output is no terminal."""
+
+LEGEND = "A ratio above 1 is better than the floor. Its 95% confidence interval is in parentheses."
 
 _JUDGED = re.compile(r"(<=|>=) ([\d.,]+)")
 
 
 class SkippedError(Exception):
     """A benchmark cannot run on this machine; the text says why."""
+
+
+def is_rate(unit: str) -> bool:
+    """Return whether more is better in a unit."""
+    return unit.endswith("/s")
+
+
+def advantage(value: float, reference: float, unit: str) -> float:
+    """Return how many times better a value is than a reference, for both rates and costs."""
+    return value / reference if is_rate(unit) else reference / value
+
+
+@dataclass(frozen=True, slots=True)
+class Ratio:
+    """The median advantage over a peer, and its confidence interval."""
+
+    median: float
+    low: float
+    high: float
+
+    @property
+    def verdict(self) -> str:
+        if self.low > 1:
+            return "better"
+        if self.high < 1:
+            return "worse"
+        return "level"
+
+    def __str__(self) -> str:
+        return f"{self.median:.2f} ({self.low:.2f} to {self.high:.2f}) {self.verdict}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,6 +69,8 @@ class Row:
         floor_name: what the floor is.
         goal: what it should be, for people. One that begins ``<= 1500`` or ``>= 5000`` (in
             ``unit``) is judged by ``value``.
+        paired: the comparison with the floor, if both were measured in alternating rounds.
+        target: the ratio to reach. It is judged by the confidence interval of ``paired``.
     """
 
     what: str
@@ -48,17 +82,32 @@ class Row:
     floor: float | None = None
     floor_name: str = ""
     goal: str = ""
+    paired: Ratio | None = None
+    target: float | None = None
+
+    @classmethod
+    def from_dict(cls, fields: dict[str, Any]) -> Row:
+        """Restore a row from the result of ``dataclasses.asdict``."""
+        if fields["paired"]:
+            fields = {**fields, "paired": Ratio(**fields["paired"])}
+        return cls(**fields)
 
     @property
     def ratio(self) -> float | None:
-        """Factor by which the value is worse than the floor, for both times and rates."""
+        """Factor by which the value is better than the floor, for both times and rates."""
+        if self.paired:
+            return self.paired.median
         if not self.floor or not self.value:
             return None
-        return self.floor / self.value if self.unit.endswith("/s") else self.value / self.floor
+        return advantage(self.value, self.floor, self.unit)
 
     @property
     def met(self) -> bool | None:
-        """Whether the goal is met; None when there is none that can be judged."""
+        """Whether the goal is met; None if there is none, or the measurement cannot decide."""
+        if self.paired and self.target:
+            if self.paired.low < self.target <= self.paired.high:
+                return None
+            return self.paired.low >= self.target
         found = _JUDGED.match(self.goal)
         if found is None:
             return None
@@ -109,7 +158,7 @@ def progress(text: str) -> None:
 
 def render(title: str, rows: Sequence[Row]) -> None:
     """Print a benchmark's rows."""
-    table = Table(title=title, title_justify="left", highlight=False)
+    table = Table(title=title, title_justify="left", caption=LEGEND, highlight=False)
     table.add_column("measured", overflow="fold")
     for name in ("median", "best", "worst", "times", "floor", "ratio"):
         table.add_column(name, justify="right", no_wrap=True)
@@ -123,12 +172,25 @@ def render(title: str, rows: Sequence[Row]) -> None:
             _number(row.worst, row.unit),
             str(row.count) if row.count > 1 else "",
             _number(row.floor, row.unit),
-            "" if row.ratio is None else f"{row.ratio:.2f}x",
+            _ratio(row),
             row.floor_name,
-            row.goal + {True: " (met)", False: " (MISSED)", None: ""}[row.met],
+            _goal(row),
         )
     console = Console()
     (console if console.is_terminal else Console(width=WIDTH)).print(table)
+
+
+def _ratio(row: Row) -> str:
+    if row.paired:
+        return str(row.paired)
+    return "" if row.ratio is None else f"{row.ratio:.3g} (no interval)"
+
+
+def _goal(row: Row) -> str:
+    verdicts = {True: " (met)", False: " (MISSED)"}
+    if row.target:
+        return f"ratio {row.target:.3g}" + verdicts.get(row.met, " (within the interval)")
+    return row.goal + verdicts.get(row.met, "")
 
 
 def _number(value: float | None, unit: str) -> str:

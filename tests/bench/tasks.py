@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
@@ -25,6 +26,7 @@ from support.docker.docker_clients import docker_lab
 from support.docker.mixed import engines_in
 
 from bench.footprint import processor_seconds
+from bench.rounds import alternate, compare_times
 from bench.table import Row, SkippedError, of_times, progress
 from swarm.contract import DOCKER_SOCKET
 from swarm.linux.netns import in_netns
@@ -32,8 +34,8 @@ from swarmctl.lab.engine import missing_programs
 from swarmctl.lab.image import IMAGE
 from swarmctl.lab.processes import wait_until
 
-ROUNDS = 3
-SHORT_ROUNDS = 7
+ROUNDS = 8
+SHORT_ROUNDS = 20
 MANY = 20
 LINES: Final = 20_000
 PORT: Final = 8099
@@ -126,7 +128,7 @@ def run() -> Sequence[Row]:
             manager.docker("network", "create", "-d", "overlay", "--attachable", "net")
             manager.docker("network", "create", "--driver", "bridge", "plain")
             _start(manager, 1)  # the first container of an engine takes longer
-        one = _compare("service create until 1 task runs", 0.6, managers, lambda m: _start(m, 1))
+        one = _compare("service create until 1 task runs", 1.67, managers, lambda m: _start(m, 1))
         many, cpu = _start_many(managers, state.require("m1").pid)
         alone = of_times(
             f"the engine alone: {MANY} containers on a bridge",
@@ -138,25 +140,23 @@ def run() -> Sequence[Row]:
         for manager in managers:
             manager.create(1, IMAGE, "sh", "-c", f"busybox seq {LINES}; exec httpd -f")
         logs = _compare(f"service logs, {LINES:,} lines", 1, managers, _logs, SHORT_ROUNDS)
-        once = _compare("docker run --rm --network", 0.7, managers, _run, SHORT_ROUNDS)
+        once = _compare("docker run --rm --network", 1.43, managers, _run, SHORT_ROUNDS)
         for manager in managers:
             manager.docker("run", "-d", "--name", "near", "--network", "plain", *WEB)
-        connect = _compare("docker network connect", 0.5, managers, _connect, SHORT_ROUNDS)
+        connect = _compare("docker network connect", 2, managers, _connect, SHORT_ROUNDS)
         return [one, many, cpu, alone, outage, logs, once, connect]
 
 
 def _compare(
     what: str,
-    limit: float,
+    target: float,
     managers: Sequence[Manager],
     measure: Callable[[Manager], float],
     rounds: int = ROUNDS,
 ) -> Row:
     progress(what)
-    ours, theirs = zip(*([measure(m) for m in managers] for _ in range(rounds)), strict=True)
-    floor = statistics.median(theirs)
-    goal = f"<= {1000 * limit * floor:.0f} ms"
-    return of_times(what, ours, floor=floor, floor_name="a Docker swarm", goal=goal)
+    times = alternate({manager: partial(measure, manager) for manager in managers}, rounds)
+    return compare_times(what, *times.values(), peer="a Docker swarm", target=target)
 
 
 def _start_many(managers: Sequence[Manager], daemon: int) -> tuple[Row, Row]:
@@ -172,7 +172,7 @@ def _start_many(managers: Sequence[Manager], daemon: int) -> tuple[Row, Row]:
         manager.remove()
         return seconds
 
-    return _compare(f"the same with {MANY} tasks", 0.8, managers, start), of_times(
+    return _compare(f"the same with {MANY} tasks", 1.25, managers, start), of_times(
         "CPU time of our processes meanwhile",
         own,
         floor=statistics.median(total),

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import json
 import shutil
-import statistics
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +19,13 @@ from support.namespaces import shell, stopwatch
 from support.namespaces.world import World, network_of
 
 from agent.dataplane.names import SERVICES_TABLE
+from bench import rounds
 from bench.table import Row, SkippedError, progress
 
-ROUNDS = 7
-SECONDS = 1.5
+ROUNDS = 16
+SECONDS = 1
+TARGET = 0.97
+OURS = "Overswarm"
 PINGS = 1500
 DISCARD = 9
 BRIDGED = "bridge, VXLAN and veth by hand"
@@ -130,46 +133,22 @@ def compare(
 ) -> list[Row]:
     """Measure all alternately and return the rows."""
     rows: list[Row] = []
-    measures: tuple[tuple[str, str, Callable[..., float], bool], ...] = (
-        ("TCP, one stream", "Gbit/s", tcp, True),
-        ("UDP of 1400 bytes, received", "kpacket/s", udp, True),
-        ("UDP of 1400 bytes, processor time of one", "us", datagram, False),
-        ("round trip", "us", round_trip, False),
+    measures: tuple[tuple[str, str, Callable[..., float]], ...] = (
+        ("TCP, one stream", "Gbit/s", tcp),
+        ("UDP of 1400 bytes, received", "kpacket/s", udp),
+        ("UDP of 1400 bytes, processor time of one", "us", datagram),
+        ("round trip", "us", round_trip),
     )
-    for what, unit, measure, more_is_better in measures:
-        paths = [ours, *floors.values()]
-        turns = [
-            {id(one): measure(*one) for one in (paths if turn % 2 else paths[::-1])}
-            for turn in range(ROUNDS)
-        ]
-        for floor_name, floor in floors.items():
-            pairs = [(found[id(ours)], found[id(floor)]) for found in turns]
-            mine, theirs = (sorted(values) for values in zip(*pairs, strict=True))
-            share = statistics.median(
-                (one / other if more_is_better else other / one) for one, other in pairs
+    paths = {OURS: ours, **floors}
+    for what, unit, measure in measures:
+        progress(kind + what)
+        steps = {name: partial(measure, *path) for name, path in paths.items()}
+        results = rounds.alternate(steps, ROUNDS)
+        for peer in floors:
+            row = rounds.compare(
+                kind + what, results[OURS], results[peer], unit=unit, peer=peer, target=TARGET
             )
-            progress(
-                f"{kind}{what}: {statistics.median(mine):.2f} {unit}, {share:.3f} of {floor_name}"
-            )
-            rows += [
-                Row(
-                    what=f"{kind}{what}",
-                    value=statistics.median(mine),
-                    best=mine[-1] if more_is_better else mine[0],
-                    worst=mine[0] if more_is_better else mine[-1],
-                    count=ROUNDS,
-                    unit=unit,
-                    floor=statistics.median(theirs),
-                    floor_name=floor_name,
-                ),
-                Row(
-                    what=f"{kind}{what}: median share of the floor, turn by turn",
-                    value=share,
-                    unit="",
-                    count=ROUNDS,
-                    goal=">= 0.97",
-                ),
-            ]
+            rows.append(row)
     return rows
 
 

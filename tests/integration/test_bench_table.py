@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import ast
+import itertools
 import json
 import subprocess
 import sys
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
-from bench.table import Row, of_rates, of_times
+from bench.rounds import alternate, compare, compare_times, median_interval
+from bench.table import Row, of_rates, of_times, render
 
 ROOT = Path(__file__).parents[2]
 
@@ -31,10 +34,48 @@ def test_a_goal_that_begins_with_a_bound_is_judged(
     assert Row(what="x", value=value, unit="ms", goal=goal).met is met
 
 
-def test_a_ratio_says_how_many_times_worse_than_the_floor() -> None:
-    assert of_times("x", [0.002, 0.004, 0.003], floor=0.001).ratio == pytest.approx(3)
-    assert of_rates("x", [100, 400, 200], floor=800).ratio == pytest.approx(4)
+def test_a_ratio_says_how_many_times_better_than_the_floor() -> None:
+    assert of_times("x", [0.002, 0.004, 0.003], floor=0.001).ratio == pytest.approx(1 / 3)
+    assert of_rates("x", [100, 400, 200], floor=800).ratio == pytest.approx(1 / 4)
     assert Row(what="x", value=1, unit="ms").ratio is None
+
+
+def test_rounds_alternate_in_order():
+    clock = itertools.count().__next__
+    assert alternate({"a": clock, "b": clock}, 3) == {"a": [0, 3, 4], "b": [1, 2, 5]}
+
+
+@pytest.mark.parametrize(
+    ("count", "ranks"), [(6, (1, 6)), (8, (1, 8)), (9, (2, 8)), (20, (6, 15)), (100, (40, 61))]
+)
+def test_the_interval_is_that_of_the_sign_test(count, ranks):
+    assert median_interval(range(count, 0, -1)) == ranks
+
+
+def test_too_few_rounds_are_refused():
+    with pytest.raises(ValueError, match="at least 6 rounds, not 5"):
+        median_interval([1] * 5)
+
+
+def test_drift_and_a_disturbed_round_do_not_move_a_ratio():
+    theirs = range(1, 21)
+    ours = [2 * value for value in theirs]
+    ours[3] = 1000
+    rates = compare("x", ours, theirs, unit="/s", peer="Docker")
+    times = compare_times("x", ours, theirs, peer="Docker")
+    assert str(rates.paired) == "2.00 (2.00 to 2.00) better"
+    assert str(times.paired) == "0.50 (0.50 to 0.50) worse"
+
+
+@pytest.mark.parametrize(
+    ("target", "verdict"), [(0.9, "(met)"), (1.1, "(within the interval)"), (1.4, "(MISSED)")]
+)
+def test_a_ratio_is_judged_by_its_interval(target, verdict, capsys):
+    row = compare("x", [9, 12, 12, 12, 12, 13], [10] * 6, unit="/s", peer="Docker", target=target)
+    render("title", [Row.from_dict(json.loads(json.dumps(asdict(row))))])
+    table = capsys.readouterr().out
+    assert "1.20 (0.90 to 1.30) level" in table
+    assert verdict in table
 
 
 def test_best_and_worst_are_what_they_are_called() -> None:

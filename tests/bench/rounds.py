@@ -1,0 +1,90 @@
+"""Compares implementations in many short, alternating rounds.
+
+A machine's speed drifts, so each result is divided by the peer's result of the same round. The
+reported ratio is the median of these quotients. Its confidence interval is that of the sign test,
+which assumes no particular distribution and is not moved by a few disturbed rounds.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Callable, Mapping, Sequence
+from typing import TypeVar
+
+from bench.table import Ratio, Row, advantage, is_rate
+
+CONFIDENCE = 0.95
+MIN_ROUNDS = 6
+"""The smallest sample whose range contains the true median with that confidence."""
+
+Name = TypeVar("Name")
+Result = TypeVar("Result")
+
+
+def alternate(
+    measures: Mapping[Name, Callable[[], Result]], rounds: int
+) -> dict[Name, list[Result]]:
+    """Call each function once per round, reversing their order after every round."""
+    results: dict[Name, list[Result]] = {name: [] for name in measures}
+    order = list(measures)
+    for _ in range(rounds):
+        for name in order:
+            results[name].append(measures[name]())
+        order.reverse()
+    return results
+
+
+def median_interval(sample: Sequence[float]) -> tuple[float, float]:
+    """Return a confidence interval for the median of the population behind a sample."""
+    count = len(sample)
+    if count < MIN_ROUNDS:
+        raise ValueError(f"a confidence interval needs at least {MIN_ROUNDS} rounds, not {count}")
+    # The number of values below the true median is binomially distributed.
+    rank = 0
+    tail = 1 / 2**count
+    while 2 * tail <= 1 - CONFIDENCE:
+        rank += 1
+        tail += math.comb(count, rank) / 2**count
+    ordered = sorted(sample)
+    return ordered[rank - 1], ordered[-rank]
+
+
+def compare(
+    what: str,
+    ours: Sequence[float],
+    theirs: Sequence[float],
+    *,
+    unit: str,
+    peer: str,
+    target: float | None = None,
+) -> Row:
+    """Return the row for two series of the same rounds. ``target`` is the ratio to reach."""
+    ratios = [advantage(own, other, unit) for own, other in zip(ours, theirs, strict=True)]
+    best_first = sorted(ours, reverse=is_rate(unit))
+    return Row(
+        what=what,
+        value=statistics.median(ours),
+        unit=unit,
+        best=best_first[0],
+        worst=best_first[-1],
+        count=len(ours),
+        floor=statistics.median(theirs),
+        floor_name=peer,
+        paired=Ratio(statistics.median(ratios), *median_interval(ratios)),
+        target=target,
+    )
+
+
+def compare_times(
+    what: str,
+    ours: Sequence[float],
+    theirs: Sequence[float],
+    *,
+    peer: str,
+    target: float | None = None,
+) -> Row:
+    """Compare two series of seconds, and report them in milliseconds."""
+    ours_ms = [1000 * seconds for seconds in ours]
+    theirs_ms = [1000 * seconds for seconds in theirs]
+    return compare(what, ours_ms, theirs_ms, unit="ms", peer=peer, target=target)
