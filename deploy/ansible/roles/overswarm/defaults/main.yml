@@ -1,8 +1,10 @@
-# The directory on this machine with the output of "make package", and the version to take from it.
-overswarm_packages: "{{ role_path }}/../../../../dist"
-overswarm_version: >-
-  {{ lookup('ansible.builtin.file', role_path ~ '/../../../../swarm/release.py')
-     | regex_findall('(?m)^VERSION\b.*"(.+)"') | first }}
+# The directory on this machine that holds the packages: dist/ in a checkout, otherwise the
+# inventory's directory.
+overswarm_packages: >-
+  {{ overswarm_project ~ '/dist' if (overswarm_project ~ '/deploy/package.sh') is file
+     else inventory_dir }}
+# The version to install. These playbooks belong to this one.
+overswarm_version: "0.5.0"
 # deb, rpm or tar.
 overswarm_format: >-
   {{ {'apt': 'deb', 'dnf': 'rpm', 'dnf5': 'rpm'}.get(ansible_facts.pkg_mgr, 'tar') }}

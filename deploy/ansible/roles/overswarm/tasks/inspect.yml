@@ -29,8 +29,8 @@
   ansible.builtin.assert:
     that: overswarm_info.Version == overswarm_version or overswarm_package is file
     fail_msg: >-
-      {{ overswarm_package }} is missing: run "make package ARCH={{ ansible_facts.architecture }}",
-      or set overswarm_packages.
+      {{ overswarm_package }} is missing: put the package there, or set overswarm_packages.
+      In a checkout, run "make package ARCH={{ ansible_facts.architecture }}".
     quiet: true
 
 - name: Unlock a manager that an interrupted run has left locked

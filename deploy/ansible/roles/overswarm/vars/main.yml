@@ -1,3 +1,4 @@
+overswarm_project: "{{ role_path }}/../../../.."
 overswarm_nodes: "{{ (groups.managers | default([])) + (groups.workers | default([])) }}"
 overswarm_role: "{{ 'manager' if 'managers' in group_names else 'worker' }}"
 overswarm_is_member: "{{ overswarm_info.Swarm != 'inactive' }}"
