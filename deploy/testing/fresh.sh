@@ -6,6 +6,7 @@
 # debootstrap creates the system once; each run gets its own writable layer in memory, which is discarded.
 #
 # FRESH_CACHE  where the system and the downloads of apt and pip are kept (default /var/cache/overswarm/fresh)
+# FRESH_RELEASE  the codename of the release, such as trixie (default: this machine's)
 # FRESH_SHARE  a directory that the command sees as /mnt, for its input and output
 set -euo pipefail
 
@@ -17,7 +18,8 @@ project=$(git -C "$(dirname "${BASH_SOURCE[0]}")" rev-parse --show-toplevel)
 cache=${FRESH_CACHE:-/var/cache/overswarm/fresh}
 # shellcheck source=/dev/null
 . /etc/os-release
-base=$cache/$VERSION_CODENAME
+release=${FRESH_RELEASE:-$VERSION_CODENAME}
+base=$cache/$release
 downloads=$base.debs
 
 # Copy the settings with which this machine reaches its package sources: mirrors, proxies and private CAs.
@@ -27,6 +29,8 @@ copy_sources() { # ROOT
     rm -rf "${1:?}$path"
     [ ! -e "$path" ] || { mkdir -p "$1${path%/*}"; cp -aL "$path" "$1$path"; }
   done
+  find "$1/etc/apt" -path '*/sources.list*' -type f \
+    -exec sed -i "s/\b$VERSION_CODENAME\b/$release/g" {} +
   # Debian's container images have these. They delete downloads, and make every apt command parse the package lists.
   rm -f "$1"/etc/apt/apt.conf.d/docker-{clean,gzip-indexes}
 }
@@ -36,14 +40,14 @@ exec 9> "$base.lock"
 flock 9
 if [ ! -e "$base.complete" ]; then
   bash "$project/deploy/packages.sh" fresh
-  printf '==> creating a bare %s system in %s (once)\n' "$VERSION_CODENAME" "$base"
+  printf '==> creating a bare %s system in %s (once)\n' "$release" "$base"
   rm -rf --one-file-system "$base"
   mkdir -p "$base/etc/dpkg/dpkg.cfg.d"
   echo force-unsafe-io > "$base/etc/dpkg/dpkg.cfg.d/no-fsync"
   mirror=$(apt-get indextargets --format '$(SITE)' "Codename: $VERSION_CODENAME" | head -n 1)
   # In a mount namespace, so that an interrupted run leaves no mounts.
   unshare --mount debootstrap --variant=minbase --include=python3,make,git,ca-certificates \
-    "$VERSION_CODENAME" "$base" "$mirror" > "$base.log" 2>&1 || { tail -n 5 "$base.log" >&2; exit 1; }
+    "$release" "$base" "$mirror" > "$base.log" 2>&1 || { tail -n 5 "$base.log" >&2; exit 1; }
   rm -f "$base"/var/cache/apt/archives/*.deb
   # With current package lists, "apt-get update" has little to do in each run.
   copy_sources "$base"
