@@ -111,7 +111,7 @@ hooks: $(STAMP)
 	$(BIN)/pre-commit install
 
 test-tools: runtime $(PROGRAMS)
-	@bash deploy/packages.sh engine compose podman package test browser monitoring discovery hosts wireguard kernel
+	@bash deploy/packages.sh engine compose podman package test browser monitoring discovery resolvers hosts wireguard kernel
 
 test-all: test-tools
 	$(WITH_ENGINES) $(PYTEST) -m "(long or hypothesis) and not release" --hypothesis-profile all --costs 60 $(ARGS)

@@ -16,6 +16,7 @@
 #   bench   tools that the benchmarks compare against
 #   monitoring  Prometheus, for the test of the alerting rules
 #   discovery  keepalived and Avahi, for the tests of floating addresses and multicast
+#   resolvers  BIND, and compilers for glibc and musl, for the tests of DNS clients
 #   hosts   containers that boot systemd, and Ansible, for the tests of reboots and playbooks
 #   wireguard  WireGuard in user space, for its test
 #   browser a browser for the tests of the web page
@@ -92,6 +93,12 @@ for group in "$@"; do
     discovery)
       need keepalived program keepalived
       need avahi-daemon program avahi-daemon
+      ;;
+    resolvers)
+      need bind9 program named
+      need gcc program gcc
+      need libc6-dev test -e /usr/include/netdb.h
+      need musl-tools program musl-gcc
       ;;
     hosts)
       need systemd-container program systemd-nspawn

@@ -8,6 +8,7 @@
 - :mod:`agent.dns.messages` parses queries and builds replies.
 - :mod:`agent.dns.prepared` caches local and forwarded replies in wire format.
 - :mod:`agent.dns.forwarder` queries upstream DNS servers.
+- :mod:`agent.dns.relay` adapts the messages that are forwarded.
 - :mod:`agent.dns.quota` limits the number of concurrent forwarded queries.
 - :mod:`agent.dns.resolvconf` reads the host's name servers.
 

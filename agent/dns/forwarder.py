@@ -19,14 +19,13 @@ from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from ipaddress import ip_address
 from random import Random
 from typing import Any, Final
 
 from dns.rcode import FORMERR, NOTIMP, REFUSED, SERVFAIL, Rcode
 
-from agent.dns import redirect
+from agent.dns import redirect, relay
 from agent.dns.messages import MAX_MESSAGE, Query, parse_reply_untrusted
 from agent.dns.quota import Quota
 from agent.linux.descriptors import lifted
@@ -58,7 +57,8 @@ MAX_REMEMBERED: Final = 1024
 MAX_IDLE: Final = 24
 """Maximum number of idle sockets kept for queries to a container engine's DNS server."""
 
-_TRY_NEXT: Final = {SERVFAIL, REFUSED, NOTIMP, FORMERR}
+_FAILED: Final = {SERVFAIL, REFUSED}
+_NOT_UNDERSTOOD: Final = {FORMERR, NOTIMP}
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,12 +190,28 @@ class Forwarder:
     ) -> bytes:
         """Forward a query, and return the usable reply of the most preferred server.
 
-        ``seconds`` overrides the default timeout.
+        FORMERR and NOTIMP are returned if no server has a better reply, because they tell the
+        client to retry without EDNS. ``seconds`` overrides the default timeout.
 
         Raises:
             UnavailableError: no server answered in time, or all of them failed.
         """
-        attempt = partial(self._attempt, query, tcp=tcp, idle=idle)
+        rejections: list[bytes] = []
+        data = relay.without_hop_options(query.data)
+        if data != query.data:
+            query = replace(query, data=data)
+
+        async def attempt(upstream: Upstream) -> bytes | None:
+            """Return a server's reply, b"" for an error code, or None if it is unreachable."""
+            reply, code = await self._exchange(query, upstream, tcp=tcp, idle=idle)
+            if reply and code in _NOT_UNDERSTOOD:
+                rejections.append(reply)
+                plain = replace(query, data=relay.without_edns(query))
+                # A fallback must not overrule a server only because that one lacks EDNS.
+                if plain.data != query.data and upstream != upstreams[-1]:
+                    reply, code = await self._exchange(plain, upstream, tcp=tcp, idle=idle)
+            return b"" if code in _FAILED or code in _NOT_UNDERSTOOD else reply
+
         reply = None
         if len(upstreams) == 1:
             with suppress(TimeoutError):
@@ -204,9 +220,9 @@ class Forwarder:
         else:
             servers = list(dict.fromkeys(upstreams[:MAX_UPSTREAMS]))
             reply = await self._ask_in_order(attempt, servers, seconds or DEADLINE)
-        if not reply:
+        if not reply and not rejections:
             raise UnavailableError("no DNS server answered")
-        return reply
+        return relay.for_client(reply or rejections[0], query)
 
     async def _ask_in_order(
         self,
@@ -241,10 +257,10 @@ class Forwarder:
                 self._note_miss(server)
         return reply
 
-    async def _attempt(
+    async def _exchange(
         self, query: Query, upstream: Upstream, *, tcp: bool, idle: Idle | None
-    ) -> bytes | None:
-        """Query one server. Return its reply, b"" for an error code, or None if unreachable."""
+    ) -> tuple[bytes, Rcode] | tuple[None, None]:
+        """Query one server, and return its reply and response code unless it is unreachable."""
         identity = self._rng.randbytes(2)
         try:
             if tcp:
@@ -253,10 +269,10 @@ class Forwarder:
                 reusable = idle if upstream.is_engine else None
                 reply, code = await _ask_udp(query, upstream, identity, idle=reusable)
         except (OSError, EOFError, WireError):
-            return None
+            return None, None
         if self._misses:
             self._misses.pop(upstream, None)
-        return b"" if code in _TRY_NEXT else reply
+        return reply, code
 
     def _is_down(self, upstream: Upstream) -> bool:
         misses, last = self._misses.get(upstream, (0, 0.0))

@@ -44,7 +44,7 @@ MAX_OPTIONS: Final = 16
 MAX_OTHER_DATA: Final = 32
 """Maximum size of an additional record's data in a query, except for EDNS and signatures."""
 MAX_ANSWERS: Final = 128
-"""Maximum number of records in a cached reply, or read by :func:`parse_answer_untrusted`."""
+"""Maximum number of records that are read from a reply. A longer reply is not cached."""
 
 HEADER_SIZE: Final = 12
 
@@ -93,6 +93,11 @@ class Query:
     @property
     def question(self) -> dns.rrset.RRset:
         return self.message.question[0]
+
+    @property
+    def raw_question(self) -> bytes:
+        """The question section as received."""
+        return self.data[HEADER_SIZE : _name_end(self.data, HEADER_SIZE) + 4]
 
 
 class Answer(NamedTuple):
@@ -184,7 +189,13 @@ def _refusal(data: bytes, rcode: dns.rcode.Rcode) -> bytes:
 
 
 def _response(query: dns.message.Message) -> dns.message.Message:
-    return dns.message.make_response(query, recursion_available=True, our_payload=MAX_UDP)
+    response = dns.message.make_response(
+        query, recursion_available=True, our_payload=MAX_UDP, pad=0
+    )
+    response.flags |= query.flags & dns.flags.CD
+    if query.ednsflags & dns.flags.DO:  # RFC 3225
+        response.want_dnssec()
+    return response
 
 
 def reply_code(query: Query, rcode: dns.rcode.Rcode, limit: int) -> bytes:
@@ -303,9 +314,10 @@ def parse_reply_untrusted(data: bytes, query: Query) -> dns.rcode.Rcode:
         raise WireError("reply with several questions")
     try:
         reply = dns.message.from_wire(data[: HEADER_SIZE + _MAX_NAME + 4], question_only=True)
+        is_response = query.message.is_response(reply)
     except _PARSER_ERRORS as error:
         raise WireError("malformed reply") from error
-    if not query.message.is_response(reply):
+    if not is_response:
         raise WireError("reply to another query")
     return reply.rcode()
 
@@ -345,31 +357,49 @@ def parse_answer_untrusted(data: bytes, query: Query) -> Answer:
     return Answer(query.name, tuple(aliases), tuple(own))
 
 
+def record_spans_untrusted(data: bytes) -> list[RecordSpan]:
+    """Return the positions of up to :data:`MAX_ANSWERS` records in a message with one question.
+
+    Parsing stops at the first malformed record.
+    """
+    spans = []
+    with suppress(*_PARSER_ERRORS):
+        _, _, _, answers, authorities, additionals = _HEADER.unpack_from(data)
+        end = _name_end(data, HEADER_SIZE) + 4
+        for _ in range(min(answers + authorities + additionals, MAX_ANSWERS)):
+            start = end
+            fields = _name_end(data, start)
+            kind, _, ttl, length = _FIELDS.unpack_from(data, fields)
+            end = fields + _FIELDS.size + length
+            if end > len(data):
+                break
+            spans.append(RecordSpan(kind, ttl, start, fields + 4, end))
+    return spans
+
+
 def positive_records_untrusted(data: bytes, query: Query) -> list[RecordSpan]:
     """Return the positions of the records in a cacheable reply, except for the EDNS record.
 
     The result is empty unless the reply is complete and has an answer of the requested type.
     """
+    if not _repeats_question(data, query):
+        return []
+    _, flags, _, answers, authorities, additionals = _HEADER.unpack_from(data)
+    if flags & _INCOMPLETE or not answers:
+        return []
+    spans = record_spans_untrusted(data)
+    if len(spans) != answers + authorities + additionals or spans[-1].end != len(data):
+        return []
+    requested = int.from_bytes(query.raw_question[-4:-2], "big")
     records = []
-    with suppress(*_PARSER_ERRORS):
-        _, flags, _, answers, authorities, additionals = _HEADER.unpack_from(data)
-        total = answers + authorities + additionals
-        if flags & _INCOMPLETE or total > MAX_ANSWERS or not _repeats_question(data, query):
+    is_answered = False
+    for index, span in enumerate(spans):
+        if span.kind != dns.rdatatype.OPT:
+            records.append(span)
+            is_answered |= span.kind == requested and index < answers
+        elif span.ttl >> 24 or index < answers:  # its TTL holds the response code's upper bits
             return []
-        end = _name_end(data, HEADER_SIZE) + 4
-        requested = int.from_bytes(data[end - 4 : end - 2], "big")
-        for index in range(total):
-            start = end
-            fields = _name_end(data, end)
-            kind, _, ttl, length = _FIELDS.unpack_from(data, fields)
-            end = fields + _FIELDS.size + length
-            if kind != dns.rdatatype.OPT:
-                records.append(RecordSpan(kind, ttl, start, fields + 4, end))
-            elif ttl >> 24 or index < answers:  # its TTL holds the response code's upper bits
-                return []
-        if end == len(data) and any(record.kind == requested for record in records[:answers]):
-            return records
-    return []
+    return records if is_answered else []
 
 
 def _repeats_question(data: bytes, query: Query) -> bool:
@@ -385,12 +415,3 @@ def _repeats_question(data: bytes, query: Query) -> bool:
         and data[2] & 0xF8 == 0x80  # QR, and the opcode of a standard query
         and data[4:6] == asked[4:6]
     )
-
-
-def truncate(data: bytes, query: Query, limit: int) -> bytes:
-    """Return a server's reply, or only its header and question (TC set) if it exceeds ``limit``."""
-    if len(data) <= limit:
-        return data
-    response = _response(query.message)
-    response.flags |= dns.flags.TC
-    return response.to_wire(max_size=limit, prefer_truncation=True)

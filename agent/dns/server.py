@@ -18,7 +18,7 @@ import dns.rdataclass
 import dns.rdatatype
 import dns.reversename
 
-from agent.dns import messages
+from agent.dns import messages, relay
 from agent.dns.forwarder import Forwarder, Idle, Upstream
 from agent.dns.messages import MAX_MESSAGE, Answer, Query
 from agent.dns.names import TASKS_PREFIX, NameTable, is_slot
@@ -245,7 +245,7 @@ class Server:
             code = dns.rcode.NXDOMAIN if _is_label(query) else dns.rcode.SERVFAIL
             reply(messages.reply_code(query, code, limit))
             return
-        reply(messages.truncate(message, query, limit))
+        reply(relay.truncate(message, query, limit))
 
     async def _resolve(
         self, query: Query, known: Prepared | None, limit: int, *, tcp: bool

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 
+import dns.edns
 import dns.flags
 import dns.message
 import dns.rcode
@@ -161,13 +162,34 @@ async def test_a_dead_server_is_not_waited_for_until_it_is_back(monkeypatch):
         assert await answer_late(forwarder, one, two) == "192.0.2.1"
 
 
-@pytest.mark.parametrize("rcode", [dns.rcode.SERVFAIL, dns.rcode.REFUSED])
+@pytest.mark.parametrize("rcode", [dns.rcode.SERVFAIL, dns.rcode.REFUSED, dns.rcode.FORMERR])
 async def test_the_next_server_is_asked_at_once_if_the_first_fails(
     forwarder: Forwarder, rcode: dns.rcode.Rcode
 ) -> None:
     async with servers(code(rcode), good("192.0.2.2")) as (one, two):
         found = await forwarder.ask(QUERY, (one.upstream, two.upstream), tcp=False)
         assert address(found) == "192.0.2.2"
+
+
+@pytest.mark.parametrize("rcode", [dns.rcode.FORMERR, dns.rcode.NOTIMP])
+@pytest.mark.parametrize("order", [[0], [0, 1], [1, 0]])
+async def test_a_rejection_is_relayed_if_no_server_does_better(forwarder, rcode, order):
+    async with servers(code(rcode), code(dns.rcode.SERVFAIL)) as both:
+        reply = await forwarder.ask(QUERY, tuple(both[n].upstream for n in order), tcp=False)
+        assert dns.message.from_wire(reply).rcode() == rcode
+
+
+async def test_a_fallback_does_not_overrule_a_server_without_edns(forwarder):
+    def old(query):
+        return (good("192.0.2.1") if query.edns < 0 else code(dns.rcode.FORMERR))(query)
+
+    cookie = dns.edns.GenericOption(dns.edns.COOKIE, b"c" * 8)
+    asked = dns.message.make_query("example.org", "A", id=99, options=[cookie])
+    query = parse_query_untrusted(asked.to_wire())
+    async with servers(old, good("192.0.2.2")) as (one, two):
+        reply = await forwarder.ask(query, (one.upstream, two.upstream), tcp=False)
+        assert address(reply) == "192.0.2.1"
+        assert [(seen.edns, len(seen.options)) for seen in one.seen] == [(0, 0), (-1, 0)]
 
 
 async def test_nxdomain_is_an_answer(forwarder: Forwarder) -> None:

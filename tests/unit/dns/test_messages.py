@@ -263,14 +263,6 @@ def test_a_refusal_may_omit_the_question() -> None:
     assert messages.parse_reply_untrusted(refusal.to_wire(), query) == dns.rcode.REFUSED
 
 
-def test_a_reply_that_is_too_long_is_truncated_to_the_question() -> None:
-    query = messages.parse_query_untrusted(dns.message.make_query("example.org", "TXT").to_wire())
-    truncated = dns.message.from_wire(messages.truncate(b"\0" * 600, query, 512))
-    assert truncated.flags & dns.flags.TC
-    assert truncated.question == query.message.question
-    assert messages.truncate(b"\0" * 512, query, 512) == b"\0" * 512
-
-
 def with_padding(size):
     def query(length):
         padding = dns.edns.GenericOption(dns.edns.PADDING, bytes(length))
