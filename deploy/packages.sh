@@ -31,10 +31,21 @@ missing=()
 need() { # PACKAGE COMMAND...: the package is missing if any of the commands fails
   local package=$1
   shift
+  [[ " ${missing[*]} " != *" $package "* ]] || return 0
   "$@" >/dev/null 2>&1 || missing+=("$package")
 }
 program() { PATH=$PATH:/usr/sbin:/sbin command -v "$1"; }
 static_busybox() { [ -x /bin/busybox ] && ! ldd /bin/busybox; }
+# Since Debian 13, the docker command has a package of its own, which docker.io only recommends.
+docker_cli_package() (
+  # shellcheck source=/dev/null
+  . /etc/os-release
+  case $ID:${VERSION_ID:-} in
+    debian:1[12] | raspbian:1[12]) echo docker.io ;;
+    debian:* | raspbian:*) echo docker-cli ;;
+    *) echo docker.io ;;
+  esac
+)
 
 for group in "$@"; do
   case $group in
@@ -53,6 +64,7 @@ for group in "$@"; do
       ;;
     engine)
       need docker.io program dockerd
+      need "$(docker_cli_package)" program docker
       need iptables program iptables
       # The Docker demo also pings from our own containers, which see the host's programs.
       need iputils-ping program ping
