@@ -23,10 +23,17 @@ overswarm_address: "{{ ansible_facts.default_ipv4.address }}"
 overswarm_init_options: []
 overswarm_join_options: []
 overswarm_install_docker: false
-overswarm_docker_packages: "{{ ['docker.io' if ansible_facts.pkg_mgr == 'apt' else 'moby-engine'] }}"
-# ufw or firewalld: the firewall in which to open these ports, and ESP, to the other nodes.
+# The RHEL family has no Docker of its own. Add Docker's repository there first.
+overswarm_docker_packages: >-
+  {{ ['docker.io'] if ansible_facts.pkg_mgr == 'apt'
+     else ['moby-engine'] if ansible_facts.distribution == 'Fedora'
+     else ['docker-ce'] if ansible_facts.pkg_mgr in ['dnf', 'dnf5', 'yum']
+     else ['docker'] }}
+# ufw or firewalld: the firewall in which to open these ports to the other nodes.
 overswarm_firewall: ""
 overswarm_ports: {tcp: [2377, 7946], udp: [4789, 7946]}
+# Also open IP protocol 50. A new cluster only needs it with "esp-in-udp = false".
+overswarm_open_esp: true
 
 # migrate.yml
 # Replace a host's tasks instead of keeping them running.

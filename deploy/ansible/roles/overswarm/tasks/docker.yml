@@ -5,5 +5,13 @@
 - name: Install Docker's packages
   ansible.builtin.package: {name: "{{ overswarm_docker_packages }}"}
 
+# Since Debian 13, docker.io only recommends it, and many hosts skip recommended packages.
+- name: Install the docker command
+  ansible.builtin.apt: {name: docker-cli}
+  when:
+    - "'docker.io' in overswarm_docker_packages"
+    - ansible_facts.distribution == 'Debian'
+    - ansible_facts.distribution_major_version not in ['11', '12']
+
 - name: Start Docker
   ansible.builtin.systemd: {name: docker.service, state: started, enabled: true}

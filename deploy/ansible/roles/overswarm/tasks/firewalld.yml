@@ -10,7 +10,7 @@
     overswarm_matches: >-
       {{ overswarm_ports.tcp | map('regex_replace', '^', 'port protocol=tcp port=') | list
          + overswarm_ports.udp | map('regex_replace', '^', 'port protocol=udp port=') | list
-         + ['protocol value=esp'] }}
+         + (['protocol value=esp'] if overswarm_open_esp | bool else []) }}
   loop: "{{ overswarm_peers | product(['', '--permanent']) | list }}"
   register: overswarm_rules
   changed_when: overswarm_rules.stderr.count('ALREADY_ENABLED') < overswarm_matches | length

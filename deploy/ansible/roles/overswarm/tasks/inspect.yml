@@ -12,7 +12,7 @@
 
 - name: Identify the platform
   ansible.builtin.setup:
-    gather_subset: ["!all", "!min", platform, pkg_mgr, network]
+    gather_subset: ["!all", "!min", platform, distribution, pkg_mgr, network]
 
 - name: Ask the daemon, if it is installed
   ansible.builtin.shell: if command -v swarm > /dev/null; then swarm info --format json; fi
