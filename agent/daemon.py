@@ -225,6 +225,12 @@ async def _until_signalled(options: config.Options) -> None:
     except asyncio.CancelledError:
         if not stopping:
             raise
+    except Exception:
+        if not stopping:
+            raise
+        # Components stop concurrently, so one may find that another has already closed a client,
+        # a thread or a task group. All of them have stopped by now, as requested.
+        log.exception("daemon.stop.error")
     finally:
         stopping = True
         await cancel(stopper)

@@ -33,7 +33,9 @@ async def supervise(
         retry.clear()
         error = None
         try:
-            await run()
+            # In a task of its own: before Python 3.13, a task group that fails can leave its
+            # parent marked as cancelling, which would look like a stop below.
+            await asyncio.ensure_future(run())
         except* InvariantError:
             raise
         except* SwarmError as errors:

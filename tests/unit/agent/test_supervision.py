@@ -25,6 +25,23 @@ async def test_a_part_runs_again_until_a_failure_is_final():
     assert seen == ["first", "second", "final"]
 
 
+async def test_a_failure_in_a_task_group_is_not_mistaken_for_a_stop():
+    async def fail():
+        raise HostError("broken")
+
+    async def run():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(fail())
+
+    def failed(error):
+        raise error
+
+    task = asyncio.create_task(supervise(run, failed, Backoff(0, 0)))
+    await asyncio.wait({task})
+    assert not task.cancelled()
+    assert isinstance(task.exception(), HostError)
+
+
 async def test_a_bug_is_not_retried():
     async def run():
         raise InvariantError("broken")

@@ -1,0 +1,37 @@
+"""A requested stop succeeds even if a component fails on the way."""
+
+import asyncio
+
+import pytest
+from structlog.testing import capture_logs
+
+from agent import daemon
+from swarm.errors import HostError
+
+
+@pytest.mark.parametrize("error", [RuntimeError("closed"), OSError("closed"), HostError("closed")])
+def test_an_error_during_a_requested_stop_is_only_logged(monkeypatch, error):
+    async def component(stop):
+        try:
+            stop()
+            await asyncio.Event().wait()
+        finally:
+            raise error
+
+    async def serve(_options, _withdrawal, stop, _before_stop):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(component(stop))
+
+    monkeypatch.setattr(daemon, "serve", serve)
+    with capture_logs() as logs:
+        asyncio.run(daemon._until_signalled(None))
+    assert "daemon.stop.error" in [entry["event"] for entry in logs]
+
+
+def test_an_error_at_any_other_time_is_fatal(monkeypatch):
+    async def serve(*_):
+        raise HostError("broken")
+
+    monkeypatch.setattr(daemon, "serve", serve)
+    with pytest.raises(HostError):
+        asyncio.run(daemon._until_signalled(None))
