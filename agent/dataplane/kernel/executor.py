@@ -168,7 +168,8 @@ def create_vxlan(device: objects.VxlanDevice, host: int, *, dont_fragment: bool 
         if error.number == errno.EOPNOTSUPP:
             raise HostError(
                 "this kernel has no VXLAN: run 'modprobe vxlan', "
-                "or use a kernel built with CONFIG_VXLAN"
+                "or use a kernel built with CONFIG_VXLAN. On a Raspberry Pi with Ubuntu 22.04, "
+                "install linux-modules-extra-raspi first"
             ) from error
         raise
     finally:
@@ -206,10 +207,14 @@ def _create_port(port: objects.VethPort, netlink: RouteSocket, host: int) -> Non
 
 
 def _create_mesh_link(link: objects.MeshLink, netlink: RouteSocket) -> None:
+    # udev replaces a MAC address that the kernel has chosen, even if it is already in use.
+    mac = "02:" + os.urandom(5).hex(":")
     netns = open_netns(link.netns)
     try:
         netlink.request(
-            rtnetlink.create_veth(link.ifname, peer=MESH_PEER, peer_netns=netns, mtu=link.mtu)
+            rtnetlink.create_veth(
+                link.ifname, peer=MESH_PEER, peer_netns=netns, mtu=link.mtu, mac=mac
+            )
         )
     finally:
         os.close(netns)
