@@ -19,7 +19,7 @@ from agent.member.address import Addresses
 from agent.member.addressing import choose_addresses, move, with_addresses
 from agent.member.certificate import is_manager, load_credentials
 from agent.member.manager import init_config, join_config, restore_config
-from agent.member.member import MANAGER_TIMEOUT, Member
+from agent.member.member import Member
 from agent.member.settings import AddressOptions, InitOptions, JoinOptions, RestoreOptions
 from agent.member.state import MemberInfo
 from swarm.contract import GOSSIP_PORT, MANAGER_PORT
@@ -28,11 +28,15 @@ from swarm.identity.certs import Credentials, Role
 from swarm.identity.unlock import format_unlock_key
 from swarm.model import Peer
 
-ACCEPT_TIMEOUT: Final = 20.0
-"""Timeout from receiving a certificate to the first session, in seconds, as in Docker."""
+ACCEPT_TIMEOUT: Final = 60.0
+"""Timeout from receiving a certificate to the first session, in seconds."""
 
-START_TIMEOUT: Final = 60.0
-"""Timeout for starting networks and gossip once a manager has accepted the node, in seconds."""
+START_TIMEOUT: Final = 240.0
+"""Timeout for starting the manager, and again for starting networks and gossip, in seconds.
+
+It is generous because a timeout undoes everything, and another attempt would be just as slow. All
+steps together must fit into the clients' ``JOIN_TIMEOUT``.
+"""
 
 # The text that dockerd uses.
 ALREADY_MEMBER: Final = (
@@ -61,7 +65,7 @@ async def init(member: Member, options: InitOptions) -> tuple[MemberInfo, str]:
         addresses = await choose_addresses(options)
         async with _all_or_nothing(member):
             member.state_dir.save_manager_config(init_config(options, addresses))
-            await member.start_manager().ready(MANAGER_TIMEOUT)
+            await member.start_manager().ready(START_TIMEOUT)
             if options.spec:
                 await member.manager_client.apply_settings(options.spec)
             info = await _enter_as_manager(member, addresses)
@@ -88,7 +92,7 @@ async def restore(
         async with _all_or_nothing(member):
             member.state_dir.save_backup(state)
             member.state_dir.save_manager_config(restore_config(options, addresses))
-            await member.start_manager().ready(max(MANAGER_TIMEOUT, member.min_timeout))
+            await member.start_manager().ready(max(START_TIMEOUT, member.min_timeout))
             # The other nodes do not know this manager. It contacts them, and they find it in
             # gossip.
             nodes = await member.manager_client.node_addresses()
@@ -124,7 +128,7 @@ async def _force_new_cluster(member: Member, options: AddressOptions) -> MemberI
     await member.stop()
     try:
         await move(member, info)
-        await member.start_manager(key).ready(MANAGER_TIMEOUT)
+        await member.start_manager(key).ready(START_TIMEOUT)
     finally:
         config = member.state_dir.load_manager_config()
         member.state_dir.save_manager_config({**config, "force_new_cluster": False})
@@ -177,7 +181,7 @@ async def _enter(
     member.state_dir.save_managers((Peer(node_id=info.node_id if own else "", addr=manager),))
     member.check_addresses.set()
     if info.manager and member.manager is None:
-        await member.start_manager().ready(MANAGER_TIMEOUT)
+        await member.start_manager().ready(START_TIMEOUT)
     accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     member.start_running(accepted)
     await _wait_until_accepted(member, accepted)

@@ -29,7 +29,10 @@ from swarm.net.dialer import TlsDialer
 from swarm.release import version
 
 CALL_TIMEOUT: Final = 5.0
-"""Timeout for one request to the CA, in seconds. Docker engines use the same."""
+"""Timeout for one query of the CA, in seconds. Docker engines use the same."""
+
+SUBMIT_TIMEOUT: Final = 30.0
+"""Timeout for submitting a signing request, which the managers must commit, in seconds."""
 
 ISSUE_TIMEOUT: Final = 20.0
 """How long to wait for a requested certificate to be issued, in seconds."""
@@ -118,7 +121,7 @@ async def request_certificate(
     )
     with _explained(dialer, target):
         answer = await stub.IssueNodeCertificate(
-            request, timeout=CALL_TIMEOUT, metadata=((VERSION_KEY, version()),)
+            request, timeout=SUBMIT_TIMEOUT, metadata=((VERSION_KEY, version()),)
         )
     # Ignore ``node_membership``: Docker engines reset it to pending at every ``docker node
     # update``.

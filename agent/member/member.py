@@ -48,10 +48,7 @@ from swarm.model import Peer
 from swarm.util.backoff import Backoff
 
 MANAGER_TIMEOUT: Final = 75.0
-"""Timeout for the manager process to become ready, in seconds.
-
-It allows for slow machines, but is shorter than the timeout of ``swarm init``.
-"""
+"""Timeout for an unlocked manager to become ready, in seconds. It keeps starting afterwards."""
 
 LEAVE_TIMEOUT: Final = 20.0
 """Timeout for removing this manager from the Raft group, in seconds."""

@@ -52,6 +52,15 @@ from swarm.model import (
 REGISTER_TIMEOUT = 5.0
 """Timeout for the first message of a session, in seconds. Docker engines use the same."""
 
+MAX_ANSWER_TIMEOUT = 40.0
+"""Limit to which the timeouts of registrations and heartbeats grow on slow hosts, in seconds."""
+
+SLOW_AFTER = 3
+"""Number of registrations that must time out before each further one gets twice as long.
+
+The first attempts stay short, so that the node quickly gets past a manager that hangs.
+"""
+
 BACKOFF_BASE = 0.1
 """Seconds added to the reconnection backoff after each failure, in addition to doubling it."""
 
@@ -137,6 +146,8 @@ class SessionCore:
         self._outputs: list[SessionOutput] = []
         self._backoff = 0.0
         self._failures = 0  # attempts since the last session
+        self._timeouts = 0  # those of the attempts that timed out
+        self._register_timeout = REGISTER_TIMEOUT
         self._is_urgent = False  # a user is waiting for the session
         self._is_told_to_wait = False  # a busy manager has sent a retry delay
         self._keeps_connection = False  # the next attempt reuses the connection
@@ -235,7 +246,7 @@ class SessionCore:
             if self.phase is SessionPhase.WAITING:
                 self._connect(now)
             elif self.phase is SessionPhase.REGISTERING:
-                self.on_lost(self.epoch, "the manager did not answer the registration in time", now)
+                self._registration_timed_out(now)
         if self._heartbeat_at is not None and now >= self._heartbeat_at:
             self._heartbeat_at = None  # until the manager has answered
             self._outputs.append(SendHeartbeat())
@@ -329,7 +340,7 @@ class SessionCore:
             self.managers.observe(self.peer, FAILURE)
         waited = 0.0
         if self._deadline:
-            waited = now + REGISTER_TIMEOUT - self._deadline
+            waited = now + self._register_timeout - self._deadline
         if is_cut_off and waited >= SLOW_ATTEMPT:
             self._backoff = 0.0  # the attempt was slow enough, and put no load on the manager
         self._pause(reason, now, retry_after)
@@ -354,7 +365,7 @@ class SessionCore:
             return
         self.epoch += 1
         self.phase = SessionPhase.REGISTERING
-        self._deadline = now + REGISTER_TIMEOUT
+        self._deadline = now + self._register_timeout
         self.assignments.stream_opened()
         self._outputs.append(Connect(epoch=self.epoch, peer=self.peer, reuses_connection=reuses))
 
@@ -397,6 +408,12 @@ class SessionCore:
             )
         )
 
+    def _registration_timed_out(self, now: float) -> None:
+        self.on_lost(self.epoch, "the manager did not answer the registration in time", now)
+        self._timeouts += 1
+        if self._timeouts >= SLOW_AFTER:
+            self._register_timeout = min(2 * self._register_timeout, MAX_ANSWER_TIMEOUT)
+
     def _registered(self, update: SessionUpdate) -> None:
         assert self.peer is not None  # noqa: S101  # always set while REGISTERING
         self.phase = SessionPhase.ACTIVE
@@ -404,6 +421,8 @@ class SessionCore:
         self.last_error = ""
         self._backoff = 0.0
         self._failures = 0
+        self._timeouts = 0
+        self._register_timeout = REGISTER_TIMEOUT
         self._deadline = self._suggested = None
         self.managers.observe(self.peer, SUCCESS)
         self._outputs.append(SessionOpened(peer=self.peer, session_id=self.session_id))

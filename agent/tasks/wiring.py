@@ -31,7 +31,7 @@ from swarm.model import NetworkAttachment, PublishMode, Task
 from swarm.settings.policy import OUTBOUND
 from swarm.util.ip import parse_interface
 
-SETTLE_SECONDS: Final = 30.0
+SETTLE_SECONDS: Final = 120.0
 """Timeout for configuring all interfaces of a container after it has started."""
 
 

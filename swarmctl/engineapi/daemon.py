@@ -30,7 +30,7 @@ from swarmctl.engineapi.errors import (
 )
 
 CALL_TIMEOUT: Final = 30.0
-JOIN_TIMEOUT: Final = 180.0
+JOIN_TIMEOUT: Final = 600.0
 """Timeout in seconds for calls that start or stop a manager."""
 
 MAX_VALUES: Final = 1000

@@ -17,7 +17,7 @@ from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.journal import Journal, Record
 
 POLL_SECONDS: Final = 0.5
-ENTER_TIMEOUT: Final = 180.0
+ENTER_TIMEOUT: Final = 600.0
 """Base timeout for our daemon to join or leave the swarm, in seconds.
 
 Three times ``--timeout`` is added, for the steps that this involves.

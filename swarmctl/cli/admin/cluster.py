@@ -33,7 +33,7 @@ from swarmctl.cli.parsing.options import (
 from swarmctl.cli.printing.output import print_objects
 from swarmctl.cli.printing.progress import spinner
 
-JOIN_TIMEOUT: Final = 180
+JOIN_TIMEOUT: Final = 600
 UNLOCK_TIMEOUT: Final = 60
 
 _LIFECYCLES: Final = {

@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -228,6 +229,23 @@ async def test_a_heartbeat_that_times_out_while_the_node_is_busy_is_sent_again(
     monkeypatch.setattr("agent.session.service.HEARTBEAT_TIMEOUT", 0.5)
     await until(lambda: world.session.heartbeat_period == 7)
     assert len(world.manager.sessions) == 1
+
+
+async def test_a_slow_answer_gives_the_next_heartbeat_more_time(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limits = []
+
+    async def answer_slowly(context: Any) -> None:
+        limits.append(context.time_remaining())
+
+    # Each answer seems to take 15 s.
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 15 * len(limits))
+    monkeypatch.setattr("agent.session.service.time", clock)
+    world.manager.period = 0
+    world.manager.on_beat = answer_slowly
+    await until(lambda: len(limits) >= 2)
+    assert limits[1] > 15
 
 
 async def test_attach_network_uses_the_connection_of_the_session(world: World) -> None:

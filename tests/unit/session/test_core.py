@@ -632,3 +632,22 @@ def test_waiting_for_a_silent_host_replaces_the_backoff(
         core.tick(now)
     assert isinstance(lost, SessionLost)
     assert (lost.retry_within < 1) is is_prompt
+
+
+def test_registrations_get_more_time_until_one_succeeds() -> None:
+    core = make()
+    now = 0.0
+    core.start(now)
+    limits = []
+    for _ in range(7):
+        limits.append(core.deadline() - now)
+        core.tick(core.deadline())
+        now = core.deadline()
+        core.tick(now)
+    assert limits == pytest.approx([5, 5, 5, 10, 20, 40, 40])
+
+    core.tick(now + 30)
+    core.on_session(core.epoch, update(), now + 30)
+    assert core.phase is SessionPhase.ACTIVE
+    core.restart(1000.0)
+    assert core.deadline() == 1005.0
