@@ -257,6 +257,7 @@ def test_the_daemon_comes_before_containers_on_an_overloaded_host(machines):
     assert host.run("systemctl show --value -p TimeoutStartUSec swarm") == "infinity"
     for unit in ("docker", "containerd"):
         assert host.run(f"systemctl show --value -p CPUWeight {unit}") == "1000"
+    assert host.run("systemctl show --value -p CPUWeight system.slice") == "500"
     for unit in ("swarm", "docker", "containerd", "system.slice"):
         assert int(host.run(f"systemctl show --value -p MemoryMin {unit}")) > 0
     assert host.run("swarm run --rm -- cat /proc/self/oom_score_adj") == "0"
