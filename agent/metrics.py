@@ -281,6 +281,13 @@ async def _dataplane(running: RunningMember, dataplane: Dataplane) -> list[Metri
         _counter("dataplane_failures", "Calls that ended in an error.", stats.failures),
         _gauge("dataplane_attach_seconds", "Duration of the latest attach.", stats.attach_seconds),
     ]
+    tables = await dataplane.conntrack_usage()
+    entries = {network_id: usage.entries for network_id, usage in tables.items()}
+    limits = {network_id: usage.limit for network_id, usage in tables.items()}
+    metrics += [
+        _gauge("conntrack_entries", "Tracked connections.", entries, "network"),
+        _gauge("conntrack_entries_limit", "Limit of tracked connections.", limits, "network"),
+    ]
     peers = await dataplane.peers()
     silent = {peer.vtep: peer.silent for peer in peers}
     received = {peer.vtep: peer.received_bytes for peer in peers}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Mapping
@@ -13,13 +14,14 @@ import structlog
 from agent.dataplane import remote, takeover
 from agent.dataplane.drivers import drops
 from agent.dataplane.host.underlay import missing_address
-from agent.dataplane.kernel import preflight
+from agent.dataplane.kernel import conntrack_usage, preflight
+from agent.dataplane.kernel.conntrack_usage import Usage
 from agent.dataplane.key_exchange import KeyExchange
 from agent.dataplane.liveness import Liveness
 from agent.dataplane.model import DataplaneSettings, DataplaneStats, IpsecKey, LocalEndpoint
 from agent.dataplane.names import HOST_SCOPE
 from agent.dataplane.paths import Paths
-from agent.dataplane.plan import liveness_rules
+from agent.dataplane.plan import liveness_rules, timeouts
 from agent.dataplane.plan.objects import Sysctl
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.repair import Events, Repairs
@@ -28,6 +30,7 @@ from agent.keeper.kept_socket import KeptSocket
 from agent.nft import Table
 from agent.nft.keeper import TableKeeper
 from agent.places import HOST, ContainerNetns, Place
+from swarm.errors import NotFoundError
 from swarm.reports.problems import Problem
 
 P = ParamSpec("P")
@@ -234,11 +237,23 @@ class Dataplane:
         """
         warnings = await self._call(lambda node: preflight.run(self._settings, node.kernel))
         if self._settings.raise_limits:
-            limits = {path: str(minimum) for path, minimum in preflight.LIMITS}
+            limits = {path: str(minimum) for path, minimum in preflight.minimums().items()}
             self.keep_sysctls(limits, are_minimums=True)
         if self.liveness.problem is not None:
             warnings += (self.liveness.problem,)
-        return warnings
+        return (*warnings, *conntrack_usage.problems(await self.conntrack_usage()))
+
+    async def conntrack_usage(self) -> dict[str, Usage]:
+        """Return the usage of each conntrack table by network ID. The host has an empty ID."""
+
+        def read(node: Reconciler) -> dict[str, Usage]:
+            tables = {"": node.run_in(HOST, lambda _: conntrack_usage.read())}
+            for network_id in node.network_ids():
+                with contextlib.suppress(NotFoundError):  # its router is being repaired
+                    tables[network_id] = node.run_in(network_id, lambda _: conntrack_usage.read())
+            return tables
+
+        return await self._call(read)
 
     def stats(self) -> DataplaneStats:
         own = DataplaneStats(
@@ -288,7 +303,13 @@ class Dataplane:
         self, method: Callable[Concatenate[TableKeeper, P], T], *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Call a :class:`TableKeeper` method in the worker thread."""
-        return await self._call(lambda reconciler: method(reconciler.tables, *args, **kwargs))
+
+        def call(reconciler: Reconciler) -> T:
+            # Look the method up by name, because the keeper's class may override it.
+            bound: Callable[P, T] = getattr(reconciler.tables, method.__name__)
+            return bound(*args, **kwargs)
+
+        return await self._call(call)
 
     def keep_table(self, place: Place, table: Table) -> None:
         """Register an already written table for automatic repair, without waiting."""
@@ -321,6 +342,7 @@ class Dataplane:
         async with self._paths.paused():
             await self._call(Reconciler.destroy)
         await self.tables(TableKeeper.remove, HOST, liveness_rules.NAME)
+        await self.tables(TableKeeper.remove, HOST, timeouts.NAME)
         self.liveness.outdated.set()
         await self.key_exchange.follow_socket()
         log.info("dataplane.destroyed")

@@ -20,6 +20,7 @@ FORWARD_TABLE: Final = "overswarm-forward"
 """The nftables table that restricts forwarding on hosts where it was disabled before."""
 TUNNEL_TABLE: Final = "overswarm-tunnel"
 IPSEC_TABLE: Final = "overswarm-ipsec"
+TIMEOUTS_TABLE: Final = "overswarm-timeouts"
 LIVENESS_TABLE: Final = "overswarm-liveness"
 """The host's nftables table that reports paths in use and answers to liveness probes."""
 LIVENESS_LOG_GROUP: Final = 0x6F76

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from agent.dataplane import names
+from agent.dataplane.kernel import half_closed
 from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.kernel.runner import CheckResult
 from agent.dataplane.model import DataplaneSettings
@@ -28,7 +29,7 @@ from agent.dataplane.worker import Worker
 from agent.places import HOST, ContainerNetns, Place
 from agent.processes import readable
 from agent.watched import next_poll
-from swarm.errors import SwarmError
+from swarm.errors import NotFoundError, SwarmError
 from swarm.linux.libc import malloc_trim
 from swarm.linux.nftables import Nftables
 
@@ -141,6 +142,13 @@ class Repairs:
                     reconciler.run_in(place, Nftables.drop_cache)
             return result
 
+        def correct_half_closed(reconciler: Reconciler) -> None:
+            if reconciler.tables.has_timeouts_table(place):
+                with contextlib.suppress(NotFoundError):  # the network is gone
+                    reconciler.run_in(place, half_closed.correct)
+
+        if not force:
+            own += await self._check(correct_half_closed)
         restored, failures = await self._worker.call(check_tables)
         if force or own.drift or restored:
             for callback in self.watchers:

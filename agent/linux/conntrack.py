@@ -61,11 +61,17 @@ _SCTP: Final = 132
 _CONNECTIONLESS: Final = (1, 17, 58)  # ICMP, UDP, ICMPv6
 _TCP_SYN_SENT = 1
 _TCP_ESTABLISHED = 3
+_TCP_CLOSE_WAIT = 5
+_TCP_LAST_ACK = 6
+_TCP_TIME_WAIT = 7
 _TCP_CLOSE = 8
 RESET_TIMEOUT: Final = 10
 """Lifetime of an entry after a TCP reset, in seconds (``nf_conntrack_tcp_timeout_close``)."""
 _TCP_CLOSED: Final = frozenset({0, 7, 8})
 """The states of an ended TCP connection: TCP_CONNTRACK_NONE, _TIME_WAIT and _CLOSE."""
+
+TcpTuple = tuple[IPAddress, int, IPAddress, int]
+"""The source address and port and the destination address and port, in either direction."""
 
 MOVABLE_HINTS: Final = (
     attribute(_TCP_STATE, bytes([_TCP_SYN_SENT])),
@@ -196,18 +202,45 @@ def expire_tcp(connections: Iterable[tuple[IPAddress, int, IPAddress, int, int]]
     messages = []
     for source, source_port, target, port, seconds in connections:
         timeout = attribute(_TIMEOUT, seconds.to_bytes(4, "big"))
-        kinds = (_IP_V4_SRC, _IP_V4_DST) if source.version == 4 else (_IP_V6_SRC, _IP_V6_DST)
-        ports = (
-            attribute(_PROTO_NUM, bytes([_TCP])),
-            attribute(_SRC_PORT, source_port.to_bytes(2, "big")),
-            attribute(_DST_PORT, port.to_bytes(2, "big")),
-        )
-        addresses = nested(_TUPLE_IP, *map(attribute, kinds, (source, target)))
-        body = nested(_TUPLE_ORIG, addresses, nested(_TUPLE_PROTO, *ports)) + timeout
-        header = _NFGENMSG.pack(_FAMILIES[source.version], 0, 0)
-        messages.append(Message(_NEW, 0, header + body, accepted=NOT_FOUND))
+        key = _tcp_key((source, source_port, target, port))
+        messages.append(Message(_NEW, 0, key + timeout, accepted=NOT_FOUND))
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
         netlink.request(*messages)
+
+
+def after_second_fin(connections: Iterable[TcpTuple]) -> set[TcpTuple]:
+    """Return the connections for which conntrack has seen more than one FIN."""
+    found = set()
+    with NetlinkSocket(NETLINK_NETFILTER) as netlink:
+        for connection in connections:
+            entry = parse(netlink.get(Message(_GET, 0, _tcp_key(connection))) or b"")
+            if entry is not None and entry.tcp_state in {_TCP_LAST_ACK, _TCP_TIME_WAIT}:
+                found.add(connection)
+    return found
+
+
+def set_half_closed(connections: Iterable[TcpTuple], seconds: int) -> None:
+    """Put TCP entries into the state CLOSE_WAIT, with a remaining lifetime of ``seconds``."""
+    state = attribute(_TCP_STATE, bytes([_TCP_CLOSE_WAIT]))
+    change = nested(_PROTOINFO, nested(_PROTOINFO_TCP, state))
+    change += attribute(_TIMEOUT, seconds.to_bytes(4, "big"))
+    keys = map(_tcp_key, connections)
+    with NetlinkSocket(NETLINK_NETFILTER) as netlink:
+        netlink.request(*(Message(_NEW, 0, key + change, accepted=NOT_FOUND) for key in keys))
+
+
+def _tcp_key(connection: TcpTuple) -> bytes:
+    """Return the start of a message that selects a TCP connection's entry."""
+    source, source_port, target, port = connection
+    kinds = (_IP_V4_SRC, _IP_V4_DST) if source.version == 4 else (_IP_V6_SRC, _IP_V6_DST)
+    ports = (
+        attribute(_PROTO_NUM, bytes([_TCP])),
+        attribute(_SRC_PORT, source_port.to_bytes(2, "big")),
+        attribute(_DST_PORT, port.to_bytes(2, "big")),
+    )
+    addresses = nested(_TUPLE_IP, *map(attribute, kinds, (source, target)))
+    header = _NFGENMSG.pack(_FAMILIES[source.version], 0, 0)
+    return header + nested(_TUPLE_ORIG, addresses, nested(_TUPLE_PROTO, *ports))
 
 
 def forget_unacknowledged() -> None:

@@ -37,6 +37,7 @@ class Table:
         logs: the definition of each set whose elements the kernel writes, or expires. They survive
             every change.
         counters: the named counters, which survive too.
+        timeout_policies: the definition of each named conntrack timeout policy.
         user_chain: a chain for the user's own rules. In a table that has one, other additions stay
             as well.
         obsolete: a regex for the ``KIND NAME`` of objects from earlier releases, which are deleted
@@ -51,6 +52,7 @@ class Table:
     sets: Mapping[str, str] = field(default_factory=dict, hash=False)
     logs: Mapping[str, str] = field(default_factory=dict, hash=False)
     counters: tuple[str, ...] = ()
+    timeout_policies: Mapping[str, str] = field(default_factory=dict, hash=False)
     user_chain: str = ""
     obsolete: str = ""
     is_guard: bool = False
@@ -81,6 +83,9 @@ def change_commands(old: Table | None, new: Table, before: Elements, after: Elem
     changed = [name for name, chain in new.chains.items() if old.chains.get(name) != chain]
     gone = sorted(old.chains.keys() - new.chains.keys())
     commands += (f"add counter {table} {name}" for name in new.counters if name not in old.counters)
+    for name, policy in new.timeout_policies.items():
+        if name not in old.timeout_policies:
+            commands.append(f"add ct timeout {table} {name} {{ {policy}; }}")
     for name, types in {**new.sets, **new.logs}.items():
         if name not in old.sets and name not in old.logs:
             commands.append(set_command(table, name, types))

@@ -79,6 +79,13 @@ groups:
         annotations:
           summary: "Another program keeps changing the networks on {{ $labels.instance }}"
           description: "The agent repairs them each time. 'swarm doctor' on the host names what was changed."
+      - alert: OverswarmConntrackFillingUp
+        expr: overswarm_conntrack_entries / (overswarm_conntrack_entries_limit > 0) >= 0.8
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A conntrack table on {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
+          description: "When it is full, new connections are dropped. 'swarm doctor' on the host shows how to enlarge it."
       - alert: OverswarmGossipUnhealthy
         expr: overswarm_gossip_health_score > 0
         for: 10m

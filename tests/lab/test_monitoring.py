@@ -174,3 +174,21 @@ def test_a_flapping_path_alerts_but_a_single_outage_does_not(tmp_path: Path) -> 
     path = tmp_path / "rules.yml"
     path.write_text(json.dumps({"rule_files": [str(MONITORING / "alerts.yml")], "tests": [case]}))
     subprocess.run(["promtool", "test", "rules", path], check=True)
+
+
+def test_a_nearly_full_conntrack_table_alerts(tmp_path: Path) -> None:
+    series = []
+    for instance, entries, limit in (("full", 80, 100), ("busy", 79, 100), ("unlimited", 5, 0)):
+        for name, value in (("entries", entries), ("entries_limit", limit)):
+            metric = f'overswarm_conntrack_{name}{{instance="{instance}"}}'
+            series.append({"series": metric, "values": f"{value}+0x5"})
+    firing = 'count by (instance) (ALERTS{alertstate="firing"})'
+    expected = [{"labels": '{instance="full"}', "value": 1}]
+    case = {
+        "interval": "1m",
+        "input_series": series,
+        "promql_expr_test": [{"expr": firing, "eval_time": "5m", "exp_samples": expected}],
+    }
+    path = tmp_path / "rules.yml"
+    path.write_text(json.dumps({"rule_files": [str(MONITORING / "alerts.yml")], "tests": [case]}))
+    subprocess.run(["promtool", "test", "rules", path], check=True)

@@ -14,9 +14,10 @@ from agent.dataplane import names
 from agent.dataplane.drivers import ipsec
 from agent.dataplane.kernel import executor
 from agent.dataplane.model import DataplaneSettings
-from agent.dataplane.plan import firewall, multicast, tunnel_rules
+from agent.dataplane.plan import firewall, multicast, timeouts, tunnel_rules
 from agent.dataplane.plan.objects import PlannedTable, VxlanDevice
 from agent.linux import conntrack, rtnetlink
+from agent.nft.table import replace_commands
 from swarm.contract import VXLAN_PORT
 from swarm.errors import HostError
 from swarm.linux.netns import in_new_netns, own_netns
@@ -109,6 +110,13 @@ def try_features() -> list[Feature]:
 def has_egress_hook() -> bool:
     """Return whether nftables can see packets as they leave a device (Linux 5.16)."""
     return not _try(lambda: _run(_EGRESS), "")
+
+
+@functools.cache
+def has_timeout_policies() -> bool:
+    """Return whether rules can set a connection's timeouts (``CONFIG_NF_CONNTRACK_TIMEOUT``)."""
+    commands = replace_commands(timeouts.host_table(udp_policy=True), {})
+    return not _try(lambda: _run("\n".join(commands)), "")
 
 
 @functools.cache

@@ -9,11 +9,14 @@ from typing import Final
 from agent.dataplane.kernel import features
 from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.model import DataplaneSettings
-from agent.dataplane.plan.wanted import HALF_CLOSE_TIMEOUT
+from agent.dataplane.plan.timeouts import TCP_SYSCTLS, UDP_SYSCTLS
 from agent.linux.sysctl import ROOT
 from swarm.errors import HostError
 from swarm.linux.netns import in_new_netns
 from swarm.reports.problems import Problem
+
+CONNTRACK_ENTRIES: Final = 262144
+"""Minimum number of connections that a host must be able to track."""
 
 LIMITS: Final = (
     # All namespaces share the neighbour tables. These are Docker's values.
@@ -27,11 +30,33 @@ LIMITS: Final = (
     ("net/core/netdev_max_backlog", 4096),
     ("fs/inotify/max_user_instances", 8192),
     ("kernel/pid_max", 131072),
+    # The kernel drops a connection whose hash chain is too long, even below the limit.
+    ("net/netfilter/nf_conntrack_buckets", CONNTRACK_ENTRIES),
     # Some kernels count the connections of all namespaces together.
-    ("net/netfilter/nf_conntrack_max", 262144),
+    ("net/netfilter/nf_conntrack_max", CONNTRACK_ENTRIES),
     # Published ports and outbound access are tracked on the host.
-    ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", HALF_CLOSE_TIMEOUT),
+    *TCP_SYSCTLS,
 )
+
+MAX_ENTRIES_PER_BUCKET: Final = 8
+"""Highest safe ratio of the conntrack limit to the size of its hash table.
+
+Each entry is hashed twice, and the kernel refuses chains from a length of 50.
+"""
+MAX_BUCKETS: Final = 1 << 22
+"""Largest conntrack hash table that the agent asks for. It takes 32 MiB."""
+
+
+def minimums() -> dict[str, int]:
+    """Return the lowest acceptable value of each sysctl on this host."""
+    limits = dict(LIMITS)
+    with contextlib.suppress(OSError, ValueError):  # The operator may have set a higher limit.
+        entries = int((ROOT / "net/netfilter/nf_conntrack_max").read_text(encoding="ascii"))
+        buckets = min(entries // MAX_ENTRIES_PER_BUCKET, MAX_BUCKETS)
+        limits["net/netfilter/nf_conntrack_buckets"] = max(buckets, CONNTRACK_ENTRIES)
+    if not features.has_timeout_policies():
+        limits.update(UDP_SYSCTLS)
+    return limits
 
 
 def run(settings: DataplaneSettings, kernel: Kernel) -> tuple[Problem, ...]:
@@ -88,7 +113,7 @@ def check_limits(*, raise_them: bool) -> Iterator[Problem]:
 
     Host-wide limits are only visible in the initial network namespace, and are skipped elsewhere.
     """
-    for path, minimum in LIMITS:
+    for path, minimum in minimums().items():
         name = path.replace("/", ".")
         file = ROOT / path
         try:

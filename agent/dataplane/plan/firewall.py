@@ -37,6 +37,7 @@ from agent.dataplane.names import (
 )
 from agent.dataplane.plan.matches import IP
 from agent.dataplane.plan.objects import PlannedTable, SetElement
+from agent.dataplane.plan.timeouts import UDP_CLIENT_MINUTES
 from agent.nft.table import Chain, change_commands, delete_commands, replace_commands, set_command
 from swarm.util.ip import IPAddress
 
@@ -145,7 +146,7 @@ def replies_table(interface: str, addresses: Iterable[IPAddress]) -> PlannedTabl
         clients = f"clients{address.version}"
         sets[clients] = (
             f"ipv{address.version}_addr . inet_service . inet_service; size {UDP_CLIENTS}; "
-            "flags dynamic,timeout; timeout 2m"  # as long as connection tracking on the way
+            f"flags dynamic,timeout; timeout {UDP_CLIENT_MINUTES}m"
         )
         request = f"{ip} saddr . udp sport . udp dport"
         reply = f"{ip} daddr . udp dport . udp sport"

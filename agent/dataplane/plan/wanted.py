@@ -38,14 +38,9 @@ from agent.dataplane.plan.objects import (
     host_network,
     keyed,
 )
+from agent.dataplane.plan.timeouts import TCP_SYSCTLS, UDP_SYSCTLS
 from swarm.errors import ConflictError, InvalidArgumentError, NotFoundError
 from swarm.util.ip import IPAddress, IPNetwork
-
-HALF_CLOSE_TIMEOUT: Final = 3600
-"""Conntrack timeout for half-closed TCP connections, in seconds.
-
-The kernel's default of 60 would drop slow responses.
-"""
 
 _SYSCTLS: Final = (
     ("net/ipv4/ip_forward", "1"),
@@ -56,7 +51,7 @@ _SYSCTLS: Final = (
     # The kernel uses the larger value of "all" and the interface: 0 here, 1 on each port.
     ("net/ipv4/conf/all/rp_filter", "0"),
     ("net/ipv4/conf/all/arp_ignore", "0"),  # inherited from the host; liveness probes use ARP
-    ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", str(HALF_CLOSE_TIMEOUT)),
+    *((path, str(seconds)) for path, seconds in (*TCP_SYSCTLS, *UDP_SYSCTLS)),
     # A late or reordered segment would otherwise pass untranslated, and make its receiver reset the
     # connection.
     ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
