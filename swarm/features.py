@@ -36,6 +36,8 @@ class Feature(StrEnum):
     BOOLEANS = "booleans"
     """Support for other spellings of boolean label values, such as ``yes`` and ``True``."""
     CLIENT_LISTS = "client-lists"
+    PORT_RANGES = "port-ranges"
+    """Support for services with more than 1,024 ports, and for allowlists that name a range."""
     HANDOVER = "handover"
     """Support, as a manager, for keeping a task until its replacement is prepared."""
 

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -19,11 +21,12 @@ from swarm.model import PortConfig, PortProtocol
 from swarm.settings.addressing import parse_prefixes
 from swarm.settings.balancing import Balancing
 from swarm.util.ip import IPNetwork
+from swarm.util.port_ranges import MAX_LISTED_PORTS, MAX_PORTS
 
 ENDPOINT_TABLE: Final = "endpoint_table"
 PEER_TABLE: Final = "overlay_peer_table"
 NO_VIRTUAL_IP: Final = "<nil>"
-MAX_LIST: Final = 1024  # Maximum number of aliases or ports in one record.
+MAX_LIST: Final = 1024  # Maximum number of aliases, named ports or port groups in one record.
 # Maximum number of labels of a standalone container, so that its record fits into a packet.
 MAX_LABELS: Final = 48
 MAX_TEXT: Final = 1024  # Maximum length of a name, in characters.
@@ -85,9 +88,11 @@ class EndpointRecord:
                 sticky=self.balancing.sticky,
                 prefer_local=self.balancing.prefer_local,
             )
+        count = len(self.ingress_ports) + sum(len(group.ports) for group in self.restricted_ports)
+        merge = count > MAX_LISTED_PORTS
         restricted_ports = [
             endpoint_pb2.RestrictedPorts(
-                prefixes=map(str, group.prefixes), ports=map(_port_message, group.ports)
+                prefixes=map(str, group.prefixes), ports=_port_messages(group.ports, merge=merge)
             )
             for group in self.restricted_ports
         ]
@@ -97,7 +102,7 @@ class EndpointRecord:
             service_id=self.service_id,
             virtual_ip=self.virtual_ip or NO_VIRTUAL_IP,
             endpoint_ip=self.endpoint_ip,
-            ingress_ports=map(_port_message, self.ingress_ports),
+            ingress_ports=_port_messages(self.ingress_ports, merge=merge),
             restricted_ports=restricted_ports,
             named_ports=map(_port_message, self.named_ports),
             starting=self.starting,
@@ -169,11 +174,13 @@ def decode_endpoint_untrusted(value: bytes) -> EndpointRecord:
         WireError: it is malformed, exceeds a limit, or has no name or address.
     """
     message = parse_untrusted(endpoint_pb2.EndpointRecord, value)
-    ports = len(message.ingress_ports)
+    ports = list(message.ingress_ports)
     for group in message.restricted_ports:
-        ports += max(len(group.ports), 1)  # Empty groups count towards the limit too.
-    longest = max(ports, len(message.named_ports), len(message.aliases), len(message.task_aliases))
-    if longest > MAX_LIST:
+        ports += group.ports
+    if sum(1 + port.following for port in ports) > MAX_PORTS:
+        raise WireError(f"endpoint record has more than {MAX_PORTS} published ports")
+    lists = (message.restricted_ports, message.named_ports, message.aliases, message.task_aliases)
+    if any(len(items) > MAX_LIST for items in lists):
         raise WireError(f"endpoint record lists more than {MAX_LIST} aliases or ports")
     if not message.name:
         raise WireError("endpoint record has no name")
@@ -183,7 +190,7 @@ def decode_endpoint_untrusted(value: bytes) -> EndpointRecord:
         service_id=_text(message.service_id),
         virtual_ip=_address(message.virtual_ip) or "",
         endpoint_ip=_required_address(message.endpoint_ip),
-        ingress_ports=tuple(_port(port) for port in message.ingress_ports),
+        ingress_ports=_ports(message.ingress_ports),
         aliases=tuple(_text(alias) for alias in message.aliases),
         task_aliases=tuple(_text(alias) for alias in message.task_aliases),
         service_disabled=message.service_disabled or message.starting,
@@ -264,7 +271,42 @@ def _restricted_ports(message: endpoint_pb2.RestrictedPorts) -> RestrictedPorts:
         prefixes = parse_prefixes(_text(",".join(message.prefixes)))
     except InvalidArgumentError as error:
         raise WireError(f"prefix of an endpoint record is malformed: {error}") from error
-    return RestrictedPorts(prefixes=prefixes, ports=tuple(map(_port, message.ports)))
+    return RestrictedPorts(prefixes=prefixes, ports=_ports(message.ports))
+
+
+def _port_messages(ports: Iterable[PortConfig], *, merge: bool) -> list[endpoint_pb2.PortConfig]:
+    """Encode ports. With ``merge``, consecutive ones share a message."""
+    messages: list[endpoint_pb2.PortConfig] = []
+    successor = None
+    for port in ports:
+        if merge and (port.name, port.protocol, port.target_port, port.published_port) == successor:
+            messages[-1].following += 1
+        else:
+            messages.append(_port_message(port))
+        successor = (port.name, port.protocol, port.target_port + 1, port.published_port + 1)
+    return messages
+
+
+def _ports(messages: Iterable[endpoint_pb2.PortConfig]) -> tuple[PortConfig, ...]:
+    ports: list[PortConfig] = []
+    for message in messages:
+        ports.append(_port(message))
+        if message.following:
+            ports += _ports_after(ports[-1], message.following)
+    return tuple(ports)
+
+
+@lru_cache(maxsize=8)
+def _ports_after(first: PortConfig, count: int) -> tuple[PortConfig, ...]:
+    """Expand a range of ports. The cache lets the records of a service share the result."""
+    target = first.target_port
+    published = first.published_port
+    if max(target, published) + count > 0xFFFF:
+        raise WireError("port range of an endpoint record is malformed")
+    return tuple(
+        replace(first, target_port=target + step, published_port=published + step)
+        for step in range(1, count + 1)
+    )
 
 
 def _port_message(port: PortConfig) -> endpoint_pb2.PortConfig:

@@ -28,6 +28,7 @@ from swarm.model import (
     ServiceSpec,
     VirtualIP,
 )
+from swarm.util.port_ranges import consecutive
 
 LOWEST_PORT: Final = 30000
 HIGHEST_PORT: Final = 32767
@@ -130,15 +131,17 @@ def _allocate_ports(
 ) -> tuple[PortConfig, ...]:
     """Return a service's ports, assigning a number to each ingress port that lacks one."""
     taken: set[_Port] = set()
-    for port in spec.ports:
+    requested = _number_large_ranges(spec.ports)
+    reserved = _ports_of_cluster(tx)
+    for port in requested:
         if port.published_port:
-            _check_port(tx, service, port)
+            _check_port(tx, service, port, reserved)
             if port.publish_mode is PublishMode.INGRESS:
                 taken.add((port.protocol, port.published_port))
     assigned = _assigned_ports(service)
     last = {protocol: tx.last_port(protocol.name.lower()) for protocol in PortProtocol}
     ports = []
-    for port in spec.ports:
+    for port in requested:
         if port.publish_mode is PublishMode.HOST or port.published_port:
             ports.append(port)
             continue
@@ -156,6 +159,26 @@ def _allocate_ports(
     return tuple(ports)
 
 
+def _number_large_ranges(ports: tuple[PortConfig, ...]) -> list[PortConfig]:
+    """Publish each range that exceeds the pool of automatic ports under its target numbers."""
+    positions: dict[PortProtocol, dict[int, int]] = {}
+    chosen = {(port.protocol, port.published_port) for port in ports}
+    for position, port in enumerate(ports):
+        if port.publish_mode is PublishMode.INGRESS and not port.published_port:
+            positions.setdefault(port.protocol, {})[port.target_port] = position
+    numbered = list(ports)
+    for protocol, by_target in positions.items():
+        for run in consecutive(by_target):
+            if len(run) <= HIGHEST_PORT - LOWEST_PORT + 1:
+                continue
+            for number in run:
+                if (protocol, number) in chosen:
+                    raise InvalidArgumentError("EndpointSpec: duplicate published ports provided")
+                position = by_target[number]
+                numbered[position] = replace(ports[position], published_port=number)
+    return numbered
+
+
 def _assigned_ports(service: Service) -> dict[PortConfig, list[int]]:
     """Map each port in a service's spec to the numbers that were automatically assigned to it."""
     endpoint = service.endpoint
@@ -168,12 +191,12 @@ def _assigned_ports(service: Service) -> dict[PortConfig, list[int]]:
     return assigned
 
 
-def _check_port(view: View, service: Service, port: PortConfig) -> None:
+def _check_port(view: View, service: Service, port: PortConfig, reserved: set[_Port]) -> None:
     """Check that a published port is not used by the cluster itself or by another service.
 
     Several services may publish the same port in host mode.
     """
-    if (port.protocol, port.published_port) in _ports_of_cluster(view):
+    if (port.protocol, port.published_port) in reserved:
         raise ConflictError(
             f"port '{port.published_port}' ({port.protocol.name.lower()}) is used by the cluster"
             " itself; publish another port"

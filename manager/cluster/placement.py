@@ -17,6 +17,7 @@ from manager.cluster.annotations import MAX_NAME
 from manager.cluster.devices import annotations_for_tasks, why_not_offered
 from manager.cluster.endpoints import needs_ingress
 from manager.cluster.fixed_addresses import slot_addresses
+from manager.cluster.host_ports import host_ports
 from manager.cluster.network_spec import check_platform, is_encrypted
 from manager.cluster.nodes import has_overlay_driver, runs_own_agent
 from manager.cluster.policy import why_unfit
@@ -273,13 +274,13 @@ class Placer:
             attachments.insert(0, (self._ingress(service), NetworkAttachmentConfig()))
         endpoint = service.endpoint
         ports = endpoint.ports if endpoint else ()
-        host_ports = [port for port in ports if port.publish_mode is PublishMode.HOST]
+        on_host = [port for port in ports if port.publish_mode is PublishMode.HOST]
         return _Template(
             service=service,
             attachments=tuple(attachments),
             endpoint=endpoint,
             ipv4_endpoint=_without_ipv6(endpoint),
-            host_ports=tuple(port for port in host_ports if port.published_port),
+            host_ports=tuple(port for port in on_host if port.published_port),
             log_driver=log_driver,
         )
 
@@ -411,26 +412,21 @@ class Placer:
         for task in self._tx.tasks.by_node(node_id):
             if task.desired_state > TaskState.RUNNING or not holds_addresses(task):
                 continue
-            if task.endpoint is None:
-                continue
             if predecessor is not None and task.id == predecessor.id:
                 continue
-            for other in task.endpoint.ports:
-                if other.publish_mode is not PublishMode.HOST:
-                    continue
-                if other.protocol == port.protocol and other.published_port == port.published_port:
-                    raise _refused(
-                        RefusalReason.PORT_TAKEN,
-                        f"port {port.published_port}/{port.protocol.name.lower()} of node {node_id}"
-                        f" is published by task {task.annotations.name or task.id}",
-                        "place the task on another node, or end the task that publishes the port",
-                        node_id=node_id,
-                        task_id=task.id,
-                        service_id=task.service_id,
-                        port=port.published_port,
-                        protocol=port.protocol,
-                        holder=f"task {task.id}",
-                    )
+            if (port.protocol, port.published_port) in host_ports(task.endpoint):
+                raise _refused(
+                    RefusalReason.PORT_TAKEN,
+                    f"port {port.published_port}/{port.protocol.name.lower()} of node {node_id}"
+                    f" is published by task {task.annotations.name or task.id}",
+                    "place the task on another node, or end the task that publishes the port",
+                    node_id=node_id,
+                    task_id=task.id,
+                    service_id=task.service_id,
+                    port=port.published_port,
+                    protocol=port.protocol,
+                    holder=f"task {task.id}",
+                )
 
 
 def _frees_address(task: Task, refusal: Refusal) -> bool:

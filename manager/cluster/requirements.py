@@ -27,8 +27,10 @@ from swarm.contract import REFUSED_PREFIX, STICKY_LABEL
 from swarm.errors import PreconditionError
 from swarm.features import Feature
 from swarm.model import NetworkSpec, Node, NodeDescription, NodeRole, ServiceSpec
+from swarm.settings.allowlists import range_keys
 from swarm.settings.devices import PRIVILEGED
 from swarm.settings.label_values import boolean_of
+from swarm.util.port_ranges import MAX_LISTED_PORTS
 
 Requirement: TypeAlias = tuple[Feature, str]
 """A feature and the setting that needs it, such as ``label overswarm.vip``."""
@@ -41,9 +43,19 @@ def _boolean_spellings(spec: ServiceSpec) -> Iterator[Requirement]:
             yield Feature.BOOLEANS, f"a value other than true or false in label {key}"
 
 
+def _port_ranges(spec: ServiceSpec) -> Iterator[Requirement]:
+    if spec.endpoint is None or not spec.endpoint.ports:
+        return
+    if len(spec.endpoint.ports) > MAX_LISTED_PORTS:
+        yield Feature.PORT_RANGES, f"publishing more than {MAX_LISTED_PORTS} ports"
+    for key in range_keys(spec.annotations.labels):
+        yield Feature.PORT_RANGES, f"label {key}"
+
+
 _OF_SERVICES: Final[tuple[Callable[[ServiceSpec], Iterable[Requirement]], ...]] = (
     service_addressing.requirements,
     allowlists.requirements,
+    _port_ranges,
     _boolean_spellings,
     devices.requirements,
     homes.requirements,
@@ -89,7 +101,9 @@ def use_features(tx: Transaction, spec: ServiceSpec | NetworkSpec) -> None:
             policy.check_running_tasks(tx, spec)
         features = {feature for feature, _ in needed}
         tx.use_features(
-            scheduling=Feature.SCHEDULING in features, allowlists=Feature.CLIENT_LISTS in features
+            scheduling=Feature.SCHEDULING in features,
+            allowlists=Feature.CLIENT_LISTS in features,
+            port_ranges=Feature.PORT_RANGES in features,
         )
 
 

@@ -28,11 +28,10 @@ from swarm.model import (
 )
 from swarm.scheduler.constraints import check_constraints, check_preferences
 from swarm.settings.labels import Place, check_values, mode_errors
+from swarm.util.port_ranges import MAX_LISTED_PORTS, MAX_PORTS
 
 MAX_SPEC: Final = 256 * 1024
 """Maximum size of a service or task spec, in bytes. Every task carries a copy to its node."""
-MAX_PORTS: Final = 1024
-"""Maximum number of published ports of one service, counting each port of a range."""
 MAX_REPLICAS: Final = 1_000_000
 MAX_NETWORKS: Final = 64
 """Maximum number of networks of one task."""
@@ -186,6 +185,11 @@ def _check_mode(spec: ServiceSpec) -> None:
 def _check_endpoint(spec: EndpointSpec) -> None:
     if len(spec.ports) > MAX_PORTS:
         raise InvalidArgumentError(f"EndpointSpec: at most {MAX_PORTS} ports may be published")
+    if sum(port.publish_mode is PublishMode.HOST for port in spec.ports) > MAX_LISTED_PORTS:
+        raise InvalidArgumentError(
+            f"EndpointSpec: at most {MAX_LISTED_PORTS} ports may be published in host mode; use"
+            " the routing mesh, or the network 'host' without published ports"
+        )
     seen = set()
     for port in spec.ports:
         if spec.mode is EndpointResolutionMode.DNSRR and port.publish_mode is PublishMode.INGRESS:

@@ -26,7 +26,8 @@ class PortFeeds:
         nothing = pb.ServicePorts()
         for service_id in service_ids:
             current = self._current(view, service_id)
-            if current != sent.pop(service_id, nothing):
+            previous = sent.pop(service_id, nothing)
+            if current is not previous and current != previous:
                 changed[service_id] = current
             if current.ports:
                 sent[service_id] = current
@@ -70,8 +71,10 @@ def describe(service: Service, tasks: Iterable[Task]) -> pb.ServicePorts:
         message.in_mesh = port.publish_mode is PublishMode.INGRESS
         message.addresses[:] = map(str, settings.prefixes_of(*name))
     previous = (service.previous_spec or spec).annotations.labels
+    described = [service.endpoint]
     for task in tasks:
-        if holds_addresses(task) and task.endpoint != service.endpoint:
+        if holds_addresses(task) and task.endpoint not in described:
+            described.append(task.endpoint)
             for port, name in allowlists.named_ports(task.endpoint):
                 _, protocol = name
                 if (protocol, port.published_port) not in ports:

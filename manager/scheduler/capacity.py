@@ -9,29 +9,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from typing import TypeAlias
 
+from manager.cluster.host_ports import HostPorts, host_ports
 from swarm.model import (
     DiscreteGenericResource,
-    Endpoint,
     GenericResource,
     Node,
     PortProtocol,
-    PublishMode,
     Resources,
     Task,
 )
 from swarm.specs import assigned_resources_of, resources_of
-
-HostPorts: TypeAlias = frozenset[tuple[PortProtocol, int]]
-
-
-def host_ports(endpoint: Endpoint | None) -> HostPorts:
-    """Return the fixed ports that a task publishes on its own node."""
-    if endpoint is None:
-        return frozenset()
-    ports = [port for port in endpoint.ports if port.publish_mode is PublishMode.HOST]
-    return frozenset((port.protocol, port.published_port) for port in ports if port.published_port)
 
 
 class Capacity:

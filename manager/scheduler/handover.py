@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import cached_property
 
+from manager.cluster.host_ports import host_ports
 from manager.cluster.tasks import (
     has_run,
     is_active,
@@ -16,7 +17,7 @@ from manager.cluster.tasks import (
     is_current,
     is_pull_only,
 )
-from manager.scheduler.capacity import Capacity, host_ports
+from manager.scheduler.capacity import Capacity
 from manager.scheduler.deadlock import is_deadlocked
 from manager.scheduler.nodes import has_lost_engine, lacks_resources
 from manager.scheduler.plan import ServicePlan

@@ -14,11 +14,12 @@ from collections.abc import Collection, Mapping
 from typing import Final, TypeAlias
 
 from manager.cluster.devices import why_not_offered
+from manager.cluster.host_ports import host_ports
 from manager.cluster.nodes import can_run, engine_of
 from manager.cluster.policy import why_unfit
 from manager.cluster.service_spec import service_networks
 from manager.cluster.tasks import is_current, runtime_of, status_time
-from manager.scheduler.capacity import Capacity, host_ports
+from manager.scheduler.capacity import Capacity
 from manager.store import View
 from swarm.contract import AGENT_VERSION_LABEL, ENGINE_LOST_LABEL, ENGINE_PROBLEM_LABEL
 from swarm.errors import InvalidArgumentError, NotFoundError

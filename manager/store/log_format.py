@@ -96,6 +96,12 @@ ALLOWLISTS_FORMAT: Final = 3
 Compatibility with 0.3 and earlier: this number stops managers that would leave the port open.
 """
 
+PORT_RANGES_FORMAT: Final = 4
+"""The log format number for swarms that have used ``Feature.PORT_RANGES``.
+
+Compatibility with 0.4 and earlier: this number stops managers that would leave a range open.
+"""
+
 NetworkOf: TypeAlias = Callable[[str], Network | None]
 """A function that looks up a stored network by its ID."""
 
@@ -256,7 +262,7 @@ def check_format(number: int) -> None:
 
     The manager must then stop. If it skipped unreadable entries, its state would diverge.
     """
-    if number > ALLOWLISTS_FORMAT:
+    if number > PORT_RANGES_FORMAT:
         raise InvariantError(
             f"a newer release has written the managers' log (format {number}), which Overswarm "
             f"{version()} cannot read: install the other managers' release on this node"

@@ -15,6 +15,7 @@ from manager.store.log_format import (
     FORMAT,
     MAX_CHANGES,
     MAX_ID_BYTES,
+    PORT_RANGES_FORMAT,
     SCHEDULING_FORMAT,
     StoreAction,
     TransactionWriter,
@@ -86,6 +87,11 @@ class View:
     def has_used_allowlists(self) -> bool:
         """Whether the swarm has used an allowlist, so release 0.3 cannot read its log."""
         return self._state.format >= ALLOWLISTS_FORMAT
+
+    @property
+    def has_used_port_ranges(self) -> bool:
+        """Whether the swarm has used port ranges, so release 0.4 cannot read its log."""
+        return self._state.format >= PORT_RANGES_FORMAT
 
     def last_port(self, protocol: str) -> int:
         """Return the last sequentially allocated ``tcp``, ``udp`` or ``sctp`` port, or 0."""
@@ -244,7 +250,9 @@ class Transaction(View):
         pool.take(number, LEASE, self._undo, in_order=in_order)
         self._leases.append((pool, number))
 
-    def use_features(self, *, scheduling: bool = False, allowlists: bool = False) -> None:
+    def use_features(
+        self, *, scheduling: bool = False, allowlists: bool = False, port_ranges: bool = False
+    ) -> None:
         """Raise the log's format number because this transaction uses a newer setting.
 
         Compatibility with 0.3 and earlier: managers that would ignore the setting can no longer
@@ -254,6 +262,8 @@ class Transaction(View):
         self._format = max(self._format, required_format)
         if allowlists:
             self._format = max(self._format, ALLOWLISTS_FORMAT)
+        if port_ranges:
+            self._format = max(self._format, PORT_RANGES_FORMAT)
 
     @contextmanager
     def part(self) -> Iterator[None]:

@@ -1,5 +1,7 @@
 """Parses the allowlists of published ports: the labels ``overswarm.clients[.PORT[/PROTOCOL]]``.
 
+``PORT`` may be a range, such as ``10000-20000``.
+
 Compatibility with 0.3 and earlier: users could give these labels any value. A value that does not
 resemble an allowlist, such as ``acme``, is therefore ignored. :func:`is_setting` selects the labels
 that nodes enforce, and the broader :func:`is_intended` selects those that managers validate.
@@ -7,11 +9,12 @@ that nodes enforce, and the broader :func:`is_intended` selects those that manag
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
 from ipaddress import ip_address, ip_network
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from swarm.errors import InvalidArgumentError
 from swarm.model import Endpoint, PortConfig, PublishMode, ServiceSpec
@@ -26,13 +29,47 @@ NONE: Final = "none"
 MAX_CLIENTS: Final = 256
 """Maximum number of addresses and prefixes in one allowlist."""
 
+MAX_RANGES: Final = 64
+"""Maximum number of a service's allowlists that name a range of ports."""
+
 Allowlist: TypeAlias = tuple[IPNetwork, ...] | None
 """The client prefixes that may use a port, or None if every client may."""
 
 _KEY: Final = re.compile(rf"{re.escape(CLIENTS)}(?:\.[1-9][0-9]{{0,4}}(?:/(?:tcp|udp|sctp))?)?")
+_NUMBER: Final = "([1-9][0-9]{0,4})"
+_RANGE_KEY: Final = re.compile(rf"{re.escape(CLIENTS)}\.{_NUMBER}-{_NUMBER}(?:/(tcp|udp|sctp))?")
 _VARIABLE: Final = re.compile(r"\$\D")
 _UNRELATED_KEY: Final = re.compile(r"overswarm\.client\.\D+$")
 """Matches keys that describe a client and name no port, such as ``overswarm.client.cache``."""
+
+
+class _Range(NamedTuple):
+    """The ports that a label key names. An empty protocol stands for all."""
+
+    key: str
+    first: int
+    last: int
+    protocol: str
+
+    def covers(self, first: int, last: int, protocol: str) -> bool:
+        return self.first <= first and last <= self.last and self.protocol in {"", protocol}
+
+
+@lru_cache(maxsize=64)
+def _ranges(keys: tuple[str, ...]) -> tuple[_Range, ...]:
+    """Return the port ranges that label keys name, most specific first."""
+    ranges = []
+    for match in filter(None, map(_RANGE_KEY.fullmatch, keys)):
+        first, last = sorted((int(match[1]), int(match[2])))
+        ranges.append(_Range(match[0], first, last, match[3] or ""))
+    ranges.sort(key=lambda ports: (ports.last - ports.first, not ports.protocol, ports.key))
+    return tuple(ranges)
+
+
+def range_keys(labels: Mapping[str, str]) -> list[str]:
+    """Return the keys of the allowlists that name a range of ports."""
+    keys = (ports.key for ports in _ranges(tuple(labels)))
+    return [key for key in keys if is_setting(key, labels[key])]
 
 
 def is_setting(key: str, value: str) -> bool:
@@ -62,7 +99,10 @@ def is_intended(key: str, value: str) -> bool:
 
 def parse_label(key: str, value: str) -> Allowlist:
     """Parse an allowlist label, or raise InvalidArgumentError."""
-    if not _KEY.fullmatch(key):
+    if match := _RANGE_KEY.fullmatch(key):
+        if not int(match[1]) <= int(match[2]) <= 65535:
+            raise InvalidArgumentError(f"label {key}: write the range as LOW-HIGH, up to 65535")
+    elif not _KEY.fullmatch(key):
         raise InvalidArgumentError(
             f"label {key[:80]!r} is unknown: write {CLIENTS}[.PORT[/tcp|udp|sctp]]=PREFIX,..."
         )
@@ -91,14 +131,23 @@ def admits(clients: Allowlist, address: IPAddress) -> bool:
     return clients is None or any(address in prefix for prefix in clients)
 
 
-def keys_for(number: int, protocol: str) -> tuple[str, ...]:
-    """Return the allowlist label keys that can apply to a port, most specific first."""
-    return f"{CLIENTS}.{number}/{protocol}", f"{CLIENTS}.{number}", CLIENTS
+def keys_for(number: int, protocol: str, labels: Collection[str] = ()) -> tuple[str, ...]:
+    """Return the allowlist label keys that can apply to a port, most specific first.
+
+    They include the keys in ``labels`` that name a range with this port.
+    """
+    ranges = enclosing_keys(labels, number, number, protocol)
+    return f"{CLIENTS}.{number}/{protocol}", f"{CLIENTS}.{number}", *ranges, CLIENTS
+
+
+def enclosing_keys(labels: Collection[str], first: int, last: int, protocol: str) -> list[str]:
+    """Return the keys of the ranges that contain all of the given ports, most specific first."""
+    return [ports.key for ports in _ranges(tuple(labels)) if ports.covers(first, last, protocol)]
 
 
 def key_of(labels: Mapping[str, str], number: int, protocol: str) -> str:
     """Return the key of the allowlist label that applies to a port, or an empty string."""
-    for key in keys_for(number, protocol):
+    for key in keys_for(number, protocol, labels):
         if key in labels and is_setting(key, labels[key]):
             return key
     return ""
@@ -113,6 +162,8 @@ def effective_key(spec: ServiceSpec) -> str:
     """Return the key of an allowlist that restricts any port of a service, or an empty string."""
     labels = spec.annotations.labels
     ports = spec.endpoint.ports if spec.endpoint else ()
+    if not any(key.startswith(CLIENTS) for key in labels):
+        return ""
     for number, protocol in map(port_key, ports):
         if clients_of(labels, number, protocol) is not None:
             return key_of(labels, number, protocol)
@@ -143,9 +194,14 @@ def errors(
 
     ``local_networks`` has the drivers of the service's networks other than overlay.
     """
+    ranges = _ranges(tuple(range_keys(labels)))
+    if len(ranges) > MAX_RANGES:
+        yield f"at most {MAX_RANGES} {CLIENTS} labels can name a range of ports"
+        return
+    yield from _overlaps(ranges)
     known: set[str] = set()
     for port in ports:
-        known.update(keys_for(*port_key(port)))
+        known.update(keys_for(*port_key(port), labels))
     is_exposed = bool(ports) or "host" in local_networks
     for key, value in sorted(labels.items()):
         names_a_port = key in known and key != CLIENTS
@@ -168,6 +224,20 @@ def errors(
             continue
         if reason := _why_unenforceable(port, local_networks):
             yield f"label {key_of(labels, *port_key(port))}: {reason}"
+
+
+def _overlaps(ranges: Sequence[_Range]) -> Iterator[str]:
+    """Yield an error for each pair of ranges that share ports, unless one contains the other."""
+    for narrow, wide in itertools.combinations(ranges, 2):
+        if narrow.protocol and wide.protocol and narrow.protocol != wide.protocol:
+            continue
+        has_first = wide.first <= narrow.first <= wide.last
+        has_last = wide.first <= narrow.last <= wide.last
+        if has_first != has_last:
+            yield (
+                f"labels {narrow.key} and {wide.key} overlap: separate the ranges, or put one"
+                " inside the other"
+            )
 
 
 def _why_unenforceable(port: PortConfig, local_networks: Collection[str]) -> str:

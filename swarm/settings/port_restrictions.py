@@ -15,6 +15,7 @@ from swarm.settings import addressing, allowlists
 from swarm.settings.addressing import PUBLISH
 from swarm.settings.allowlists import CLIENTS, Allowlist
 from swarm.util.ip import IPNetwork
+from swarm.util.port_ranges import MAX_LISTED_PORTS, show_ranges
 
 _Port: TypeAlias = tuple[int, str]
 _UNRESTRICTED: Final = {CLIENTS: allowlists.ANY, PUBLISH: "0.0.0.0/0, ::/0"}
@@ -56,9 +57,15 @@ def keep_restrictions(current: ServiceSpec, restored: ServiceSpec) -> ServiceSpe
 def _restricted_labels(current: ServiceSpec, restored: ServiceSpec, family: str) -> dict[str, str]:
     labels = dict(restored.annotations.labels)
     wanted = {port: _allowed(labels, family, port) for port in _ports(restored)}
+    relaxed = widened_ports(current, restored, family)
+    wanted.update((widened.port, widened.before) for widened in relaxed)
+    has_ranges = family == CLIENTS and allowlists.range_keys(
+        {**labels, **current.annotations.labels}
+    )
+    if relaxed and (has_ranges or len(wanted) > MAX_LISTED_PORTS):
+        return _with_compact_labels(labels, family, wanted)
     # Copy the labels as the user wrote them.
-    for widened in widened_ports(current, restored, family):
-        wanted[widened.port] = widened.before
+    for widened in relaxed:
         number, protocol = widened.port
         for key in (f"{family}.{number}/{protocol}", f"{family}.{number}", family):
             if key in current.annotations.labels:
@@ -71,6 +78,31 @@ def _restricted_labels(current: ServiceSpec, restored: ServiceSpec, family: str)
             value = _UNRESTRICTED[family] if prefixes is None else allowlists.show(prefixes)
             labels[f"{family}.{number}/{protocol}"] = value
     return labels
+
+
+def _with_compact_labels(
+    labels: Mapping[str, str], family: str, wanted: Mapping[_Port, Allowlist]
+) -> dict[str, str]:
+    """Rewrite a family's labels for port ranges, which are too large for one label per port."""
+    is_setting = allowlists.is_setting if family == CLIENTS else addressing.is_setting
+    compact = {}
+    for key, value in labels.items():
+        if not (key.startswith(f"{family}.") and is_setting(key, value)):
+            compact[key] = value
+    groups: dict[Allowlist, list[_Port]] = {}
+    for port, prefixes in wanted.items():
+        groups.setdefault(prefixes, []).append(port)
+    largest = max(groups.values(), key=len)
+    for prefixes, ports in groups.items():
+        value = _UNRESTRICTED[family] if prefixes is None else allowlists.show(prefixes)
+        if family == CLIENTS:
+            keys = [f"{family}.{text}" for text in show_ranges(ports)]
+        elif ports is largest:
+            keys = [family]
+        else:
+            keys = [f"{family}.{number}/{protocol}" for number, protocol in ports]
+        compact.update(dict.fromkeys(keys, value))
+    return compact
 
 
 def _ports(spec: ServiceSpec) -> list[_Port]:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from swarm.contract import AGENT_VERSION_LABEL, CLONE_PREFIX, REFUSED_PREFIX
+from swarm.util.port_ranges import MAX_LISTED_PORTS, show_ranges
 from swarmctl.cli.api import NODE_INFO, SWARM_INFO, Api, path
 from swarmctl.cli.printing import compat_output
 from swarmctl.cli.printing.output import (
@@ -344,11 +345,25 @@ def _print_pretty(service: Row, network_name: Callable[[str], str]) -> None:
         ("Client address", show_source_address(endpoint["SourceAddress"])),
         ("Published on hosts", show_ports(ports, "host")),
     ]
+    print_properties([*properties, *_clients(ports)])
+
+
+def _clients(ports: Sequence[Row]) -> list[tuple[str, str]]:
+    """Return the allowlist of each port, or of each range if the service has very many ports."""
+    rows = []
+    groups: dict[str, list[tuple[int, str]]] = {}
     for port in ports:
-        if "Clients" in port:
-            name = f"Clients of {port.get('PublishedPort', 0)}/{port['Protocol']}"
-            properties.append((name, ", ".join(port["Clients"]) or "none"))
-    print_properties(properties)
+        if "Clients" not in port:
+            continue
+        clients = ", ".join(port["Clients"]) or "none"
+        number = port.get("PublishedPort", 0)
+        if len(ports) > MAX_LISTED_PORTS:
+            groups.setdefault(clients, []).append((number, port["Protocol"]))
+        else:
+            rows.append((f"Clients of {number}/{port['Protocol']}", clients))
+    for clients, members in groups.items():
+        rows += [(f"Clients of {text}", clients) for text in show_ranges(members)]
+    return rows
 
 
 def source_address(service: Row, tasks: Iterable[Row], nodes: Iterable[Row]) -> dict[str, Any]:

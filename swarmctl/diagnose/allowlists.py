@@ -12,6 +12,7 @@ from swarm.model import Node, Service
 from swarm.settings import allowlists
 from swarm.settings.allowlists import CLIENTS
 from swarm.util.ip import IPAddress
+from swarm.util.port_ranges import MAX_LISTED_PORTS
 from swarmctl.diagnose.check import Check, failed, passed, unknown
 from swarmctl.diagnose.names import Names
 
@@ -70,10 +71,15 @@ def _judge(services: Iterable[Service], number: int, client: IPAddress | None) -
     for service in services:
         name = _name(service)
         labels = service.spec.annotations.labels
-        for port, (label_number, protocol) in allowlists.named_ports(service.endpoint):
+        ranges = allowlists.range_keys(labels)
+        ports = list(allowlists.named_ports(service.endpoint))
+        judged = set()
+        for port, (label_number, protocol) in ports:
             key = allowlists.key_of(labels, label_number, protocol)
-            if not key or number not in {0, port.published_port}:
+            if not key or number not in {0, port.published_port} or (key, protocol) in judged:
                 continue
+            if key in ranges or len(ports) > MAX_LISTED_PORTS:  # One port stands for the others.
+                judged.add((key, protocol))
             clients = allowlists.clients_of(labels, label_number, protocol)
             subject = f"port {port.published_port}/{protocol} of service {name}"
             listed = f"{key}: {allowlists.show(clients)}"

@@ -6,6 +6,8 @@ from collections.abc import Iterator
 
 from swarm.contract import ENCRYPTED_OPTION
 from swarm.model import Network, PublishMode
+from swarm.settings.addressing import port_key
+from swarm.util.port_ranges import show_ranges
 from swarmctl.diagnose.check import Check, note, warning
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.text import listed
@@ -58,10 +60,11 @@ def _ports_of_encrypted_services(facts: ClusterFacts) -> list[str]:
         targets = {config.target for config in (*spec.task.networks, *spec.networks)}
         if service.endpoint is None or encrypted.isdisjoint(targets):
             continue
-        for port in service.endpoint.ports:
-            if port.publish_mode is PublishMode.INGRESS:
-                protocol = port.protocol.name.lower()
-                ports.append(f"port {port.published_port}/{protocol} of {spec.annotations.name}")
+        in_mesh = [
+            port for port in service.endpoint.ports if port.publish_mode is PublishMode.INGRESS
+        ]
+        ranges = show_ranges(map(port_key, in_mesh))
+        ports += [f"port {text} of {spec.annotations.name}" for text in ranges]
     return ports
 
 

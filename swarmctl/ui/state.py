@@ -23,6 +23,7 @@ from swarm.model import (
 )
 from swarm.scheduler import ClusterState
 from swarm.settings.policy import ALLOW, OUTBOUND, STACK_LABEL, Mode, mode_of
+from swarm.util.port_ranges import show_ranges
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.diagnose.encryption import FORMATS
 from swarmctl.ui.service_details import details_of, task_name
@@ -143,11 +144,11 @@ def _service(service: Service, facts: ClusterFacts, ingress: Container[str]) -> 
         "name": spec.annotations.name,
         "wanted": wanted,
         "running": running,
-        "ports": [
-            f"{port.published_port}/{port.protocol.name.lower()}"
+        "ports": show_ranges(
+            (port.published_port, port.protocol.name.lower())
             for port in ports
             if port.publish_mode is PublishMode.INGRESS
-        ],
+        ),
         "addresses": {
             vip.network_id: _without_prefix(vip.addr)
             for vip in virtual_ips

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from typing import Any, Final
 
 import click
 
 from swarm.errors import InvalidArgumentError
+from swarm.util.port_ranges import MAX_LISTED_PORTS, MAX_PORTS
 
 Port = dict[str, Any]
 """A ``PortConfig`` of the Docker API.
@@ -17,7 +19,7 @@ A port that is restricted to certain host addresses has an extra ``Addresses`` k
 moved to a label.
 """
 
-MAX_SERVICE_PORTS: Final = 1024
+MAX_SERVICE_PORTS: Final = MAX_PORTS
 
 _SHORT_FORM: Final = re.compile(
     r"(?:(?P<address>\[[0-9a-fA-F:.]+(?:/\d+)?\]|\d+(?:\.\d+){3}(?:/\d+)?):(?=.*:))?"
@@ -61,13 +63,18 @@ def service_ports(texts: Iterable[str]) -> tuple[Port, ...]:
     ports: list[Port] = []
     for text in texts:
         if "=" in text:
-            ports.append(_parse_long(text))
+            ports += _parse_long(text)
             continue
         address, parsed = _parse_short(text)
         addresses = [address.removesuffix(":")] if address else []
         ports += [_restricted(port, addresses) for port in parsed]
     if len(ports) > MAX_SERVICE_PORTS:
         raise _invalid(f"a service can publish up to {MAX_SERVICE_PORTS} ports")
+    if sum("Addresses" in port for port in ports) > MAX_LISTED_PORTS:
+        raise _invalid(
+            f"up to {MAX_LISTED_PORTS} ports can have their own addresses; restrict all of the"
+            " service's ports with the label overswarm.publish=ADDRESS instead"
+        )
     return tuple(ports)
 
 
@@ -75,19 +82,22 @@ def _parse_short(text: str) -> tuple[str, list[Port]]:
     match = _SHORT_FORM.fullmatch(text)
     if match is None:
         raise _invalid(f"{text!r} is not of the form [[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]")
-    targets = _range(match["target"])
-    published = _range(match["published"]) if match["published"] else [0] * len(targets)
-    if len(published) != len(targets):
-        raise _invalid(f"{text!r}: the ranges differ in length")
+    pairs = _pairs(text, match["target"], match["published"])
     protocol = _protocol(match["protocol"] or "tcp")
     address = f"{match['address']}:" if match["address"] else ""
-    return address, [
-        _config(protocol, target, port, "ingress")
-        for target, port in zip(targets, published, strict=True)
-    ]
+    return address, [_config(protocol, *pair, "ingress") for pair in pairs]
 
 
-def _parse_long(text: str) -> Port:
+def _pairs(text: str, target: str, published: str | None) -> list[tuple[int, int]]:
+    """Pair each port of a target range with its published port, or with 0 if none is given."""
+    targets = _range(target)
+    numbers = _range(published) if published else [0] * len(targets)
+    if len(numbers) != len(targets):
+        raise _invalid(f"{text!r}: the ranges differ in length")
+    return list(zip(targets, numbers, strict=True))
+
+
+def _parse_long(text: str) -> list[Port]:
     fields: dict[str, str] = {}
     addresses = []
     for part in text.split(","):
@@ -105,10 +115,10 @@ def _parse_long(text: str) -> Port:
     mode = fields.get("mode", "ingress")
     if mode not in {"ingress", "host"}:
         raise _invalid(f"{text!r}: mode must be ingress or host")
-    published_text = fields.get("published", "")
-    published = 0 if published_text in {"", "0"} else _port(published_text)
+    published = fields.get("published")
+    pairs = _pairs(text, fields["target"], None if published == "0" else published)
     protocol = _protocol(fields.get("protocol", "tcp"))
-    return _restricted(_config(protocol, _port(fields["target"]), published, mode), addresses)
+    return [_restricted(_config(protocol, *pair, mode), addresses) for pair in pairs]
 
 
 def _restricted(port: Port, addresses: list[str]) -> Port:
@@ -134,20 +144,24 @@ def _config(protocol: str, target: int, published: int, mode: str) -> Port:
 
 def matches_target(port: Mapping[str, Any], text: str) -> bool:
     """Return whether a port matches a ``--publish-rm`` value, written as for ``--publish``."""
-    for wanted in service_ports([text]):
-        if port["TargetPort"] != wanted["TargetPort"] or port["Protocol"] != wanted["Protocol"]:
-            continue
-        if wanted["PublishedPort"] not in {0, port.get("PublishedPort")}:
-            continue
-        if "mode=" not in text or wanted["PublishMode"] == port["PublishMode"]:
-            return True
-    return False
+    wanted = _by_target(text).get(port["TargetPort"])
+    if wanted is None or port["Protocol"] != wanted["Protocol"]:
+        return False
+    if wanted["PublishedPort"] not in {0, port.get("PublishedPort")}:
+        return False
+    return "mode=" not in text or bool(wanted["PublishMode"] == port["PublishMode"])
+
+
+@lru_cache(maxsize=1)
+def _by_target(text: str) -> dict[int, Port]:
+    """Parse a ``--publish-rm`` value once for all the ports with which it is compared."""
+    return {port["TargetPort"]: port for port in service_ports([text])}
 
 
 def _range(text: str) -> list[int]:
-    first, _, last = text.partition("-")
+    first, dash, last = text.partition("-")
     low = _port(first)
-    high = _port(last or first)
+    high = _port(last if dash else first)
     if low > high:
         raise _invalid(f"{text} is not a range of ports")
     return list(range(low, high + 1))

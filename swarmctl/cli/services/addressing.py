@@ -72,7 +72,8 @@ def edit_ports(spec: Json, added: Sequence[str], removed: Sequence[str]) -> None
     ports: list[Port] = spec.get("EndpointSpec", {}).get("Ports") or []
     had_ports = bool(ports)
     for text in removed:
-        ports = [port for port in ports if _stays(spec, port, text)]
+        given = service_ports([text])[0].get("Addresses", ()) if ports else ()
+        ports = [port for port in ports if _stays(spec, port, text, given)]
     if removed:
         _drop_unused_labels(spec, ports)
     new = _merged(service_ports(added))
@@ -95,14 +96,13 @@ def edit_ports(spec: Json, added: Sequence[str], removed: Sequence[str]) -> None
         spec.setdefault("EndpointSpec", {})["Ports"] = ports
 
 
-def _stays(spec: Json, port: Port, text: str) -> bool:
+def _stays(spec: Json, port: Port, text: str, given: Sequence[str]) -> bool:
     """Apply a ``--publish-rm`` value to a port, and return whether it remains published.
 
-    If the value includes addresses, only those addresses are removed.
+    If the value includes addresses (``given``), only those addresses are removed.
     """
     if not matches_target(port, text):
         return True
-    given = service_ports([text])[0].get("Addresses")
     if not given:
         return False
     current = published_on(spec.get("Labels") or {}, port)
@@ -136,7 +136,7 @@ def _drop_unused_lists(spec: Json, ports: Sequence[Port], new: Sequence[Port]) -
     if all(allowlists.key_of(labels, *number_and_protocol(port)) for port in new):
         used: set[str] = set()
         for port in ports:
-            used.update(allowlists.keys_for(*number_and_protocol(port)))
+            used.update(allowlists.keys_for(*number_and_protocol(port), labels))
         lists = {key for key, value in labels.items() if allowlists.is_setting(key, value)}
         _change_labels(spec, dict.fromkeys(lists - used - {allowlists.CLIENTS}, ""))
 

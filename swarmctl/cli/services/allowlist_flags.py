@@ -67,7 +67,12 @@ def _warn_about_other_lists(labels: Mapping[str, str], edited: Collection[str]) 
 
 def _current(labels: Mapping[str, str], key: str) -> Allowlist:
     """Return the allowlist under a label key, falling back to less specific keys."""
-    for candidate in (key, key.partition("/")[0], CLIENTS):
+    without_protocol, _, protocol = key.partition("/")
+    ranges = []
+    if key != CLIENTS:
+        first, _, last = without_protocol.removeprefix(f"{CLIENTS}.").partition("-")
+        ranges = allowlists.enclosing_keys(labels, int(first), int(last or first), protocol)
+    for candidate in (key, without_protocol, *ranges, CLIENTS):
         if allowlists.is_setting(candidate, labels.get(candidate, "")):
             return allowlists.parse_lenient(labels[candidate])
     return None

@@ -31,6 +31,7 @@ def port(target, published=0, protocol=TCP, mode="ingress"):
         ("5000:5000/SCTP", [port(5000, 5000, SCTP)]),
         ("8000-8002:80-82", [port(80, 8000), port(81, 8001), port(82, 8002)]),
         ("80-81/udp", [port(80, 0, UDP), port(81, 0, UDP)]),
+        ("target=80-81,published=90-91", [port(80, 90), port(81, 91)]),
         ("target=80", [port(80)]),
         ("[::1]:80:80", [port(80, 80) | {"Addresses": ["::1"]}]),
         (
@@ -54,7 +55,9 @@ def test_service_ports(text: str, ports: list[dict]) -> None:
         "80/icmp",
         "1-2:80",
         "2-1",
-        "1-2000",
+        "1-17001",
+        "127.0.0.1:1-2000:1-2000",
+        "target=80-",
         "127.0.0.256:80:80",
         "10.1.2.3/16:80:80",
         "target=80,address=",

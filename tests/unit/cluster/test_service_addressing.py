@@ -363,6 +363,12 @@ def addresses(count):
         ({"clients": "::"}, {}, "write ::/0"),
         ({"clients": ""}, {}, "the list is empty"),
         ({"clients": addresses(MAX_CLIENTS + 1)}, {}, f"at most {MAX_CLIENTS}"),
+        ({"clients.9000-8000": "none"}, {}, "LOW-HIGH"),
+        ({"clients.8000-70000": "none"}, {}, "LOW-HIGH"),
+        ({"clients.8000-9000": "office"}, {}, "not an IP address"),
+        ({"clients.8000-9000/udp": "none"}, {}, "does not publish port 8000-9000/udp"),
+        ({"clients.8000-9000": "none", "clients.8080-9999/tcp": "any"}, {}, "overlap"),
+        ({f"clients.{n}-9000": "none" for n in range(1, 66)}, {}, "at most 64"),
         ({"clients.http": "none"}, {}, "write overswarm.clients"),
         ({"clients.80": "none"}, {}, "does not publish port 80;"),
         ({"clients.8080/udp": "none"}, {}, "does not publish port 8080/udp"),
@@ -419,3 +425,46 @@ def test_nodes_get_the_most_specific_list_and_the_ports_of_outdated_tasks(swarm)
     assert not news()
     swarm.put({}, ports=())
     assert news() == {(8080, "tcp", "none", True)}
+
+
+def port_range(count, **fields):
+    numbers = range(10000, 10000 + count)
+    return tuple(PortConfig(**{"target_port": n, "published_port": n, **fields}) for n in numbers)
+
+
+def test_the_narrowest_range_decides(swarm):
+    labels = {
+        "clients": "::1",
+        "clients.10001-10004/tcp": "::2",
+        "clients.10002-10003": "::3",
+        "clients.10003": "::4",
+    }
+    swarm.put(labels, ports=port_range(6))
+    feed = PortFeeds().changes(swarm.view, ["db"], {})["db"]
+    lists = [feed.client_lists[port.client_list] for port in feed.ports]
+    assert lists == ["::1", "::2", "::3", "::4", "::2", "::1"]
+
+
+@pytest.mark.parametrize(("labels", "count"), [({}, 1025), ({"clients.10000-10001": "none"}, 2)])
+def test_ranges_and_older_nodes_exclude_each_other(swarm, labels, count):
+    older = {AGENT_VERSION_LABEL: "0.4.0", FEATURES_LABEL: SUPPORTED.replace("port-ranges", "")}
+    swarm.put(labels, ports=port_range(count))
+    assert swarm.view.has_used_port_ranges
+    assert "0.4.0" in why_refused(swarm.view, "n1", description("n1", older))
+    swarm.node("old", older)
+    swarm.put({}, ports=port_range(1024))
+    with pytest.raises(PreconditionError, match="old runs Overswarm"):
+        swarm.put(labels, ports=port_range(count))
+
+
+def test_a_range_beyond_the_automatic_pool_keeps_its_numbers(swarm):
+    ports = (PortConfig(target_port=22), *port_range(2769, published_port=0))
+    published = [port.published_port for port in swarm.put({}, ports=ports).endpoint.ports]
+    assert published == [30000, *range(10000, 12769)]
+
+
+def test_the_number_of_ports_is_limited(swarm):
+    with pytest.raises(InvalidArgumentError, match="at most 17000"):
+        swarm.put({}, ports=(PORT,) * 17001)
+    with pytest.raises(InvalidArgumentError, match="in host mode"):
+        swarm.put({}, ports=(HOST_PORT,) * 1025)

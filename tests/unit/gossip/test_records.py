@@ -107,3 +107,23 @@ def test_random_bytes_are_parsed_or_rejected(data: bytes) -> None:
 )
 def test_disabled_endpoint_is_draining(table: str, value: bytes, draining: bool) -> None:
     assert is_draining(table, value) is draining
+
+
+def _with_range(first, count):
+    numbers = range(first, first + count)
+    ports = tuple(PortConfig(target_port=n - 1, published_port=n) for n in (80, *numbers))
+    return EndpointRecord(name="c", endpoint_ip="10.1.0.3", ingress_ports=ports)
+
+
+def test_ranges_are_merged_only_where_older_nodes_would_reject_the_record():
+    listed, merged = _with_range(10000, 1023), _with_range(10000, 1024)
+    assert len(listed.encode()) > 8000
+    assert len(merged.encode()) < 100
+    for record in (listed, merged):
+        assert decode_endpoint_untrusted(record.encode()) == record
+
+
+@pytest.mark.parametrize(("first", "count"), [(65000, 1024), (10000, 17000)])
+def test_an_excessive_range_is_rejected(first, count):
+    with pytest.raises(WireError, match="port"):
+        decode_endpoint_untrusted(_with_range(first, count).encode())

@@ -1,5 +1,6 @@
 """Mistyped labels, deployments and rollbacks must not open a port unnoticed."""
 
+import cProfile
 from dataclasses import replace
 
 import pytest
@@ -15,11 +16,13 @@ from swarm.errors import InvalidArgumentError
 from swarm.settings.addressing import PUBLISH
 from swarm.settings.allowlists import CLIENTS, clients_of
 from swarm.specs import container_of
+from swarm.util.port_ranges import MAX_PORTS
 from swarmctl.engineapi.access_warnings import access_warnings
 from swarmctl.policy.findings import Specs
 
 PORTS = tuple(model.PortConfig(target_port=port, published_port=port) for port in (80, 5432))
 DB = f"{CLIENTS}.5432"
+RANGE = f"{CLIENTS}.5000-6000"
 
 
 @pytest.fixture
@@ -128,6 +131,7 @@ def test_dates_versions_and_prices_are_not_restrictions(world, spec, key, value)
         ({}, {PUBLISH: "10.0.0.1"}, {PUBLISH: "10.0.0.1"}),
         ({DB: "10.0.0.0/8"}, {DB: "10.0.0.1"}, {DB: "10.0.0.1"}),
         ({DB: "10.0.0.1"}, {DB: "10.0.0.0/8, ::1"}, {DB: "10.0.0.1"}),
+        ({DB: "any"}, {RANGE: "none"}, {f"{CLIENTS}.80/tcp": "any", f"{DB}/tcp": "none"}),
         ({DB: "none"}, {}, {DB: "none"}),
         ({DB: "any"}, {CLIENTS: "none"}, {CLIENTS: "none"}),
         ({}, {CLIENTS: "none", DB: "any"}, {CLIENTS: "none", f"{DB}/tcp": "any"}),
@@ -144,6 +148,7 @@ def test_an_automatic_rollback_opens_no_port(world, spec, previous, current, exp
     ("old", "new", "text", "warns_about_edit"),
     [
         ({DB: "none"}, {}, "port 5432/tcp of service web is now open to all clients", True),
+        ({RANGE: "none"}, {}, "port 5432/tcp of service web is now open to all clients", True),
         ({DB: "::1"}, {DB: "::1, ::2"}, "to more clients (::1, ::2)", False),
         ({f"{PUBLISH}.80": "::1"}, {}, "port 80/tcp of service web is now open on all", True),
         ({"overswarm.outbound": "none"}, {}, "has lost its rules", False),
@@ -156,3 +161,34 @@ def test_lifting_a_restriction_gets_a_warning(spec, old, new, text, warns_about_
     assert text in warning
     assert any(access_warnings(before, after, replaces_spec=False)) == warns_about_edit
     assert not any(access_warnings(after, before, replaces_spec=True))
+
+
+@pytest.mark.long
+def test_the_largest_range_can_be_updated_and_does_not_slow_other_services(world, spec):
+    def running(name):
+        tasks = world.store.view.tasks.by_service(name)
+        return {task.id for task in tasks if task.status.state is model.TaskState.RUNNING}
+
+    def replace_tasks(name, change):
+        before = running(name)
+        world.update(name, change)
+        world.run(60)
+        assert running(name)
+        assert running(name).isdisjoint(before)
+
+    def publishing(numbers, **fields):
+        ports = tuple(model.PortConfig(target_port=n, published_port=n, **fields) for n in numbers)
+        return lambda old: replace(old, endpoint=model.EndpointSpec(ports=ports))
+
+    def calls_for_other(port):
+        with cProfile.Profile() as profile:
+            replace_tasks("other", publishing([port], publish_mode=model.PublishMode.HOST))
+        return sum(entry.callcount for entry in profile.getstats())
+
+    world.create(world.spec("other"))
+    world.run(60)
+    alone = calls_for_other(81)
+    for first in (40000, 40001):
+        numbers = range(first, first + MAX_PORTS)
+        replace_tasks("web", publishing(numbers, protocol=model.PortProtocol.UDP))
+    assert calls_for_other(82) < alone + MAX_PORTS
