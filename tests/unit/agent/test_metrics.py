@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from agent.dataplane.kernel.conntrack_usage import Usage
 from agent.dataplane.model import DataplaneStats
 from agent.gossip import LOCAL, Gossip, GossipConfig, GossipKey
 from agent.member.manager_client import ClusterStatus
@@ -44,7 +45,11 @@ def member_with(gossip: Gossip | None) -> Any:
             ready={"m1": True, "w1": False}, managers=(True, True, False), services={"web": (1, 3)}
         )
 
+    async def conntrack_usage():
+        return {"": Usage(entries=9, limit=10)}
+
     dataplane = SimpleNamespace(
+        conntrack_usage=conntrack_usage,
         table_repairs=Counter(balancer=3, policy=2),
         peers=peers,
         liveness=SimpleNamespace(probes=12, failures=1),
@@ -149,6 +154,8 @@ async def test_metrics_of_a_member() -> None:
     assert found["overswarm_gossip_trimmed_exchanges_total"] == {(): 0.0}
     assert found["overswarm_gossip_datagrams_total"].keys() == {("sent",), ("received",)}
     assert found["overswarm_dataplane_drift_total"] == {(): 7.0}
+    assert found["overswarm_conntrack_entries"] == {("",): 9.0}
+    assert found["overswarm_conntrack_entries_limit"] == {("",): 10.0}
     assert found["overswarm_dataplane_networks"] == {(): 2.0}
     assert found["overswarm_policy_connections_total"] == {
         ("n1", "blue", "allowed"): 0, ("n1", "blue", "audited"): 0, ("n1", "blue", "refused"): 5
