@@ -29,7 +29,9 @@ _KERNEL = {
     "rule": "ip rule",
     "neighbour": "ip neighbour show nud permanent",
     "tunnel": "bridge fdb | grep ' dst '",
-    "nftables": "nft --stateless list ruleset | tr , '\\n'",
+    # The elements of the timeouts table expire by themselves, like conntrack entries.
+    "nftables": "nft --stateless list ruleset | sed '/^table inet overswarm-timeouts/,/^}/d'"
+    " | tr , '\\n'",
 }
 _PORTS = (*PUBLISHED.values(), MESH_PORT, ETCD_PORT)
 _OF_WORKLOAD = re.compile(rf"\b(10(\.\d+){{3}}|{'|'.join(map(str, _PORTS))})\b")
