@@ -197,7 +197,11 @@ def test_damage_is_repaired(routers, shop):
         1,
     ):
         routers.one.in_router(routers.net, f"nft '{damage}'")
-        wait_until(lambda n=count: routers.one.call(balancers.drift) >= n, seconds=30, what=damage)
+        wait_until(
+            lambda n=count: routers.one.call(balancers.table_repairs).get("policy", 0) >= n,
+            seconds=30,
+            what=damage,
+        )
         routers.one.call(policing.policy_update)
         assert not web.reaches(api.v4)
 

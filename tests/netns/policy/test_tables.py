@@ -17,11 +17,12 @@ from agent.dataplane.names import outbound_name
 ON_HOST = {
     *(f"inet overswarm{each}" for each in ("", "-tunnel", "-forward", "-ports", "-mesh")),
     *("inet overswarm-outbound", "inet overswarm-ipsec", "netdev overswarm-ipsec"),
+    "inet overswarm-timeouts",
 }
 IN_ROUTER = {
     *(f"{family} overswarm" for family in ("netdev", "ip6", "inet")),
     *(f"{family} overswarm-multicast" for family in ("ip", "ip6")),
-    *(f"inet overswarm-{each}" for each in ("services", "mesh", "policy")),
+    *(f"inet overswarm-{each}" for each in ("services", "mesh", "policy", "timeouts")),
     "netdev overswarm-mesh",
 }
 IN_CONTAINER = {"inet overswarm-replies", "ip overswarm_dns"}
