@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from swarm.contract import GOSSIP_PORT, MANAGER_PORT, VXLAN_PORT
-from swarm.errors import HostError
+from swarm.errors import DeadlineError, HostError
 from swarm.linux.distribution import how_to_install
 from swarmctl.diagnose import interfaces, netstate
 from swarmctl.diagnose.check import Check, failed, passed, unknown, warning
@@ -66,19 +66,40 @@ def check_host(
         yield unknown("firewall", "only root can read the firewall rules")
 
 
-def _check_kernel() -> list[Check]:
-    """Test the kernel features that the agent needs, by running its code in a child process."""
+def try_kernel(*, ipv6: bool = False) -> list[dict[str, Any]]:
+    """Test the kernel features that the agent needs, by running its code in a child process.
+
+    With ``ipv6``, tunnels are tested over IPv6.
+
+    Raises:
+        DeadlineError: the test took too long.
+        HostError: the test could not run.
+    """
     command = [sys.executable, "-P", "-m", "agent.diagnostics.kernel"]
+    if ipv6:
+        command.append("--ipv6")
     try:
         result = subprocess.run(
             command, capture_output=True, text=True, timeout=KERNEL_TIMEOUT, check=False
         )
-    except subprocess.TimeoutExpired:
-        return [unknown("kernel", f"its features could not be tested in {KERNEL_TIMEOUT:g} s")]
+    except subprocess.TimeoutExpired as error:
+        text = f"the kernel's features could not be tested in {KERNEL_TIMEOUT:g} s"
+        raise DeadlineError(text) from error
     if result.returncode:
         reason = result.stderr.strip().rpartition("\n")[2]
-        return [failed("kernel", f"its features cannot be tested: {reason}", _STANDARD_KERNEL)]
-    return list(judge_features(platform.release(), json.loads(result.stdout)))
+        raise HostError(f"the kernel's features cannot be tested: {reason}")
+    features: list[dict[str, Any]] = json.loads(result.stdout)
+    return features
+
+
+def _check_kernel() -> list[Check]:
+    try:
+        features = try_kernel()
+    except DeadlineError as error:
+        return [unknown("kernel", str(error))]
+    except HostError as error:
+        return [failed("kernel", str(error), _STANDARD_KERNEL)]
+    return list(judge_features(platform.release(), features))
 
 
 def judge_features(release: str, features: Sequence[Mapping[str, Any]]) -> Iterator[Check]:
@@ -87,8 +108,9 @@ def judge_features(release: str, features: Sequence[Mapping[str, Any]]) -> Itera
     if all(feature["optional"] for feature in missing):
         yield passed("kernel", f"Linux {release} has all required features")
     for feature in missing:
+        verb = "forbids" if feature.get("forbidden") else "lacks"
         text = (
-            f"Linux {release} lacks {feature['name']}, which is needed for {feature['needed_for']}"
+            f"Linux {release} {verb} {feature['name']}, which is needed for {feature['needed_for']}"
         )
         if feature["optional"]:
             yield warning("features", text, feature["error"])

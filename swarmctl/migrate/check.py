@@ -13,6 +13,7 @@ from swarmctl.migrate.converter import Report, convert
 from swarmctl.migrate.docker import Docker, hostname
 from swarmctl.migrate.dockerd import is_mount_point
 from swarmctl.migrate.journal import SWARM_DIR, Plan
+from swarmctl.migrate.kernel import missing_features
 from swarmctl.migrate.pauses import role_bound_services
 from swarmctl.migrate.plan import announce
 
@@ -57,7 +58,7 @@ def check_swarm(docker: Docker, ask_key: Callable[[], str], plan: Plan, *, force
     findings += _unreachable_managers(nodes)
     findings += _election_stops_tasks(docker, own, nodes)
     findings += _host_findings(own, plan, directory)
-    findings += firewall_findings(docker)
+    findings += _system_findings(docker)
     stranded = report["StrandedByDrain"] if plan.drains else ()
     for problem in stranded:
         advice = "leave out --drain, or constrain the service to this node; --force accepts it"
@@ -69,8 +70,20 @@ def check_swarm(docker: Docker, ask_key: Callable[[], str], plan: Plan, *, force
 def check_host(docker: Docker, plan: Plan) -> Report:
     """Run only the checks of this host, which do not need a manager."""
     findings = list(_host_findings(_own_node(docker), plan, docker.root() / SWARM_DIR))
-    findings += firewall_findings(docker)
+    findings += _system_findings(docker)
     return _concluded({"Findings": findings, "Plan": list(announce(plan))})
+
+
+def check_system(docker: Docker) -> Report:
+    """Check only this host's kernel and firewall."""
+    return _concluded({"Findings": list(_system_findings(docker))})
+
+
+def _system_findings(docker: Docker) -> Iterator[dict[str, str]]:
+    for missing in missing_features(docker):
+        finding = _finding("kernel", _own_node(docker), missing.problem, missing.advice)
+        yield finding | {"Severity": missing.severity}
+    yield from firewall_findings(docker)
 
 
 def _own_node(docker: Docker) -> dict[str, Any]:

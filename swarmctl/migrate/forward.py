@@ -11,7 +11,7 @@ from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import PreconditionError, SwarmError
 from swarm.model import Node, NodeRole
 from swarmctl.migrate import adoption, attached, plain_docker, takeover, worker
-from swarmctl.migrate.check import firewall_findings, require_active
+from swarmctl.migrate.check import CheckFailedError, check_system, require_active
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.inventory import Promise
 from swarmctl.migrate.journal import Plan, Record
@@ -107,14 +107,16 @@ def _prepare(host: Host, earlier: Record | None, *, drain: bool, force: bool) ->
             "the Swarm daemon and Docker are both running as this node: stop one of them"
         )
     plan = make_plan(host.docker, drain=drain)
-    report = {}
     if record.manager:
         report = takeover.check(host, record, plan, force=force)
     else:
         record.managers = worker.manager_addresses(swarm)
         for risk in worker.check(host.journal, record.managers, plan, force=force):
             host.progress.warn(risk)
-        for finding in firewall_findings(host.docker):
+        report = check_system(host.docker)
+        if not report["Ready"]:
+            raise CheckFailedError(report)
+        for finding in report["Findings"]:
             host.progress.warn(f"{finding['Problem']}; {finding['Advice']}")
     plan.before = with_answers(host.docker, plan, swarm["NodeAddr"])
     if earlier is not None and earlier.node_id == record.node_id:

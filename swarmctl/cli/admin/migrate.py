@@ -26,7 +26,7 @@ from swarmctl.migrate.check import (
     CheckFailedError,
     check_files,
     check_swarm,
-    firewall_findings,
+    check_system,
     require_active,
 )
 from swarmctl.migrate.converter import Report
@@ -166,8 +166,7 @@ def check(
             report = check_swarm(docker, get_key, plan, force=force)
         else:
             risks = worker.check(journal, worker.manager_addresses(swarm), plan, force=force)
-            findings = list(firewall_findings(docker))
-            report = {"Ready": True, "Findings": findings, "Plan": [*announce(plan), *risks]}
+            report = check_system(docker) | {"Plan": [*announce(plan), *risks]}
     if form == "json":
         click.echo(json.dumps(report, indent=2))
     else:
@@ -329,7 +328,10 @@ def _print_report(report: Report, *, drain: bool) -> None:
     others = _print_swarm(report) if "Counts" in report else []
     _print_findings(report)
     if not report["Ready"]:
-        click.echo("The swarm cannot be taken over until these errors are resolved.")
+        outcome = "This host cannot be migrated"
+        if "Counts" in report:
+            outcome = "The swarm cannot be taken over"
+        click.echo(f"{outcome} until these errors are resolved.")
         return
     command = "swarm migrate --drain" if drain else "swarm migrate"
     click.echo(f"Ready. Next, on this host: {command}")
