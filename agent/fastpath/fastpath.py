@@ -22,6 +22,7 @@ from agent.fastpath.abilities import abilities
 from agent.linux import rtnetlink
 from agent.linux.rtnetlink import Link, RouteSocket
 from swarm.errors import HostError
+from swarm.linux import userns
 from swarm.linux.netns import in_netns
 from swarm.reports.problems import FixableHostError, Problem, problem_from
 from swarm.util.ip import IPAddress
@@ -127,6 +128,9 @@ class FastPath:
             try:
                 self._programs = libbpf.Programs(PROGRAMS / "host.o", kept)
             except HostError as error:
+                if userns.in_user_namespace():
+                    text = f"the kernel forbids its BPF programs {userns.IN_USER_NAMESPACE}"
+                    raise FixableHostError(text, userns.USE_PRIVILEGED_HOST) from error
                 raise FixableHostError(str(error), KERNEL) from error
         self._programs.bind("from_underlay", "resets")  # where the next agent looks for it
         self._state = self._programs.map("state")

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from agent.linux.descriptors import lifted
+from swarm.linux.userns import set_buffer
 
 DNS: Final = "dns"
 API: Final = "api"
@@ -34,7 +35,6 @@ Received file descriptors get low numbers, which are scarce.
 """
 _MAX_MESSAGE: Final = 1 << 20
 _QUEUE: Final = 64 << 20
-_SO_SNDBUFFORCE: Final = 32  # asm-generic/socket.h
 
 
 class Held(NamedTuple):
@@ -71,8 +71,7 @@ def send(channel: socket.socket, entries: Collection[Held]) -> int:
     Compatibility with 0.3 and earlier: other kinds than DNS are sent one per message, because 0.3.0
     ignores messages with a single socket.
     """
-    with contextlib.suppress(PermissionError):
-        channel.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _QUEUE)
+    set_buffer(channel, socket.SO_SNDBUF, _QUEUE)
     servers = [held for held in entries if held.kind == DNS]
     batches = [servers[start : start + _BATCH] for start in range(0, len(servers), _BATCH)]
     batches += [[held] for held in entries if held.kind != DNS]

@@ -22,6 +22,7 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import Final, NamedTuple, Self
 
 from swarm.errors import HostError, WireError
+from swarm.linux.userns import set_buffer
 
 NETLINK_ROUTE: Final = 0
 NETLINK_XFRM: Final = 6
@@ -58,7 +59,6 @@ _NLM_F_ACK_TLVS: Final = 0x200
 _SOL_NETLINK = 270
 _NETLINK_CAP_ACK = 10
 _NETLINK_EXT_ACK = 11
-_SO_RCVBUFFORCE: Final = 33
 
 _BATCH: Final = 256
 """Maximum number of requests per send, chosen so that all errors fit the receive buffer."""
@@ -222,10 +222,7 @@ class NetlinkSocket:
         )
         self._socket.setsockopt(_SOL_NETLINK, _NETLINK_CAP_ACK, 1)
         self._socket.setsockopt(_SOL_NETLINK, _NETLINK_EXT_ACK, 1)
-        try:
-            self._socket.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)
-        except PermissionError:  # Without the privilege, net.core.rmem_max limits the size.
-            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER)
+        set_buffer(self._socket, socket.SO_RCVBUF, _RECEIVE_BUFFER)
         self._socket.settimeout(_TIMEOUT)
         try:
             self._socket.bind((OWN_PORTS | self._socket.fileno() & 0xFFFF, 0))

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from agent.linux.descriptors import lifted
 from agent.linux.netlink import DATAGRAM, NLM_F_REPLACE, OWN_FDB_STATE, OWN_PORTS
 from agent.linux.rtnetlink import AF_BRIDGE, NTF_SELF, NUD_PERMANENT
+from swarm.linux.userns import set_buffer
 
 NEWLINK = 16
 DELLINK = 17
@@ -44,7 +45,6 @@ MAX_DATAGRAMS: Final = 10_000
 
 _RECEIVE_BUFFER: Final = 1 << 20
 _SO_ATTACH_FILTER = 26
-_SO_RCVBUFFORCE = 33
 _SOL_NETLINK = 270
 _NETLINK_LISTEN_ALL_NSID = 8
 _LOAD: Final = {"I": 0x20, "H": 0x28, "B": 0x30}
@@ -132,8 +132,7 @@ def subscribe(
     kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
     with contextlib.ExitStack() as stack:
         sock = stack.enter_context(socket.socket(socket.AF_NETLINK, kind, protocol))
-        with contextlib.suppress(PermissionError):
-            sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)
+        set_buffer(sock, socket.SO_RCVBUF, _RECEIVE_BUFFER)
         if clauses:
             attach_filter(sock, _compile(clauses))
         if peers:

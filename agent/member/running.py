@@ -23,6 +23,7 @@ from agent.flows import FlowRecorder
 from agent.gossip import Gossip
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
+from agent.linux import privileges
 from agent.member.certificate import expiry_problem, is_manager, load_credentials
 from agent.member.describe import describe
 from agent.member.engine import EngineWatcher
@@ -339,6 +340,7 @@ class RunningMember:
         run_dir = self._settings.run_dir
         vtep = ipaddress.ip_address(self._info.addresses.data_path)
         nat = self._info.addresses.data_path_nat
+        await asyncio.to_thread(privileges.require_namespaces)
         settings = DataplaneSettings(
             vtep=vtep,
             local=ipaddress.ip_address(nat) if nat else None,
@@ -409,6 +411,10 @@ class RunningMember:
 
     async def _can_use_esp_in_udp(self, version: int) -> bool:
         if not self._settings.esp_in_udp:
+            return False
+        if not await asyncio.to_thread(privileges.can_rewrite_headers):
+            text = f"encrypted networks keep Docker's format because {privileges.NO_REWRITING}"
+            log.warning("host.finding", text=text)
             return False
         if rule := await asyncio.to_thread(hardened_port.find_rule, self.data_path_port, version):
             text = f"encrypted networks keep Docker's format because of the firewall rule '{rule}'"

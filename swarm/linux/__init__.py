@@ -5,6 +5,7 @@
   using the parsers ``firewall_nftables`` and ``firewall_iptables``.
 - ``netns`` enters, creates and persists network namespaces.
 - ``libc`` wraps ``unshare``, ``setns``, ``mount`` and other system calls.
+- ``userns`` detects a user namespace, and sizes socket buffers.
 - ``mounts`` reads the mount table.
 - ``interface_names`` recognises the interfaces of container engines.
 - ``distribution`` names the packages of this host's distribution.

@@ -5,14 +5,18 @@ Commands use nft's syntax, and each call is one transaction. Listings follow lib
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
+import errno
 import functools
 import json
 import os
+import socket
 import threading
 from typing import Any, Final, Self
 
 from swarm.errors import HostError
+from swarm.linux import userns
 from swarm.linux.distribution import how_to_install
 
 LIBRARY: Final = "libnftables.so.1"
@@ -26,6 +30,9 @@ of descriptors must renumber them with :mod:`agent.linux.descriptors`.
 
 _MARGIN: Final = 24
 """Number of descriptors reserved for other threads while libnftables is opening its socket."""
+
+_NETLINK_NETFILTER: Final = 12
+_MAX_SEND_BUFFER: Final = 1 << 29
 
 # NFT_CTX_OUTPUT_*, nftables/libnftables.h
 _OUTPUT_STATELESS = 1 << 2
@@ -87,7 +94,24 @@ class Nftables:
         Raises:
             NftablesError: the transaction was rejected, and nothing changed.
         """
-        self._run(commands)
+        if self._run_if_it_fits(commands):
+            return
+        _enlarge_send_buffers()
+        if not self._run_if_it_fits(commands):
+            raise NftablesError(
+                f"the nftables change is too large for a socket {userns.IN_USER_NAMESPACE}: "
+                f"raise the sysctl net.core.wmem_max {userns.ON_OUTER_HOST}"
+            )
+
+    def _run_if_it_fits(self, commands: str) -> bool:
+        """Run a transaction. Return False if it exceeds the send buffer in a user namespace."""
+        try:
+            self._run(commands)
+        except NftablesError as error:
+            if os.strerror(errno.EMSGSIZE) in str(error) and userns.in_user_namespace():
+                return False
+            raise
+        return True
 
     def query(self, command: str) -> Listing:
         """Run a ``list`` command and return its JSON objects.
@@ -174,6 +198,22 @@ def _load() -> ctypes.CDLL:
         getattr(library, name).restype = ctypes.c_char_p
     library.nft_run_cmd_from_buffer.argtypes = (ctypes.c_void_p, ctypes.c_char_p)
     return library
+
+
+def _enlarge_send_buffers() -> None:
+    """Give this process's netfilter sockets the largest send buffer that the kernel allows.
+
+    A transaction must fit the buffer. libnftables 1.0.6 enlarges it only in a way that fails in a
+    user namespace, and it does not reveal which socket is its own.
+    """
+    for descriptor in range(LAST_DESCRIPTOR + 1):
+        with contextlib.suppress(OSError):  # It is closed, or not a socket.
+            sock = socket.socket(fileno=descriptor)
+            try:
+                if sock.family == socket.AF_NETLINK and sock.proto == _NETLINK_NETFILTER:
+                    userns.set_buffer(sock, socket.SO_SNDBUF, _MAX_SEND_BUFFER)
+            finally:
+                sock.detach()
 
 
 def _lowest_free_descriptor() -> int:

@@ -13,6 +13,7 @@ from agent.dataplane.drivers.host_ipsec import HostPolicy
 from agent.dataplane.model import DataplaneSettings, IpsecKey
 from agent.dataplane.plan import firewall, ipsec_keys, ipsec_rules
 from agent.dataplane.plan.objects import Delete, IpsecPolicy, Operation, Put, SecurityAssociation
+from agent.linux import privileges
 from agent.linux.netlink import NETLINK_XFRM, Message, NetlinkError, NetlinkSocket
 from swarm.errors import ConflictError, HostError, InvariantError
 from swarm.linux.netns import in_new_netns
@@ -141,6 +142,9 @@ def check_support(settings: DataplaneSettings) -> None:
     Raises:
         HostError: this kernel cannot encrypt; the text says what is missing.
     """
+    clears_checksums = settings.behind_nat and settings.vtep.version == 4
+    if clears_checksums and not privileges.can_rewrite_headers():
+        raise HostError(f"this node is behind NAT, and {privileges.NO_REWRITING}")
     with in_new_netns():
         ring = ipsec_keys.IpsecKeyring(live=(IpsecKey(lamport=1, key=bytes(range(16))),))
         association = next(ipsec_keys.associations(settings.vtep, settings.vtep, ring))

@@ -57,10 +57,10 @@ The addresses are reserved, so no host has them (RFC 7600, RFC 6666).
 
 PROBE: Final = (
     "table ip t { chain c { "
-    "dup to 192.0.2.1; fib saddr oif missing drop; limit rate 1/second; }; }\n"
+    "@nh,64,8 set 1; dup to 192.0.2.1; fib saddr oif missing drop; limit rate 1/second; }; }\n"
     "table ip6 t { chain c { dup to 2001:db8::1; }; }"
 )
-"""nftables commands that test whether the kernel can copy packets."""
+"""nftables commands that test whether the kernel can copy packets and restore their TTL."""
 
 KERNEL_OPTIONS: Final = "NFT_DUP_IPV4, NFT_DUP_IPV6, NFT_FIB_IPV4, NFT_LIMIT"
 
@@ -156,7 +156,10 @@ def require_unused(network: OverlayNetwork) -> None:
     """
     if network.options.explicit and network.options.scope is not Scope.OFF:
         needed = ", ".join(f"CONFIG_{option}" for option in KERNEL_OPTIONS.split(", "))
-        raise HostError(f"network {network.name} needs multicast: use a kernel built with {needed}")
+        raise HostError(
+            f"network {network.name} needs multicast: use a kernel built with {needed}, "
+            "outside a user namespace ('swarm doctor' on this node shows the cause)"
+        )
 
 
 def _number(endpoint: LocalEndpoint) -> int:
