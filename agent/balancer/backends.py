@@ -91,6 +91,10 @@ class Backend:
         lost: whether its node has been unreachable for too long to keep established connections.
         weight: its share of the connections, up to :data:`swarm.settings.balancing.MAX_WEIGHT`.
         sticky: whether the service has session affinity.
+        has_buckets: whether session affinity uses :data:`BUCKETS` slots. Otherwise each target has
+            one, and most clients move when the targets change.
+        released: whether the backend only preserves established connections. A frontend that has
+            no other backends neither translates nor refuses new ones.
         gateway: the gateway of the target's subnet, if the target is on this node. It becomes the
             source address of hairpin connections, because the target would drop packets from its
             own address.
@@ -103,6 +107,8 @@ class Backend:
     lost: bool = False
     weight: int = 1
     sticky: bool = False
+    has_buckets: bool = True
+    released: bool = False
     gateway: IPAddress | None = None
 
 
@@ -243,6 +249,8 @@ class BackendTable:
         backends = self._services.get(frontend)
         if backends is None:
             return None
+        if backends and all(backend.released for backend in backends.values()):
+            return None
         tiers: dict[Target, int] = {}
         weights: Counter[Target] = Counter()
         for backend in backends.values():
@@ -256,6 +264,8 @@ class BackendTable:
             if tier != lowest:
                 del weights[target]
         if weights and any(backend.sticky for backend in backends.values()):
+            if not all(backend.has_buckets for backend in backends.values()):
+                return Slots(tuple(sorted(weights, key=str)), sticky=True)
             return Slots(sticky_slots(weights), sticky=True)
         slots = self._slots[frontend] = _update_slots(self._slots.get(frontend, []), weights)
         return Slots(tuple(slots[:MAX_SLOTS]))

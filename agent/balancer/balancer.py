@@ -94,6 +94,7 @@ class Balancer:
         self._networks: dict[Scope, _Network] = {HOST: host}
         self.updates = RetryLoop("load balancing", "balancer.failed", RETRY_DELAY)
         self._repairs = 0
+        self._writing = asyncio.Lock()
         self.host_addresses = HostAddresses()
 
     def follow(self, endpoints: EndpointTable) -> None:
@@ -157,6 +158,14 @@ class Balancer:
             for scope in self._networks:
                 self._edit(scope).held = False
 
+    async def flush_ports(self) -> bool:
+        """Write pending changes now, and return whether the host's ports are up to date."""
+        host = self._networks[HOST]
+        if not host.ready or host.held:
+            return False
+        await self._write_changes()
+        return host.table.exists is not None
+
     def stop_ports(self) -> None:
         """Stop updating this host's published ports, leaving their table in the kernel."""
         self._networks[HOST].ready = False
@@ -211,6 +220,10 @@ class Balancer:
             await self.updates.run(self._write_changes)
 
     async def _write_changes(self) -> float | None:
+        async with self._writing:
+            return await self._write_tables()
+
+    async def _write_tables(self) -> float | None:
         # The host's table normally comes first, to close a port before the mesh gives it to another
         # service. A new mesh table must exist before the host sends clients to it.
         def is_new_mesh(item: tuple[Scope, _Network]) -> bool:
@@ -225,6 +238,10 @@ class Balancer:
                     await self._update(place, network)
             except NotFoundError:  # the router is gone; add_network() follows with the next one
                 network.ready = False
+            except asyncio.CancelledError:  # the caller of flush_ports() has given up
+                network.rewrite()
+                self.updates.set()
+                raise
             except SwarmError as error:
                 network.rewrite()
                 self.updates.failed(error, network=str(place))
@@ -319,10 +336,13 @@ class Balancer:
                     opened.add(port)
         if new := opened - network.serving:
             await run(place, lambda _: stale_connections.delete_unbalanced(new))
-        still_open = network.serving.difference(ports) | opened
-        if place is HOST and still_open != network.serving:
+        closed = (ports - opened) & network.serving
+        network.serving -= closed
+        network.serving |= opened
+        if place is HOST and (new or closed):
+            numbers = {port.number for port in ports}
+            still_open = [port for port in network.serving if port.number in numbers]
             await run(place, lambda _: stale_connections.delete_excluded(still_open))
-        network.serving = network.serving.difference(ports) | opened
 
     def _edit(self, place: Scope) -> _Network:
         """Return a table's state for editing, creating it if necessary, and schedule a write."""

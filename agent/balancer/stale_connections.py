@@ -72,7 +72,7 @@ def delete_excluded(ports: Collection[PublishedPort]) -> int:
     """Delete routing mesh connections to host addresses on which a port is no longer published.
 
     The host's conntrack entries do not name a task, so they survive its removal. ``ports`` must
-    contain all open ports.
+    contain all open addresses of each port.
     """
     addresses: dict[tuple[IPAddress, int, int], set[bytes | None]] = {}
     for port in ports:

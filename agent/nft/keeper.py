@@ -86,6 +86,7 @@ class TableKeeper:
         def change(nft: Nftables) -> None:
             try:
                 nft.run(commands)
+                self._note_own_transaction(place)
             except NftablesError:
                 if replaced is None:
                     self._replace(nft, place, table, elements)
@@ -105,6 +106,15 @@ class TableKeeper:
             present.update(elements.get(name, {}))
             if not present:
                 del kept.elements[name]
+
+    def _note_own_transaction(self, place: Place) -> None:
+        """Keep tables verified if ours was the only transaction, as listing large ones is slow."""
+        verified = [kept for kept in self._places[place].values() if kept.verified is not None]
+        if not verified:
+            return
+        generation = _generation()
+        for kept in verified:
+            kept.verified = generation if kept.verified == generation - 1 else None
 
     def adopt(self, place: Place, table: Table, elements: Elements) -> None:
         """Start managing a table that already exists in the kernel."""

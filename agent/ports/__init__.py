@@ -4,8 +4,9 @@ Start with ``RoutingMesh._update`` in :mod:`agent.ports.mesh`. It uses ``mesh_ru
 ``mesh_links`` for routes, and ``ipv6_relay`` for IPv6 clients of IPv4 tasks. ``hostports``
 publishes host-mode ports. Both pass their backends to :mod:`agent.balancer`.
 
-``claims`` decides which ports the mesh may use, given the programs in ``host_listeners``.
-``held_ports`` binds these ports to reserve them.
+``claims`` derives the ports that each service wants. ``lifecycle`` is the state machine that gives
+a port to one owner, which may be a program in ``host_listeners``. ``owners`` applies its decisions,
+and reserves ports with ``held_ports``.
 
 ``directory`` stores the ports and allowlists that the managers send. ``allowlist_filter`` enforces
 the allowlists with the table from ``allowlist_rules``.

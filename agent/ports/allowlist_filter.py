@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Iterator, Mapping
+from itertools import chain
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 import grpc
 
@@ -27,7 +28,8 @@ from agent.nft.table import Table, replace_commands
 from agent.places import HOST
 from agent.ports import allowlist_rules
 from agent.ports.allowlist_rules import TABLE, Filter
-from agent.ports.directory import PortDirectory, PortId, host_ports
+from agent.ports.claims import Port, Prefixes
+from agent.ports.directory import PortDirectory, host_ports
 from agent.session.service import Session
 from agent.supervision import RetryLoop, first_of
 from agent.watched import Watched
@@ -37,7 +39,6 @@ from swarm.errors import HostError, SwarmError, UnimplementedError
 from swarm.model import Task
 from swarm.settings.allowlists import parse_lenient
 from swarm.util.files import replace_file
-from swarm.util.ip import IPNetwork
 
 FILES: Final = ("ports.json", "clients.nft")
 """Names of two files in the run directory: the saved ports, and the allowlists' nft script."""
@@ -45,9 +46,19 @@ FILES: Final = ("ports.json", "clients.nft")
 LIST_TIMEOUT: Final = 10.0
 """Seconds that a new task waits for the managers' allowlists before using its own labels."""
 
+Scopes: TypeAlias = dict[str, Prefixes | None]
+"""The host addresses on which each service's allowlist applies to a port.
+
+An empty tuple means all addresses, and None means none.
+"""
+
 
 class ClientFilter:
-    """Keeps the host's nftables allowlists in sync with the managers' published ports."""
+    """Keeps the host's nftables allowlists in sync with the managers' published ports.
+
+    Attributes:
+        update_mesh: updates the routing mesh, which then yields ports to tasks in host mode.
+    """
 
     def __init__(
         self, dataplane: Dataplane, run_dir: Path, keeper: SocketKeeper | None = None
@@ -57,11 +68,13 @@ class ClientFilter:
         saved, self._script = (run_dir / name for name in FILES)
         self.directory = PortDirectory(saved)
         self.updates = RetryLoop("allowlists", "clients.failed", RETRY_DELAY)
-        self._mesh: Mapping[PortId, tuple[IPNetwork, ...] | None] = {}
-        self._watchers: list[Callable[[], None]] = []
+        self.update_mesh: Callable[[], Awaitable[object]] | None = None
+        self._mesh: dict[Port, Scopes] = {}
+        self._filters: dict[Port, list[Filter]] = {}
+        self._watchers: list[Callable[[Collection[Port]], None]] = []
         self._is_current = Watched(value=False)
         self._has_table = Watched(value=False)
-        self._written: list[Filter] | None = None
+        self._is_written = False
         self._restored = asyncio.Event()
         self._lock = asyncio.Lock()
 
@@ -75,32 +88,61 @@ class ClientFilter:
             self.directory.is_required = not has_networks or self._script.exists()
             self.directory.save()
         # The previous agent's rules may keep these ports open even if the mesh is not restored.
-        ports = self.directory.ports.values()
-        self._mesh = {port.id: port.prefixes for port in ports if port.in_mesh}
+        for service_id, ports in self.directory.services.items():
+            for port, described in ports.items():
+                if described.in_mesh:
+                    self._mesh.setdefault(port, {})[service_id] = described.prefixes
+        self._refresh(self._mesh)
+        for ports in self.directory.tasks.values():
+            self._refresh(ports)
+
+    @property
+    def mesh_ports(self) -> Collection[Port]:
+        """The ports that may be open in the routing mesh."""
+        return self._mesh.keys()
 
     def restored(self) -> None:
         """Let :meth:`run` proceed, now that the routing mesh has restored its ports."""
         self._restored.set()
 
-    def watch(self, callback: Callable[[], None]) -> None:
-        """Register a callback that runs when the managers' published ports change."""
+    def watch(self, callback: Callable[[Collection[Port]], None]) -> None:
+        """Register a callback for changes to the directory.
+
+        It receives the ports that a task has taken or released in host mode, if any.
+        """
         self._watchers.append(callback)
 
-    def keep_lists(self, ports: Iterable[PortId]) -> None:
+    def keep_lists(self, service_id: str, ports: Iterable[Port]) -> None:
         """Retain the allowlists of ports that are about to open, even if managers remove them."""
-        self._mesh = {**dict.fromkeys(ports), **self._mesh}
+        for port in ports:
+            self._mesh.setdefault(port, {}).setdefault(service_id, None)
 
-    async def filter_mesh(self, ports: Mapping[PortId, tuple[IPNetwork, ...] | None]) -> None:
-        """Install the allowlists of the routing mesh's ports, or raise HostError.
+    def suspend_lists(self, port: Port) -> None:
+        """Stop filtering a port that is known to be closed in the routing mesh."""
+        self._mesh[port] = dict.fromkeys(self._mesh.get(port, ()))
+        self._refresh([port])
 
-        Call this before opening the ports. ``ports`` maps each port to its host addresses: an empty
-        tuple for all addresses, or None if the port is unavailable.
-        """
-        self._mesh = ports
+    async def extend_lists(self, ports: Mapping[Port, Scopes]) -> None:
+        """Install allowlists beside the present ones before ports open, or raise HostError."""
+        for port, scopes in ports.items():
+            for service_id, addresses in scopes.items():
+                present = self._mesh.setdefault(port, {})
+                present[service_id] = _union(present.get(service_id), addresses)
+        self._refresh(ports)
+        await self._write()
+
+    async def replace_lists(self, ports: Mapping[Port, Scopes]) -> None:
+        """Remove all other allowlists of these ports in the routing mesh, or raise HostError."""
+        changed = [port for port, scopes in ports.items() if scopes != self._mesh.get(port)]
+        for port, scopes in ports.items():
+            self._mesh[port] = scopes
+            if not scopes:
+                del self._mesh[port]
+        self._refresh(changed)
         await self._write()
 
     async def add_task(self, task: Task, *, is_running: bool = False) -> None:
-        """Install the allowlists of a task's host-mode ports.
+        """Take a task's host-mode ports over from the routing mesh, and install their allowlists.
 
         For a task that is not running yet, wait until they are in the kernel, or raise HostError.
         """
@@ -110,16 +152,23 @@ class ClientFilter:
         if not is_running:
             await self._is_current.until(lambda: self._is_current.value, LIST_TIMEOUT)
         self.directory.tasks[task.id] = ports
-        self.directory.save()
-        self.updates.set()
-        if not is_running:
-            await self._write()
+        self._task_changed(ports)
+        if is_running:
+            return
+        await self._write()
+        if self.update_mesh is not None and any(port in self._mesh for port in ports):
+            await self.update_mesh()
 
     def remove_task(self, task_id: str) -> None:
         """Stop filtering the ports of a task whose container has ended."""
-        if self.directory.tasks.pop(task_id, None):
-            self.directory.save()
-            self.updates.set()
+        if ports := self.directory.tasks.pop(task_id, None):
+            self._task_changed(ports)
+
+    def _task_changed(self, ports: Collection[Port]) -> None:
+        self.directory.save()
+        self._refresh(ports)
+        for callback in self._watchers:
+            callback(ports)
 
     def keep_tasks(self, task_ids: Container[str]) -> None:
         """Stop filtering for tasks not in ``task_ids``, which ended while the agent was down."""
@@ -137,7 +186,7 @@ class ClientFilter:
     async def destroy(self) -> None:
         """Remove the allowlist table when this node leaves the cluster."""
         self.directory.clear()
-        await self.filter_mesh({})
+        await self.replace_lists({port: {} for port in (*self._mesh, *self._filters)})
 
     async def _read(self, channel: grpc.aio.Channel) -> None:
         async for message in PoliciesStub(channel).WatchPorts(pb.WatchPortsRequest()):
@@ -145,14 +194,14 @@ class ClientFilter:
 
     def received(self, message: pb.WatchPortsResponse) -> None:
         """Apply an update of published ports from the managers."""
-        self.directory.update(message, self._mesh)
+        self._refresh(self.directory.update(message, self._mesh))
         self._changed()
 
     def _ended(self, reason: SwarmError) -> None:
         self._is_current.set(False)
         # Compatibility with 0.3 and earlier: these managers, like Docker's, have no allowlists.
         if isinstance(reason, UnimplementedError):
-            self.directory.update(pb.WatchPortsResponse(complete=True), self._mesh)
+            self._refresh(self.directory.update(pb.WatchPortsResponse(complete=True), self._mesh))
             self.directory.is_required = False
             self.directory.save()
             self._changed()
@@ -161,31 +210,46 @@ class ClientFilter:
         self._is_current.set(True)
         self.updates.set()
         for callback in self._watchers:
-            callback()
+            callback(())
 
-    def _filters(self) -> Iterator[Filter]:
-        known = self.directory.ports
-        ports = [(known[key], where) for key, where in self._mesh.items() if key in known]
-        for task_ports in self.directory.tasks.values():
-            ports += ((known.get(port.id, port), port.prefixes) for port in task_ports)
-        for port, addresses in ports:
-            clients = parse_lenient(port.clients)
-            if addresses is not None and clients is not None:
-                yield Filter(port.protocol, port.number, addresses, clients)
+    def _refresh(self, ports: Iterable[Port]) -> None:
+        """Recompute the filters of some ports, and schedule a write if they have changed."""
+        for port in ports:
+            filters = list(self._filters_of(port))
+            if filters != self._filters.pop(port, []):
+                self._is_written = False
+                self.updates.set()
+            if filters:
+                self._filters[port] = filters
+
+    def _filters_of(self, port: Port) -> Iterator[Filter]:
+        uses = []
+        for service_id, addresses in self._mesh.get(port, {}).items():
+            uses.append((self.directory.get(service_id, port), addresses))
+        for own in self.directory.in_host_mode(port):
+            uses.append((self.directory.get(own.service_id, port) or own, own.prefixes))
+        for described, addresses in uses:
+            if described is None or addresses is None:
+                continue
+            clients = parse_lenient(described.clients)
+            if clients is not None:
+                yield Filter(*port, addresses, clients)
 
     async def _write(self) -> None:
         async with self._lock:
-            filters = list(self._filters())
-            if filters == self._written:
+            if self._is_written:
                 return
-            table = allowlist_rules.table(filters)
-            self._written = None
+            table = allowlist_rules.table(chain.from_iterable(self._filters.values()))
             self._save_script(table)  # first, because an earlier daemon's keeper may be using it
-            if table is None:
-                await self._dataplane.tables(TableKeeper.remove, HOST, TABLE)
-            else:
-                await self._dataplane.tables(TableKeeper.put, HOST, table, {})
-            self._written = filters
+            self._is_written = True  # a change during the write resets this
+            try:
+                if table is None:
+                    await self._dataplane.tables(TableKeeper.remove, HOST, TABLE)
+                else:
+                    await self._dataplane.tables(TableKeeper.put, HOST, table, {})
+            except BaseException:
+                self._is_written = False
+                raise
             self._has_table.set(table is not None)
 
     def _save_script(self, table: Table | None) -> None:
@@ -218,3 +282,14 @@ class ClientFilter:
     def _hold(self, *entries: Held) -> None:
         if self._keeper is not None:
             self._keeper.hold(GUARD, entries)
+
+
+def _union(first: Prefixes | None, second: Prefixes | None) -> Prefixes | None:
+    """Combine two sets of host addresses, in the notation of :data:`Scopes`."""
+    if first is None:
+        return second
+    if second is None:
+        return first
+    if not first or not second:
+        return ()
+    return tuple(dict.fromkeys(first + second))

@@ -10,9 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from enum import Enum, auto
 from ipaddress import collapse_addresses
+from itertools import groupby
 from typing import Any, Final, NamedTuple
 
 from agent.nft.table import Chain, Table
+from agent.ports.claims import Port, consecutive
 from swarm.util.ip import IPNetwork
 
 TABLE: Final = "inet overswarm-clients"
@@ -39,8 +41,10 @@ def table(filters: Iterable[Filter]) -> Table | None:
     """Return the nftables table for these allowlists, or None if there are none."""
     # Ports that differ only in their number share their rules.
     groups: dict[Filter, set[int]] = {}
-    for port in sorted(filters, key=lambda port: (port.protocol, port.number)):
-        groups.setdefault(port._replace(number=0), set()).add(port.number)
+    ordered = sorted(filters, key=lambda port: (port.protocol, port.number))
+    # Hashing a long allowlist is slow, so do it once for all neighbours that share it.
+    for group, ports in groupby(ordered, key=lambda port: port._replace(number=0)):
+        groups.setdefault(group, set()).update(port.number for port in ports)
     if not groups:
         return None
     requests: list[str] = []
@@ -85,7 +89,7 @@ def _match_unlisted_clients(
         host_port = "sport"
         host_address = "saddr"
         client_address = "daddr"
-    ports = f"meta l4proto {group.protocol} th {host_port} {_set(sorted(numbers))}"
+    ports = f"meta l4proto {group.protocol} th {host_port} {_set(_ranges(group.protocol, numbers))}"
     for version, ip in ((4, "ip"), (6, "ip6")):
         addresses = _merged(group.addresses, version)
         clients = _merged(group.clients, version)
@@ -98,6 +102,11 @@ def _match_unlisted_clients(
         if clients:
             match += f" {ip} {client_address} != {_set(clients)}"
         yield match
+
+
+def _ranges(protocol: str, numbers: Iterable[int]) -> Iterator[str]:
+    for first, *others in consecutive(Port(protocol, number) for number in numbers):
+        yield f"{first.number}-{others[-1].number}" if others else f"{first.number}"
 
 
 def _covers_everything(prefixes: Iterable[IPNetwork]) -> bool:

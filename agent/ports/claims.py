@@ -1,168 +1,208 @@
-"""Decides on which of the host's addresses the routing mesh may use a port, and reserves it.
-
-A port belongs to its first user: a host program, a container in host mode, or the mesh.
-"""
+"""Derives the ports that a service wants from its tasks and its spec. This module does no I/O."""
 
 from __future__ import annotations
 
-import socket
-from collections.abc import Callable, Collection, Iterable, Iterator
-from ipaddress import ip_address, ip_network
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from functools import lru_cache
+from ipaddress import ip_network
 from typing import Final, NamedTuple, TypeAlias
 
-import structlog
+from agent.balancer.backends import Backend, PortTarget, PublishedPort, backend_of_record
+from agent.endpoints import Endpoint
+from swarm.model import PortConfig
+from swarm.reports.mesh import MESH_ADDRESSES
+from swarm.settings.allowlists import ANY, parse_lenient
+from swarm.util.ip import IPNetwork
 
-from agent.balancer.host_addresses import HostAddresses
-from agent.linux.sockets import Listener
-from agent.ports.held_ports import HeldPorts
-from agent.ports.host_listeners import HostListeners
-from agent.watched import Watched
-from swarm.util.ip import IPAddress, IPNetwork
+MAX_KEPT: Final = 128
+"""Maximum number of a service's ports that stay reserved while no daemon runs.
 
-_WILDCARDS: Final = (ip_address(0), ip_address("::"))
-_EVERYWHERE: Final = tuple(ip_network((address, 0)) for address in _WILDCARDS)
+Their sockets are sent to the keeper process again whenever any container starts or stops.
+"""
+MAX_HELD: Final = 1024
+"""Maximum number of a service's ports that have sockets. Each usually takes three descriptors."""
 
-_Binding: TypeAlias = tuple[str, IPAddress, int]
-
-log = structlog.get_logger(component="mesh")
+Prefixes: TypeAlias = tuple[IPNetwork, ...]
 
 
-class Claim(NamedTuple):
-    """A request for a port on the host's addresses in ``prefixes``, or on all if that is empty.
-
-    ``is_held`` is false once the service no longer publishes the port, so that others can bind it.
-    """
+class Port(NamedTuple):
+    """A TCP, UDP or SCTP port of this host."""
 
     protocol: str
     number: int
-    prefixes: tuple[IPNetwork, ...] = ()
-    is_held: bool = True
+
+
+class Reservation(Enum):
+    """How long sockets keep other programs from binding a port."""
+
+    ALWAYS = auto()
+    WHILE_RUNNING = auto()
+    NONE = auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServicePort:
+    """A service's published port and allowlist. ``policy.proto`` documents the fields."""
+
+    service_id: str
+    protocol: str
+    number: int
+    clients: str = ANY
+    addresses: tuple[str, ...] = ()
+    in_mesh: bool = False
+    idle: bool = False
 
     @property
-    def port(self) -> tuple[str, int]:
-        """The protocol and the port number."""
-        return self.protocol, self.number
+    def port(self) -> Port:
+        return Port(self.protocol, self.number)
+
+    @property
+    def prefixes(self) -> Prefixes:
+        return _parse_prefixes(self.addresses)
 
 
-class PortClaims:
-    """Reserves host ports for the routing mesh.
-
-    ``in_host_mode(protocol, number)`` returns whether a container publishes a port in host mode.
+class MeshTask(NamedTuple):
+    """A task's endpoint on the ingress network.
 
     Attributes:
-        wanted: the claims that :meth:`update` tries to satisfy.
-        ignored: the ports that are already in use on an address where they are wanted.
-        is_waiting: whether a claim is unsatisfied, so that :meth:`update` must be called again.
+        is_routed: whether it is local, or the data plane has a route to it.
+        is_on_engine: whether it runs on a Docker engine, and so expects connections at the
+            published port instead of the target port.
     """
 
-    def __init__(
-        self, held: HeldPorts, addresses: HostAddresses, in_host_mode: Callable[[str, int], bool]
-    ) -> None:
-        self._held = held
-        self._addresses = addresses
-        self._in_host_mode = in_host_mode
-        self._sockets: dict[_Binding, socket.socket | None] = {}
-        self._granted: dict[Claim, list[IPAddress]] = {}
-        self._restricted: dict[tuple[str, int], set[IPAddress]] = {}
-        self.listeners = HostListeners()
-        self.wanted: Collection[Claim] = ()
-        self.ignored: set[tuple[str, int]] = set()
-        self.is_waiting = Watched(value=False)
+    endpoint: Endpoint
+    is_routed: bool = True
+    is_on_engine: bool = False
 
-    def update(self, sockets: Iterable[Listener], now: float) -> bool:
-        """Reserve the wanted ports that no host program uses, and return whether they changed."""
-        self.listeners.update(self._programs(sockets), now)
-        before = self._granted
-        self._granted = {claim: self._free(claim) for claim in self.wanted}
-        self._restricted = {}
-        for claim, addresses in self._granted.items():
-            if claim.prefixes:
-                self._restricted.setdefault(claim.port, set()).update(addresses)
-        ignored = {claim.port for claim in self.wanted if self._is_contested(claim)}
-        for protocol, number in ignored - self.ignored:
-            log.warning("mesh.port.in_use", port=number, protocol=protocol)
-        self.ignored = ignored
-        bindings: set[_Binding] = set()
-        for claim, addresses in self._granted.items():
-            if claim.is_held:
-                bindings.update((claim.protocol, address, claim.number) for address in addresses)
-        is_complete = self._hold(bindings)
-        on_loopback = any(claim.port in self.listeners.on_loopback for claim in self.wanted)
-        self.is_waiting.set(bool(ignored) or on_loopback or not is_complete)
-        return before != self._granted
 
-    def release(self) -> None:
-        self.wanted = ()
-        self.update((), 0.0)
+@dataclass(slots=True, kw_only=True)
+class Claim:
+    """A service's request for one port of this host.
 
-    def is_taken(self, protocol: str, number: int) -> bool:
-        """Return whether a host program or a host-mode container already uses a port."""
-        return (protocol, number) in self.listeners or self._in_host_mode(protocol, number)
+    Attributes:
+        prefixes: the ranges of host addresses on which it wants the port, or empty for all.
+        is_current: false if only tasks of an earlier spec have the port.
+        backends: its tasks, as backends of the ingress router.
+    """
 
-    def addresses(
-        self, protocol: str, number: int, prefixes: Iterable[IPNetwork]
-    ) -> list[IPAddress]:
-        """Return the host addresses within ``prefixes`` on which the mesh may use a port."""
-        granted = self._restricted.get((protocol, number), ())
-        return [ip for ip in self._addresses.within(prefixes) if ip in granted]
+    service_id: str
+    prefixes: Prefixes = ()
+    is_current: bool = True
+    has_allowlist: bool = False
+    reservation: Reservation = Reservation.ALWAYS
+    backends: list[Backend] = field(default_factory=list)
 
-    def _unused(self, protocol: str, number: int, prefixes: Iterable[IPNetwork]) -> list[IPAddress]:
-        if self._in_host_mode(protocol, number):
-            return []
-        own = self._addresses.within(prefixes)
-        return [ip for ip in own if not self.listeners.has_at(protocol, number, ip)]
+    @property
+    def is_serving(self) -> bool:
+        return any(backend.serving for backend in self.backends)
 
-    def scope(self, claim: Claim) -> tuple[IPNetwork, ...] | None:
-        """Return the host addresses on which a claimed port is reachable.
+    @property
+    def versions(self) -> set[int]:
+        """The IP versions in which the service has tasks."""
+        return {backend.frontend.version for backend in self.backends}
 
-        An empty tuple means all addresses, and None means that the port is unavailable.
-        """
-        if claim.prefixes:
-            return tuple(map(ip_network, self._granted[claim])) or None
-        return None if self.is_taken(claim.protocol, claim.number) else ()
+    @property
+    def serving_versions(self) -> set[int]:
+        return {backend.frontend.version for backend in self.backends if backend.serving}
 
-    def socket_at(self, protocol: str, address: str, number: int) -> socket.socket | None:
-        return self._sockets.get((protocol, ip_address(address), number))
 
-    def _programs(self, sockets: Iterable[Listener]) -> Iterator[Listener]:
-        """Yield other programs' listening sockets, except on ports that the mesh had first."""
-        inodes = self._held.inodes
-        ours = {claim.port for claim, free in self._granted.items() if free and not claim.prefixes}
-        ours.intersection_update(claim.port for claim in self.wanted)
-        for sock in sockets:
-            port = sock.protocol, sock.port
-            is_late = port in ours and not sock.ip.is_loopback
-            if not (is_late or sock.inode in inodes or self._in_host_mode(*port)):
-                yield sock
+class MeshService(NamedTuple):
+    """Everything that determines a service's ports in the routing mesh.
 
-    def _free(self, claim: Claim) -> list[IPAddress]:
-        """Return the addresses on which a claimed port can be bound."""
-        port = claim.protocol, claim.number
-        if not claim.prefixes and self.is_taken(*port):
-            return []
-        if claim.prefixes or port in self.listeners.on_loopback:
-            return self._unused(*port, claim.prefixes or _EVERYWHERE)
-        return list(_WILDCARDS)
+    Attributes:
+        described: the ports that the managers have described.
+        needs_description: whether other ports stay closed, because they may have an allowlist.
+    """
 
-    def _is_contested(self, claim: Claim) -> bool:
-        if claim.prefixes:
-            return self._granted[claim] != self._addresses.within(claim.prefixes)
-        return self.is_taken(claim.protocol, claim.number)
+    id: str
+    tasks: Collection[MeshTask]
+    described: Mapping[Port, ServicePort]
+    needs_description: bool = False
 
-    def _hold(self, bindings: set[_Binding]) -> bool:
-        """Bind a socket for each binding, release all others, and return whether all are bound."""
-        for binding in self._sockets.keys() - bindings:
-            sock = self._sockets.pop(binding)
-            if sock is not None:
-                self._held.release(sock)
-        self._held.park()
-        for binding in bindings - self._sockets.keys():
-            protocol, address, number = binding
-            try:
-                self._sockets[binding] = self._held.bind(
-                    protocol, address, number, free=True, shared=address.version == 6
+    def ports_of(self, task: MeshTask) -> Iterator[tuple[Port, PortConfig, Prefixes]]:
+        """Yield the ports of a task that may open, each with its ranges of host addresses."""
+        record = task.endpoint.record
+        groups = [(group.ports, group.prefixes) for group in record.restricted_ports]
+        for configs, prefixes in ((record.ingress_ports, ()), *groups):
+            for config in configs:
+                port = Port(config.protocol.name.lower(), config.published_port)
+                if port in self.described or not (self.needs_description and self.id):
+                    yield port, config, prefixes
+
+    def has_allowlist(self, port: Port) -> bool:
+        return port in self.described and parse_lenient(self.described[port].clients) is not None
+
+    def claims(self) -> dict[Port, Claim]:
+        """Return claims on the ports of the tasks, and on those that are waiting for a task."""
+        claims: dict[Port, Claim] = {}
+        for task in self.tasks:
+            self._add_claims(task, claims)
+        for port, described in self.described.items():
+            if described.in_mesh and port in claims:
+                claims[port].is_current = True
+            elif described.in_mesh and not described.idle:
+                claims[port] = Claim(service_id=self.id, prefixes=described.prefixes)
+        for port, claim in claims.items():
+            claim.has_allowlist = self.has_allowlist(port)
+        _limit_reservations(claims)
+        return claims
+
+    def _add_claims(self, task: MeshTask, claims: dict[Port, Claim]) -> None:
+        endpoint = task.endpoint
+        ip = endpoint.ip
+        for port, config, prefixes in self.ports_of(task):
+            if not port.number:
+                continue
+            if port not in claims:
+                claims[port] = Claim(service_id=self.id, is_current=not self.needs_description)
+            claim = claims[port]
+            # During a rolling update, one task's restriction applies to unrestricted tasks too.
+            claim.prefixes += tuple(prefix for prefix in prefixes if prefix not in claim.prefixes)
+            target = port.number if task.is_on_engine else config.target_port
+            if task.is_routed and target:
+                backend = backend_of_record(
+                    endpoint.record,
+                    PublishedPort(ip.version, *port, MESH_ADDRESSES[ip.version]),
+                    PortTarget(ip, target),
+                    local=endpoint.local,
+                    silent=endpoint.silent,
+                    reachability=endpoint.reachability,
                 )
-            except OSError as error:  # for example, an outgoing connection has the port for now
-                log.debug("mesh.port.not_held", port=number, reason=str(error))
-        self._held.park()
-        return len(self._sockets) == len(bindings)
+                claim.backends.append(backend)
+
+
+def consecutive(ports: Iterable[Port]) -> list[list[Port]]:
+    """Sort ports, and group them into ranges of consecutive numbers."""
+    ranges: list[list[Port]] = []
+    for port in sorted(ports):
+        if not ranges or ranges[-1][-1] != (port.protocol, port.number - 1):
+            ranges.append([])
+        ranges[-1].append(port)
+    return ranges
+
+
+def _limit_reservations(claims: Mapping[Port, Claim]) -> None:
+    """Limit the resources that a service's ports take. Single ports and short ranges come first."""
+    total = 0
+    for ports in sorted(consecutive(claims), key=len):
+        total += len(ports)
+        for port in ports:
+            claim = claims[port]
+            if total > MAX_HELD:
+                claim.reservation = Reservation.NONE
+                claim.backends = list(map(_with_one_slot, claim.backends))
+            elif total > MAX_KEPT:
+                claim.reservation = Reservation.WHILE_RUNNING
+
+
+def _with_one_slot(backend: Backend) -> Backend:
+    if backend.sticky or backend.weight > 1:
+        return replace(backend, weight=1, has_buckets=False)
+    return backend
+
+
+@lru_cache(maxsize=256)
+def _parse_prefixes(texts: tuple[str, ...]) -> Prefixes:
+    return tuple(map(ip_network, texts))

@@ -3,58 +3,34 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
-from collections.abc import Collection, Container, Iterable, Iterator
-from dataclasses import dataclass, replace
-from ipaddress import ip_network
+import json
+from collections.abc import Container, Iterable, Iterator, Mapping
+from dataclasses import fields, replace
 from pathlib import Path
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 import structlog
 
-from agent.endpoints import Endpoint
-from agent.ports.claims import Claim
-from agent.ports.mesh_rules import restricted_ports
+from agent.ports.claims import MeshService, MeshTask, Port, ServicePort
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.errors import HostError, SwarmError
-from swarm.model import PortConfig, PublishMode, Task
+from swarm.model import PublishMode, Task
 from swarm.settings import addressing, allowlists
-from swarm.settings.allowlists import ANY
-from swarm.util.files import from_json, read_json, write_json
-from swarm.util.ip import IPNetwork
+from swarm.util.files import from_json, replace_file
 
-PortId: TypeAlias = tuple[str, str, int]
-"""The id of a service, a protocol and a published port."""
+Ports: TypeAlias = Mapping[Port, ServicePort]
+
+_FIELDS: Final = tuple(field.name for field in fields(ServicePort))
 
 log = structlog.get_logger(component="balancer")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ServicePort:
-    """A service's published port and allowlist. ``policy.proto`` documents the fields."""
-
-    service_id: str
-    protocol: str
-    number: int
-    clients: str = ANY
-    addresses: tuple[str, ...] = ()
-    in_mesh: bool = False
-    idle: bool = False
-
-    @property
-    def id(self) -> PortId:
-        return self.service_id, self.protocol, self.number
-
-    @property
-    def prefixes(self) -> tuple[IPNetwork, ...]:
-        return tuple(map(ip_network, self.addresses))
 
 
 class PortDirectory:
     """The known published ports, saved in a file so that a restarted agent needs no manager.
 
     Attributes:
-        ports: the ports of all services. A removed port stays here while tasks still use it.
+        services: the ports of each service. A removed port stays here while tasks still use it. A
+            change replaces the service's mapping, so that it can be detected by identity.
         tasks: the host-mode ports of the tasks that may be running here, by task ID.
         is_required: whether unknown ports stay closed, because they may have an allowlist. This is
             false if the managers do not support allowlists.
@@ -62,129 +38,138 @@ class PortDirectory:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self.ports: dict[PortId, ServicePort] = {}
-        self.tasks: dict[str, tuple[ServicePort, ...]] = {}
+        self.services: dict[str, Ports] = {}
+        self.tasks: dict[str, Ports] = {}
         self.is_required = False
-        self._withdrawn: set[PortId] = set()
+        self._withdrawn: dict[str, set[Port]] = {}
+        self._encoded: dict[int, tuple[Ports, str]] = {}
 
     def load(self) -> bool:
         """Load the saved ports, and return whether the file was usable."""
         with contextlib.suppress(SwarmError, OSError, LookupError, TypeError, ValueError):
-            saved = read_json(self._path)
-            ports = [from_json(ServicePort, port) for port in saved["ports"]]
+            saved = json.loads(self._path.read_bytes())
+            services: dict[str, dict[Port, ServicePort]] = {}
+            for item in saved["ports"]:
+                described = from_json(ServicePort, item)
+                services.setdefault(described.service_id, {})[described.port] = described
             tasks = {}
-            for task_id, task_ports in saved["tasks"].items():
-                tasks[task_id] = tuple(from_json(ServicePort, port) for port in task_ports)
+            for task_id, items in saved["tasks"].items():
+                tasks[task_id] = _by_port(from_json(ServicePort, item) for item in items)
             self.tasks = tasks
             self.is_required = saved["required"]
-            self.ports = {port.id: port for port in ports}
+            self.services = dict(services)
             return True
         return False
 
     def save(self) -> None:
-        content = {
-            "required": self.is_required,
-            "ports": list(map(dataclasses.asdict, self.ports.values())),
-            "tasks": {key: list(map(dataclasses.asdict, own)) for key, own in self.tasks.items()},
-        }
+        """Write the file, encoding only the services and tasks that have changed."""
+        cached = self._encoded
+        self._encoded = {}
+
+        def encode(ports: Ports) -> str:
+            _, text = self._encoded[id(ports)] = cached.get(id(ports)) or (ports, _encode(ports))
+            return text
+
+        ports = ",".join(map(encode, self.services.values()))
+        tasks = ",".join(f"{json.dumps(key)}:[{encode(own)}]" for key, own in self.tasks.items())
+        required = json.dumps(self.is_required)
+        content = f'{{"required":{required},"ports":[{ports}],"tasks":{{{tasks}}}}}'
         try:
-            write_json(self._path, content, indent=None)
+            replace_file(self._path, content.encode())
         except HostError as error:
             log.warning("ports.unsaved", reason=str(error))
 
     def clear(self) -> None:
         """Discard all ports and tasks, in memory and in the file."""
-        self.ports = {}
+        self.services = {}
         self.tasks = {}
-        self._withdrawn = set()
+        self._withdrawn = {}
         self.is_required = True
         self.save()
 
-    def update(self, message: pb.WatchPortsResponse, in_mesh: Container[PortId]) -> None:
-        """Apply an update from the managers, keeping removed ports that tasks still use.
+    def update(
+        self, message: pb.WatchPortsResponse, in_mesh: Mapping[Port, Container[str]]
+    ) -> set[Port]:
+        """Apply an update from the managers, and return the ports that may have changed.
 
-        ``in_mesh`` contains the ports that tasks use in the routing mesh.
+        Removed ports are kept while they are in use. ``in_mesh`` has the services that use each
+        port in the routing mesh.
         """
         self.is_required = True
-        for port in self.ports.values():
-            if message.complete or port.service_id in message.services:
-                self._withdrawn.add(port.id)
-        for port in self._decode(message):
-            self.ports[port.id] = port
-            self._withdrawn.discard(port.id)
-        on_host = {port.id for task_ports in self.tasks.values() for port in task_ports}
-        for port_id in tuple(self._withdrawn):
-            if port_id in in_mesh or port_id in on_host:
-                self.ports[port_id] = replace(self.ports[port_id], in_mesh=False)
+        updated = set(message.services)
+        if message.complete:
+            updated.update(self.services)
+        changed: set[Port] = set()
+        for service_id in updated.union(self._withdrawn):
+            before = self.services.get(service_id, {})
+            withdrawn = self._withdrawn.pop(service_id, set())
+            if service_id in updated:
+                service = message.services.get(service_id, pb.ServicePorts())
+                after = dict(_by_port(_decode(service_id, service, before)))
             else:
-                self._withdrawn.remove(port_id)
-                del self.ports[port_id]
+                after = {port: before[port] for port in before.keys() - withdrawn}
+            for port in before.keys() - after.keys():
+                is_in_mesh = service_id in in_mesh.get(port, ())
+                if is_in_mesh or service_id in self.services_in_host_mode(port):
+                    after[port] = replace(before[port], in_mesh=False)
+                    self._withdrawn.setdefault(service_id, set()).add(port)
+            if after != before:
+                changed.update(before, after)
+                self.services[service_id] = after
+            if not after:
+                self.services.pop(service_id, None)
         self.save()
+        return changed
 
-    def described(self, task: Endpoint) -> Endpoint:
-        """Return a task's ingress endpoint without the ports whose allowlist is still unknown."""
-        record = task.record
-        if not self.is_required or not record.service_id:
-            return task
+    def get(self, service_id: str, port: Port) -> ServicePort | None:
+        return self.services.get(service_id, {}).get(port)
 
-        def known(ports: Iterable[PortConfig]) -> tuple[PortConfig, ...]:
-            return tuple(port for port in ports if _id(task, port) in self.ports)
+    def in_host_mode(self, port: Port) -> list[ServicePort]:
+        """Return the description of a port by each task that has it in host mode here."""
+        return [ports[port] for ports in self.tasks.values() if port in ports]
 
-        ports = known(record.ingress_ports)
-        groups = tuple(
-            replace(group, ports=known(group.ports)) for group in record.restricted_ports
-        )
-        if (ports, groups) == (record.ingress_ports, record.restricted_ports):
-            return task
-        return replace(task, record=replace(record, ingress_ports=ports, restricted_ports=groups))
+    def services_in_host_mode(self, port: Port) -> list[str]:
+        return [described.service_id for described in self.in_host_mode(port)]
 
-    def ports_with_allowlist(self) -> set[PortId]:
-        """Return the ports that do not admit every client."""
-        ports = self.ports.values()
-        return {port.id for port in ports if allowlists.parse_lenient(port.clients) is not None}
-
-    def claims(self, tasks: Collection[Endpoint]) -> dict[PortId, Claim]:
-        """Return the ports that the routing mesh should reserve on this host.
-
-        These are the ports of running tasks, and of services that are waiting for a new task.
-        """
-        current = {key: port for key, port in self.ports.items() if port.in_mesh}
-        prefixes = {key: port.prefixes for key, port in current.items() if not port.idle}
+    def mesh_services(self, tasks: Iterable[MeshTask]) -> dict[str, MeshService]:
+        """Combine the tasks on the ingress network with the ports of their services."""
+        by_service: dict[str, list[MeshTask]] = {service_id: [] for service_id in self.services}
         for task in tasks:
-            for port in task.record.ingress_ports:
-                prefixes[_id(task, port)] = ()
-        prefixes.update(restricted_ports(tasks))
-        claims = {}
-        for port_id, port_prefixes in prefixes.items():
-            _, protocol, number = port_id
-            if number:
-                is_held = port_id in current or not self.is_required
-                claims[port_id] = Claim(protocol, number, port_prefixes, is_held=is_held)
-        return claims
-
-    def _decode(self, message: pb.WatchPortsResponse) -> Iterator[ServicePort]:
-        for service_id, service in message.services.items():
-            lists = list(service.client_lists)
-            for port in service.ports:
-                known = self.ports.get((service_id, port.protocol, port.number))
-                yield ServicePort(
-                    service_id=service_id,
-                    protocol=port.protocol,
-                    number=port.number,
-                    # A removed port's label is gone too, so prefer the allowlist that was saved
-                    # here.
-                    clients=known.clients if known and port.retired else lists[port.client_list],
-                    addresses=tuple(port.addresses),
-                    in_mesh=port.in_mesh,
-                    idle=service.idle,
-                )
+            by_service.setdefault(task.endpoint.record.service_id, []).append(task)
+        services = {}
+        for service_id, own_tasks in by_service.items():
+            described = self.services.get(service_id, {})
+            services[service_id] = MeshService(service_id, own_tasks, described, self.is_required)
+        return services
 
 
-def _id(task: Endpoint, port: PortConfig) -> PortId:
-    return task.record.service_id, port.protocol.name.lower(), port.published_port
+def _decode(service_id: str, service: pb.ServicePorts, before: Ports) -> Iterator[ServicePort]:
+    lists = list(service.client_lists)
+    for port in service.ports:
+        known = before.get(Port(port.protocol, port.number))
+        yield ServicePort(
+            service_id=service_id,
+            protocol=port.protocol,
+            number=port.number,
+            # A removed port's label is gone too, so prefer the allowlist that was saved here.
+            clients=known.clients if known and port.retired else lists[port.client_list],
+            addresses=tuple(port.addresses),
+            in_mesh=port.in_mesh,
+            idle=service.idle,
+        )
 
 
-def host_ports(task: Task) -> tuple[ServicePort, ...]:
+def _encode(ports: Ports) -> str:
+    """Return ports as a JSON array without its brackets."""
+    items = [{name: getattr(port, name) for name in _FIELDS} for port in ports.values()]
+    return json.dumps(items, separators=(",", ":"))[1:-1]
+
+
+def _by_port(ports: Iterable[ServicePort]) -> Ports:
+    return {described.port: described for described in ports}
+
+
+def host_ports(task: Task) -> Ports:
     """Return a task's host-mode ports, with the allowlists from the time of its creation."""
     labels = task.service_annotations.labels
     ports = []
@@ -202,4 +187,4 @@ def host_ports(task: Task) -> tuple[ServicePort, ...]:
                 addresses=tuple(map(str, prefixes)),
             )
         )
-    return tuple(ports)
+    return _by_port(ports)

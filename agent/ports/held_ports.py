@@ -39,6 +39,7 @@ class HeldPorts:
         earlier = keeper.take(PORT) if keeper else ()
         self._unclaimed = {held.key: held.sockets[0] for held in earlier}
         self._keys = {sock: key for key, sock in self._unclaimed.items()}
+        self._kept = set(self._keys)
         self._is_parked = False
 
     @property
@@ -79,13 +80,23 @@ class HeldPorts:
             on_failure.pop_all()
         bound_port = sock.getsockname()[1]
         self._keys[sock] = f"{protocol} {address} {bound_port}"
-        self._is_parked = False
+        self.set_kept(sock, is_kept=True)
         return sock
+
+    def is_inherited(self, protocol: str, address: IPAddress, number: int) -> bool:
+        """Return whether a socket of the previous agent is waiting for :meth:`bind`."""
+        return bool(self._unclaimed) and f"{protocol} {address} {number}" in self._unclaimed
+
+    def set_kept(self, sock: socket.socket, *, is_kept: bool) -> None:
+        """Choose whether the keeper process holds a socket too, as it does by default."""
+        if is_kept != (sock in self._kept):
+            self._kept ^= {sock}
+            self._is_parked = False
 
     def release(self, sock: socket.socket) -> None:
         """Close a socket. Its port is free after the next :meth:`park`."""
         self._keys.pop(sock, None)
-        self._is_parked = False
+        self.set_kept(sock, is_kept=False)
         sock.close()
 
     def park(self) -> None:
@@ -93,7 +104,7 @@ class HeldPorts:
         if self._keeper is not None and not self._is_parked:
             with contextlib.suppress(OSError):  # then they are held only while a daemon runs
                 Path(self._path).touch()
-            entries = (Held(PORT, key, self._path, (), (sock,)) for sock, key in self._keys.items())
+            entries = (Held(PORT, self._keys[sock], self._path, (), (sock,)) for sock in self._kept)
             self._keeper.hold(PORT, entries)
         self._is_parked = True
 
@@ -105,10 +116,10 @@ class HeldPorts:
         self.park()
 
     def close(self) -> None:
-        """Close the sockets, unless a keeper process holds them."""
-        while self._keeper is None and self._keys:
-            sock, _ = self._keys.popitem()
-            sock.close()
+        """Close the sockets that no keeper process holds."""
+        for sock in list(self._keys):
+            if self._keeper is None or sock not in self._kept:
+                self.release(sock)
 
 
 def _bind(sock: socket.socket, protocol: str, address: tuple[str, int]) -> None:

@@ -6,11 +6,12 @@ worker would be enough to take over a port, such as that of SSH, on every node.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from ipaddress import ip_address
 from typing import Final
 
 from agent.linux.sockets import Listener
+from agent.ports.claims import Port
 from swarm.contract import GOSSIP_PORT, MANAGER_PORT
 from swarm.util.ip import IPAddress
 
@@ -26,8 +27,6 @@ MEMORY: Final = 5.0
 SSH_MEMORY: Final = 2 * INTERVAL
 """Seconds for which port 22 stays reserved, since losing it would lock the administrator out."""
 
-_LOCALHOST: Final = frozenset(map(ip_address, ("127.0.0.1", "::1")))
-
 _OWN_PORTS: Final = {("tcp", MANAGER_PORT), ("tcp", GOSSIP_PORT), ("udp", GOSSIP_PORT)}
 """The swarm's own ports, which are reserved even before anything listens on them.
 
@@ -36,43 +35,30 @@ The VXLAN port needs no entry, because its socket exists as long as the ingress 
 
 
 class HostListeners:
-    """The ports that host processes listen on, as (protocol, number).
-
-    Attributes:
-        on_loopback: the ports that have a listener on 127.0.0.1 or ::1.
-    """
+    """The addresses on which host programs listen, or have listened recently, by port."""
 
     def __init__(self) -> None:
-        self._bound: dict[tuple[str, int, IPAddress], float] = {}  # with the time it was last seen
-        self._seen: set[tuple[str, int]] = set()
-        self.on_loopback: set[tuple[str, int]] = set()
+        self._last_seen: dict[Port, dict[IPAddress, float]] = {}
 
-    def update(self, listeners: Iterable[Listener], now: float) -> None:
-        """Record the current listeners."""
-        for (protocol, number, ip), last_seen in list(self._bound.items()):
-            memory = SSH_MEMORY if number == 22 else MEMORY
-            if now - last_seen >= memory:
-                del self._bound[protocol, number, ip]
+    def update(self, listeners: Iterable[Listener], now: float) -> set[Port]:
+        """Record the current listeners, and return the ports whose addresses have changed."""
+        before = self._last_seen
+        self._last_seen = {}
+        for port, times in before.items():
+            memory = SSH_MEMORY if port.number == 22 else MEMORY
+            recent = {ip: time for ip, time in times.items() if now - time < memory}
+            if recent:
+                self._last_seen[port] = recent
         for listener in listeners:
             ip = getattr(listener.ip, "ipv4_mapped", None) or listener.ip
-            self._bound[listener.protocol, listener.port, ip] = now
-        self._seen = set()
-        self.on_loopback = set()
-        for protocol, number, ip in self._bound:
-            if not ip.is_loopback:
-                self._seen.add((protocol, number))
-            elif ip in _LOCALHOST:
-                self.on_loopback.add((protocol, number))
+            self._last_seen.setdefault(Port(listener.protocol, listener.port), {})[ip] = now
+        changed = before.keys() - self._last_seen.keys()
+        for port, times in self._last_seen.items():
+            if times.keys() != before.get(port, {}).keys():
+                changed.add(port)
+        return changed
 
-    def has_at(self, protocol: str, number: int, address: IPAddress) -> bool:
-        """Return whether the host uses a port on the given address.
-
-        A socket on ``::`` counts for every address, because it may accept IPv4 too.
-        """
-        candidates = (address, type(address)(0), ip_address("::"))
-        return (protocol, number) in _OWN_PORTS or any(
-            (protocol, number, ip) in self._bound for ip in candidates
-        )
-
-    def __contains__(self, port: tuple[str, int]) -> bool:
-        return port in _OWN_PORTS or port in self._seen
+    def addresses(self, port: Port) -> Collection[IPAddress]:
+        if port in _OWN_PORTS:
+            return (ip_address("::"),)
+        return self._last_seen.get(port, {}).keys()

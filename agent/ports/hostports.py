@@ -158,6 +158,7 @@ class HostPorts:
         self._dataplane = dataplane
         self._balancer = balancer
         self._containers: dict[str, _Container] = {}
+        self._by_number: dict[tuple[str, int], list[HostPort]] = {}
         balancer.host_addresses.watch(self._follow_all)
 
     async def run(self) -> None:
@@ -167,6 +168,7 @@ class HostPorts:
             await asyncio.get_running_loop().create_future()
         finally:
             self._containers.clear()
+            self._by_number.clear()
 
     def _repair(self, place: Place) -> None:
         """Re-enable loopback access on outbound interfaces, which may have been recreated."""
@@ -232,11 +234,14 @@ class HostPorts:
 
     def holds(self, protocol: str, number: int) -> bool:
         """Return whether a port is published here, on any address."""
-        return self._is_published(HostPort(protocol=protocol, published=number, target=1))
+        return (protocol, number) in self._by_number
 
     def _is_published(self, port: HostPort) -> bool:
-        containers = self._containers.values()
-        return any(port.conflicts(other) for container in containers for other in container.ports)
+        return any(map(port.conflicts, self._by_number.get((port.protocol, port.published), ())))
+
+    def _add(self, container: _Container, port: HostPort) -> None:
+        container.ports.append(port)
+        self._by_number.setdefault((port.protocol, port.published), []).append(port)
 
     def publish(
         self,
@@ -270,10 +275,10 @@ class HostPorts:
                 targets = [ip for ip in addresses if ip.version in wanted.versions]
                 self._check(wanted, targets)
                 if wanted.prefixes:
-                    container.ports.append(self._with_number(wanted, targets))
+                    self._add(container, self._with_number(wanted, targets))
                     continue
                 port = self._reserve(wanted, targets, container.sockets) if reserve else wanted
-                container.ports.append(port)
+                self._add(container, port)
                 for ip in targets:
                     # "All addresses" excludes the loopback address, which needs its own frontend.
                     hosts = (port.bound,) if port.bound else (None, _LOOPBACK[ip.version])
@@ -299,8 +304,14 @@ class HostPorts:
     def withdraw(self, key: str) -> None:
         """Withdraw the ports of a container, if it has any."""
         container = self._containers.pop(key, _Container())
+        for port in container.ports:
+            mappings = self._by_number[port.protocol, port.published]
+            mappings.remove(port)
+            if not mappings:
+                del self._by_number[port.protocol, port.published]
         for name in container.backends:
-            self._balancer.remove_backend(HOST, name)
+            # A lingering reject rule would refuse the clients of the port's next owner.
+            self._balancer.remove_backend(HOST, name, linger=0.0)
         container.sockets.close()
         for name, sockets in container.followed.items():
             self._balancer.remove_backend(HOST, name, linger=0.0)

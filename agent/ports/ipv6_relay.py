@@ -15,7 +15,7 @@ import contextlib
 import os
 import socket
 import struct
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, NamedTuple
 
 import structlog
@@ -66,6 +66,7 @@ class Ipv6Relay:
         self._address = address
         self._group: asyncio.TaskGroup | None = None
         self._ports: dict[_Route, tuple[str, asyncio.Task[None]]] = {}
+        self._wanted: dict[Port, list[_Route]] = {}
         self._failed: set[_Route] = set()
         self._flows = 0
 
@@ -74,16 +75,16 @@ class Ipv6Relay:
         """The inode numbers of the relay's sockets, to distinguish them from host programs."""
         return {inode for inode, _ in self._ports.values()}
 
-    async def release(self, ports: Collection[Port]) -> None:
-        """Stop listening on the given ports until the next :meth:`set_ports`."""
-        await self._close([route for route in self._ports if route.port in ports])
-
-    async def _close(self, routes: Collection[_Route]) -> None:
+    async def close(self, ports: Iterable[Port]) -> None:
+        """Stop listening on the given ports, without closing established TCP connections."""
         tasks = []
-        for route in routes:
-            _, task = self._ports.pop(route)
-            task.cancel()
-            tasks.append(task)
+        for port in ports:
+            for route in self._wanted.pop(port, ()):
+                self._failed.discard(route)
+                if route in self._ports:
+                    _, task = self._ports.pop(route)
+                    task.cancel()
+                    tasks.append(task)
         if tasks:
             await asyncio.wait(tasks)
 
@@ -96,23 +97,32 @@ class Ipv6Relay:
             self._group = None
             self._ports.clear()
 
-    async def set_ports(
-        self, ports: Collection[Port], restricted: Collection[tuple[str, int, IPAddress]] = ()
-    ) -> None:
-        """Replace the set of relayed ports, without closing established TCP connections.
+    def open(self, port: Port, addresses: Iterable[IPAddress | None]) -> None:
+        """Relay a port from the given host addresses, where None is the relay's own.
 
-        Each port in ``restricted`` is relayed from a single host address.
+        To change the addresses of a port, :meth:`close` it first.
         """
-        routes = {_Route(*port, self._address, str(LOOPBACK[4])) for port in ports}
-        for protocol, number, address in restricted:
-            routes.add(_Route(protocol, number, str(address), str(RELAY_TARGET)))
-        await self._close(self._ports.keys() - routes)
-        self._failed.intersection_update(routes)
+        routes = []
+        for address in addresses:
+            if address is None:
+                routes.append(_Route(*port, self._address, str(LOOPBACK[4])))
+            else:
+                routes.append(_Route(*port, str(address), str(RELAY_TARGET)))
+        if routes:
+            self._wanted[port] = routes
+            self._open(routes)
+
+    def retry(self) -> None:
+        """Try again to listen where that has failed."""
+        self._open(list(self._failed))
+
+    def _open(self, routes: Iterable[_Route]) -> None:
         for route in routes:
             if route in self._ports or route.protocol not in _KINDS or self._group is None:
                 continue
             try:
                 self._listen(route)
+                self._failed.discard(route)
             except OSError as error:  # for example, the host has no IPv6
                 if route not in self._failed:
                     log.info(

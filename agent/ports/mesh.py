@@ -11,13 +11,11 @@ import asyncio
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache
 from ipaddress import IPv4Interface, IPv6Interface
 from pathlib import Path
 
 import structlog
 
-from agent.balancer.backends import LINGER, Backend, PublishedPort
 from agent.balancer.balancer import RETRY_DELAY, Balancer, MeshPorts
 from agent.balancer.rules import PUBLISHED_PORTS
 from agent.dataplane import Dataplane, names
@@ -26,19 +24,17 @@ from agent.dataplane.model import OverlayNetwork, RemoteEndpoint
 from agent.endpoints import Endpoint, EndpointTable
 from agent.gossip.records import PeerRecord
 from agent.linux import conntrack
-from agent.linux.sockets import listeners
 from agent.nft import Elements
 from agent.nft.keeper import TableKeeper
 from agent.places import HOST
 from agent.ports import compat_connections, mesh_links, mesh_rules
 from agent.ports.allowlist_filter import ClientFilter
-from agent.ports.claims import Claim, PortClaims
+from agent.ports.claims import MeshService, MeshTask, Port
 from agent.ports.compat_connections import EarlierConnections
-from agent.ports.directory import PortId
 from agent.ports.held_ports import HeldPorts
 from agent.ports.host_listeners import INTERVAL, POLL
-from agent.ports.ipv6_relay import Ipv6Relay
 from agent.ports.mesh_rules import MeshNode
+from agent.ports.owners import PortOwners
 from agent.supervision import RetryLoop
 from agent.watched import next_poll
 from swarm.errors import HostError, NotFoundError, SwarmError
@@ -48,6 +44,19 @@ from swarm.util.ip import IPAddress, IPNetwork
 log = structlog.get_logger(component="mesh")
 
 
+@dataclass(frozen=True, slots=True)
+class _RouterContents:
+    """The services in the ingress router's table, and the elements that belong to none of them."""
+
+    shared: Elements
+    services: Mapping[str, MeshService]
+
+    def elements(self, service_ids: Iterable[str]) -> Elements:
+        """Return the shared elements and those of the given services."""
+        services = [self.services[key] for key in service_ids if key in self.services]
+        return mesh_rules.merged([self.shared, *map(mesh_rules.task_elements, services)])
+
+
 @dataclass(slots=True, kw_only=True)
 class _Ingress:
     """This node's state on the ingress network.
@@ -55,7 +64,7 @@ class _Ingress:
     Attributes:
         addresses: this node's ingress addresses, IPv4 first.
         endpoints: the network's tasks and nodes.
-        published: the backends that were passed to the balancer, by key.
+        written: the contents of the router's table, or None if they are unknown.
         connected: the version of the network for which the host is linked to the router.
         nodes: the other nodes that are configured in the router.
         earlier: connections that began under an earlier release.
@@ -63,7 +72,7 @@ class _Ingress:
 
     addresses: tuple[IPv4Interface | IPv6Interface, ...]
     endpoints: EndpointTable
-    published: dict[str, Backend] = field(default_factory=dict)
+    written: _RouterContents | None = None
     connected: OverlayNetwork | None = None
     nodes: frozenset[MeshNode] = frozenset()
     earlier: EarlierConnections = field(default_factory=EarlierConnections)
@@ -116,21 +125,15 @@ class _Snapshot:
 
     Attributes:
         nodes: the other Overswarm nodes.
-        tasks: the tasks' endpoints by key, without ports whose allowlist is still unknown.
-        reachable: the remote addresses to which the data plane has a route.
-        engines: the remote addresses that are on Docker engines.
-        claims: the ports to reserve on this host.
-        ports_with_allowlist: the ports that do not admit every client.
+        tasks: the tasks of all services.
+        services: the services that have tasks or published ports, by ID.
         has_egress_hook: whether the kernel has the nftables egress hook.
     """
 
     network: OverlayNetwork
     nodes: frozenset[MeshNode]
-    tasks: Mapping[str, Endpoint]
-    reachable: set[IPAddress]
-    engines: set[IPAddress]
-    claims: Mapping[PortId, Claim]
-    ports_with_allowlist: set[PortId]
+    tasks: Sequence[MeshTask]
+    services: Mapping[str, MeshService]
     has_egress_hook: bool
 
 
@@ -162,13 +165,22 @@ class RoutingMesh:
         self._balancer = balancer
         self._routers = routers
         self._vtep = vtep
-        self._claims = PortClaims(held or HeldPorts(), balancer.host_addresses, taken)
         self._clients = clients or ClientFilter(dataplane, routers.parent)
         self._ingress: _Ingress | None = None
         self.updates = RetryLoop("published ports", "mesh.failed", RETRY_DELAY)
         self._lock = asyncio.Lock()  # held while the kernel is changed
         # On an IPv4 underlay, outside IPv6 clients are served only by an ingress network with IPv6.
-        self._relay = Ipv6Relay("::" if vtep.version == 6 else "::1", self._claims.socket_at)
+        relay_address = "::" if vtep.version == 6 else "::1"
+        self._ports = PortOwners(
+            dataplane,
+            balancer,
+            held or HeldPorts(),
+            self._clients,
+            has_container=taken,
+            relay_address=relay_address,
+        )
+        self._services: Mapping[str, MeshService] = {}
+        self._next_poll = 0.0
 
     def join(
         self, endpoints: EndpointTable, addresses: Sequence[IPv4Interface | IPv6Interface]
@@ -189,9 +201,6 @@ class RoutingMesh:
             self._ingress = None
             if ingress is None:
                 return
-            for key in ingress.published:
-                self._balancer.remove_backend(HOST, key)
-                self._balancer.remove_backend(MeshPorts(ingress.network.id), key, linger=0.0)
             await self._disconnect()
         log.info("mesh.left", network=ingress.network.id)
 
@@ -211,7 +220,7 @@ class RoutingMesh:
 
     def warnings(self) -> Iterator[Problem]:
         """Yield a problem for each published port that is already in use on this host."""
-        for protocol, number in sorted(self._claims.ignored):
+        for protocol, number in sorted(self._ports.contested()):
             yield Problem(
                 text=f"another program uses published port {number}/{protocol}, so clients that"
                 " connect to it here do not reach the service",
@@ -222,30 +231,33 @@ class RoutingMesh:
 
     async def run(self) -> None:
         """Write changes to the kernel until cancelled. Tables and links remain afterwards."""
-        self._balancer.host_addresses.watch(self.updates.set)
-        self._clients.watch(self.updates.set)
+        self._balancer.host_addresses.watch(self._addresses_changed)
+        self._clients.watch(self._directory_changed)
+        self._clients.update_mesh = self.update
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._relay.run())
+            group.create_task(self._ports.relay.run())
             group.create_task(self._wait_for_ports())
             await self.updates.run(self.update)
 
+    def _addresses_changed(self) -> None:
+        self._ports.addresses_changed()
+        self.updates.set()
+
+    def _directory_changed(self, in_host_mode: Iterable[Port]) -> None:
+        self._ports.users_changed(in_host_mode)
+        self.updates.set()
+
     async def _wait_for_ports(self) -> None:
         """Poll the wanted ports that other programs use, and claim them when they become free."""
-        is_waiting = self._claims.is_waiting
+        is_waiting = self._ports.is_waiting
         while await is_waiting.until(lambda: is_waiting.value):
             await next_poll(POLL)
             try:
                 async with self._lock:
-                    if await self._claim_ports():
-                        self.updates.set()
+                    if self._ingress is not None and self._ingress.connected is not None:
+                        await self._ports.update(MeshPorts(self._ingress.network.id), poll=True)
             except SwarmError as error:
                 self.updates.failed(error)
-
-    async def _claim_ports(self) -> bool:
-        sockets = await self._dataplane.run_in(HOST, lambda _: tuple(listeners()))
-        own = self._relay.inodes
-        others = (sock for sock in sockets if sock.inode not in own)
-        return self._claims.update(others, asyncio.get_running_loop().time())
 
     async def update(self) -> float:
         """Update the routing mesh now, and return the seconds until the next periodic update."""
@@ -259,7 +271,8 @@ class RoutingMesh:
             self.updates.failed(error)
             if self._ingress is not None:
                 self._ingress.connected = None
-        return INTERVAL
+        until_poll = self._next_poll - asyncio.get_running_loop().time()
+        return until_poll if until_poll > 0 else INTERVAL
 
     async def _update(self, ingress: _Ingress) -> None:
         """Bring the kernel in line with the ingress network's nodes, tasks and ports.
@@ -268,14 +281,16 @@ class RoutingMesh:
         router, and a port's allowlist must be installed before the port opens.
         """
         snapshot = await self._take_snapshot(ingress)
-        self._clients.keep_lists(snapshot.claims)
+        self._update_claims(snapshot.services)
         await self._update_router_tables(ingress, snapshot)
-        await self._update_host_table(ingress, snapshot.tasks.values())
+        await self._update_host_table(ingress, (task.endpoint for task in snapshot.tasks))
         is_new_link = await self._update_link(ingress, snapshot)
         await self._update_nodes(ingress, snapshot.nodes)
-        await self._reserve_ports(snapshot.claims.values())
-        await self._install_allowlists(snapshot.claims)
-        await self._open_ports(ingress, snapshot)
+        now = asyncio.get_running_loop().time()
+        is_poll_due = now >= self._next_poll
+        if is_poll_due:
+            self._next_poll = now + INTERVAL
+        await self._ports.update(MeshPorts(snapshot.network.id), poll=is_poll_due)
         if is_new_link:
             self._balancer.add_network(MeshPorts(snapshot.network.id))
 
@@ -284,25 +299,34 @@ class RoutingMesh:
         peers = list(ingress.endpoints.remote)
         nodes = frozenset(ingress.other_nodes(peers))
         vteps = {node.vtep for node in nodes}
-        directory = self._clients.directory
-        tasks = {key: directory.described(task) for key, task in ingress.endpoints.rows.items()}
+        routed = {peer.ip for peer in peers}
+        on_engines = {peer.ip for peer in peers if peer.vtep not in vteps}
+        tasks = []
+        for endpoint in ingress.endpoints.rows.values():
+            if endpoint.local:
+                tasks.append(MeshTask(endpoint))
+            else:
+                ip = endpoint.ip
+                tasks.append(MeshTask(endpoint, ip in routed, ip in on_engines))
         return _Snapshot(
             network=ingress.network,
             nodes=nodes,
             tasks=tasks,
-            reachable={peer.ip for peer in peers},
-            engines={peer.ip for peer in peers if peer.vtep not in vteps},
-            claims=directory.claims(tasks.values()),
-            ports_with_allowlist=directory.ports_with_allowlist(),
+            services=self._clients.directory.mesh_services(tasks),
             has_egress_hook=egress_hook,
         )
 
+    def _update_claims(self, services: Mapping[str, MeshService]) -> None:
+        for service_id in _changed(self._services, services):
+            claims = services[service_id].claims() if service_id in services else {}
+            self._ports.set_claims(service_id, claims)
+        self._services = services
+
     async def _update_router_tables(self, ingress: _Ingress, snapshot: _Snapshot) -> None:
         network_id = snapshot.network.id
-        tasks = snapshot.tasks.values()
-        elements = {
+        shared = {
             **mesh_rules.node_elements(snapshot.nodes),
-            **mesh_rules.task_elements(tasks, snapshot.engines, snapshot.ports_with_allowlist),
+            **mesh_rules.engine_elements(snapshot.tasks),
             **mesh_rules.own_elements(await self._dataplane.task_addresses(network_id)),
         }
         devices = ingress.devices.values() if snapshot.has_egress_hook else ()
@@ -313,7 +337,18 @@ class RoutingMesh:
         table = mesh_rules.router_table(
             ingress.subnets, addresses, egress_hook=snapshot.has_egress_hook
         )
-        await self._dataplane.tables(TableKeeper.put, network_id, table, elements)
+        before = ingress.written if ingress.connected is snapshot.network else None
+        after = _RouterContents(shared, snapshot.services)
+        if before is None:
+            elements = after.elements(after.services)
+            replaced = None
+        else:
+            changed = _changed(before.services, after.services)
+            elements = after.elements(changed)
+            replaced = before.elements(changed)
+        ingress.written = None
+        await self._dataplane.tables(TableKeeper.put, network_id, table, elements, replaced)
+        ingress.written = after
 
     async def _update_link(self, ingress: _Ingress, snapshot: _Snapshot) -> bool:
         """Link the host to the ingress router if necessary, and return whether the link is new."""
@@ -344,50 +379,6 @@ class RoutingMesh:
             else:
                 ingress.connected = None  # connect again, without their routes
         await self._dataplane.tables(TableKeeper.put, HOST, table, elements)
-
-    async def _reserve_ports(self, claims: Iterable[Claim]) -> None:
-        wanted = set(claims)
-        added = wanted.difference(self._claims.wanted)
-        self._claims.wanted = wanted
-        # A new socket beside the relay's would get half of its datagrams.
-        await self._relay.release({claim.port for claim in added if claim.protocol == "udp"})
-        await self._claim_ports()
-
-    async def _install_allowlists(self, claims: Mapping[PortId, Claim]) -> None:
-        addresses = {port_id: self._claims.scope(claim) for port_id, claim in claims.items()}
-        await self._clients.filter_mesh(addresses)
-
-    async def _open_ports(self, ingress: _Ingress, snapshot: _Snapshot) -> None:
-        """Pass published ports to the balancer and the IPv6 relay, unless the host uses them."""
-        tasks = snapshot.tasks
-        claims = self._claims
-        addresses = cache(claims.addresses)
-        ignored = claims.ignored
-        backends = mesh_rules.port_backends(
-            tasks,
-            reachable=snapshot.reachable,
-            engines=snapshot.engines,
-            taken=lambda *port: port in ignored or claims.is_taken(*port),
-            taken_on_loopback=claims.listeners.on_loopback,
-            addresses=addresses,
-        )
-        router = MeshPorts(ingress.network.id)
-        for key in ingress.published.keys() - backends.keys():
-            port = ingress.published[key].frontend
-            in_use = isinstance(port, PublishedPort) and (
-                port.address is not None or (port.protocol, port.number) in ignored
-            )
-            # A lingering port would reject connections that are meant for the host's own program.
-            self._balancer.remove_backend(HOST, key, linger=0.0 if in_use else LINGER)
-            self._balancer.remove_backend(router, key)
-        for key, backend in backends.items():
-            on_host, in_router = mesh_rules.stages(backend)
-            self._balancer.put_backend(HOST, key, on_host)
-            self._balancer.put_backend(router, key, in_router)
-        ingress.published = backends
-        restricted = mesh_rules.restricted_ports(tasks.values())
-        everywhere, by_address = mesh_rules.relayed_ports(backends.values(), restricted, addresses)
-        await self._relay.set_ports(everywhere, by_address)
 
     async def _update_nodes(self, ingress: _Ingress, nodes: frozenset[MeshNode]) -> None:
         """Record the current nodes, and delete the connections that came through departed ones.
@@ -420,10 +411,9 @@ class RoutingMesh:
         self._balancer.start_ports()
 
     async def _disconnect(self) -> None:
-        await self._relay.set_ports(())
-        self._claims.release()
         await self._dataplane.disconnect_mesh()
-        await self._clients.filter_mesh({})
+        self._services = {}
+        await self._ports.release()
         await self._dataplane.tables(TableKeeper.remove, HOST, mesh_rules.TABLE)
 
     async def destroy(self) -> None:
@@ -435,3 +425,11 @@ class RoutingMesh:
             await self._dataplane.tables(TableKeeper.remove, HOST, PUBLISHED_PORTS.table.name)
             await self._clients.destroy()
             await self._dataplane.disable_forwarding()
+
+
+def _changed(before: Mapping[str, MeshService], after: Mapping[str, MeshService]) -> list[str]:
+    """Return the IDs of the services that differ.
+
+    Unchanged endpoints and descriptions are identical objects, so their ports are not compared.
+    """
+    return [key for key in before.keys() | after.keys() if before.get(key) != after.get(key)]

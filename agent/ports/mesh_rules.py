@@ -1,4 +1,4 @@
-"""Builds the routing mesh's nftables tables and backends. This module does no I/O.
+"""Builds the routing mesh's nftables tables. This module does no I/O.
 
 A client connects to a published port on any node. The host translates only the address, to that of
 the mesh, so its firewall sees the published port. The router then sends the packets to a backend on
@@ -31,18 +31,15 @@ Source: libnetwork ``service_linux.go`` (for engines).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Final
 
-from agent.balancer.backends import Backend, PortTarget, PublishedPort, backend_of_record
 from agent.balancer.rules import CLEAR_MARK
 from agent.dataplane.names import MESH_DEVICE, MESH_MARK_TABLE, PORT_PREFIX
-from agent.endpoints import Endpoint
 from agent.nft.table import Chain, Elements, Table, with_rules
-from swarm.errors import InvariantError
-from swarm.model import PortConfig
+from agent.ports.claims import MeshService, MeshTask
 from swarm.reports.mesh import MESH_ADDRESSES
 from swarm.util.ip import IPAddress, IPInterface, IPNetwork
 
@@ -58,10 +55,6 @@ HOST_ADDRESSES: Final = {4: ip_address("169.254.6.5"), 6: ip_address("fd6f:7673:
 LOOPBACK: Final = {4: ip_address("127.0.0.1"), 6: ip_address("::1")}
 RELAY_TARGET: Final = ip_address("127.0.6.5")
 """Loopback address through which the IPv6 relay reaches address-restricted ports."""
-
-Prefixes = tuple[IPNetwork, ...]
-Restrictions = dict[tuple[str, str, int], Prefixes]
-"""The host address ranges to which ports are restricted, by service ID, protocol and number."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -225,175 +218,40 @@ def egress_elements(nodes: Collection[MeshNode]) -> Elements:
     return {"macs": {f"{NODE_MARK | node.number}": node.mac for node in nodes}}
 
 
-def task_elements(
-    tasks: Iterable[Endpoint],
-    engines: Container[IPAddress],
-    ports_with_allowlist: Container[tuple[str, str, int]] = (),
-) -> Elements:
-    """Return the nftables set elements for the tasks on the ingress network.
-
-    ``engines`` contains the addresses of tasks on Docker engines. Ports with an allowlist are
-    closed to other tasks, which could otherwise bypass it.
-    """
-    elements: dict[str, dict[str, str]] = {
-        f"{name}{version}": {}
-        for name in ("engines", "targets", "open", "restricted")
-        for version in (4, 6)
-    }
+def engine_elements(tasks: Iterable[MeshTask]) -> Elements:
+    """Return the nftables set elements for the tasks that run on Docker engines."""
+    elements: dict[str, dict[str, str]] = {"engines4": {}, "engines6": {}}
     for task in tasks:
-        ip = task.ip
-        if not task.local:
-            if ip in engines:
-                elements[f"engines{ip.version}"][f"{ip}"] = ""
-            continue
-        for port in task.record.ingress_ports:
-            key = f"{ip} . {port.protocol.name.lower()}"
-            kind = "restricted" if _key(task, port) in ports_with_allowlist else "open"
-            elements[f"{kind}{ip.version}"][f"{key} . {port.target_port}"] = ""
-            if port.published_port != port.target_port:
-                target = f"{ip} . {port.target_port}"
-                elements[f"targets{ip.version}"][f"{key} . {port.published_port}"] = target
-        for group in task.record.restricted_ports:
-            for port in group.ports:
-                key = f"{ip} . {port.protocol.name.lower()} . {port.target_port}"
-                elements[f"restricted{ip.version}"][key] = ""
+        if task.is_on_engine:
+            ip = task.endpoint.ip
+            elements[f"engines{ip.version}"][f"{ip}"] = ""
     return elements
 
 
-def port_backends(
-    tasks: Mapping[str, Endpoint],
-    *,
-    reachable: Container[IPAddress],
-    engines: Container[IPAddress],
-    taken: Callable[[str, int], bool],
-    taken_on_loopback: Container[tuple[str, int]] = (),
-    addresses: Callable[[str, int, Prefixes], Sequence[IPAddress]] = lambda *_: (),
-) -> dict[str, Backend]:
-    """Return the backends of published ports on this host.
+def task_elements(service: MeshService) -> Elements:
+    """Return the nftables set elements for a service's tasks on this node.
 
-    A task on a Docker engine receives connections at the published port, and ours at the target
-    port.
-
-    Args:
-        tasks: the tasks' ingress endpoints, by key.
-        reachable: the addresses of tasks on other nodes to which the data plane has a route.
-        engines: the addresses of tasks on Docker engines.
-        taken: returns whether a port (protocol, number) of this host has another use.
-        taken_on_loopback: ports that have another use on 127.0.0.1 or ::1 only.
-        addresses: returns the usable host addresses for a protocol, port number and prefixes.
+    Ports with an allowlist are closed to other tasks, which could otherwise bypass it.
     """
-    backends: dict[str, Backend] = {}
-    restricted = restricted_ports(tasks.values())
-    # The router does not see which host address a client used. While a port moves between two
-    # services, the service that restricts its addresses therefore gets all connections.
-    serving = restricted_ports(task for task in tasks.values() if not task.record.service_disabled)
-    owners = {(protocol, number): service for service, protocol, number in sorted(serving)}
-    for key, task in tasks.items():
-        ip = task.ip
-        if not task.local and ip not in reachable:
+    elements: dict[str, dict[str, str]] = {}
+    for task in service.tasks:
+        if not task.endpoint.local:
             continue
-        for config, prefixes in _ports_of(task, restricted):
-            protocol = config.protocol.name.lower()
-            on_engine = ip in engines and not task.local
-            port = config.published_port if on_engine else config.target_port
-            number = config.published_port
-            if not number or not port or (not prefixes and taken(protocol, number)):
-                continue
-            # "All addresses" excludes the loopback address, which needs its own frontend.
-            loopback = () if (protocol, number) in taken_on_loopback else (LOOPBACK[ip.version],)
-            hosts: Sequence[IPAddress | None] = (None, *loopback)
-            if prefixes:
-                hosts = _restricted_hosts(addresses(protocol, number, prefixes), ip.version)
-            record = task.record
-            if owners.get((protocol, number), record.service_id) != record.service_id:
-                record = replace(record, service_disabled=True)
-            for address in hosts:
-                backends[f"{key} {protocol} {number} {address or 'all'}"] = backend_of_record(
-                    record,
-                    PublishedPort(ip.version, protocol, number, address),
-                    PortTarget(ip, port),
-                    local=task.local,
-                    silent=task.silent,
-                    reachability=task.reachability,
-                )
-    return backends
+        ip = str(task.endpoint.ip)
+        version = task.endpoint.ip.version
+        for port, config, prefixes in service.ports_of(task):
+            key = f"{ip} . {port.protocol}"
+            kind = "restricted" if prefixes or service.has_allowlist(port) else "open"
+            elements.setdefault(f"{kind}{version}", {})[f"{key} . {config.target_port}"] = ""
+            if not prefixes and port.number != config.target_port:
+                targets = elements.setdefault(f"targets{version}", {})
+                targets[f"{key} . {port.number}"] = f"{ip} . {config.target_port}"
+    return elements
 
 
-def stages(backend: Backend) -> tuple[Backend, Backend]:
-    """Split a published port's backend into two NAT steps: host to router, and router to task."""
-    port = backend.frontend
-    if not isinstance(port, PublishedPort):
-        raise InvariantError(f"{port} is not a published port")
-    mesh = MESH_ADDRESSES[port.version]
-    return (
-        Backend(frontend=port, target=PortTarget(mesh, port.number), serving=backend.serving),
-        replace(backend, frontend=replace(port, address=mesh)),
-    )
-
-
-def restricted_ports(tasks: Iterable[Endpoint]) -> Restrictions:
-    """Return the ports that are limited to certain host addresses, merging all tasks' ranges."""
-    restrictions: dict[tuple[str, str, int], dict[IPNetwork, None]] = {}
-    for task in tasks:
-        for group in task.record.restricted_ports:
-            for port in group.ports:
-                restrictions.setdefault(_key(task, port), {}).update(dict.fromkeys(group.prefixes))
-    return {key: tuple(prefixes) for key, prefixes in restrictions.items()}
-
-
-def _ports_of(task: Endpoint, restricted: Restrictions) -> Iterator[tuple[PortConfig, Prefixes]]:
-    """Yield a task's published ports, each with the host address ranges that it is limited to.
-
-    During a rolling update, one task's restriction applies to the service's unrestricted tasks too.
-    """
-    for port in task.record.ingress_ports:
-        yield port, restricted.get(_key(task, port), ()) if restricted else ()
-    for group in task.record.restricted_ports:
-        for port in group.ports:
-            yield port, group.prefixes
-
-
-def _key(task: Endpoint, port: PortConfig) -> tuple[str, str, int]:
-    return task.record.service_id, port.protocol.name.lower(), port.published_port
-
-
-def _restricted_hosts(addresses: Sequence[IPAddress], version: int) -> list[IPAddress]:
-    hosts = [address for address in addresses if address.version == version]
-    needs_relay = version == 4 and len(hosts) < len(addresses)
-    if needs_relay:
-        hosts.append(RELAY_TARGET)
-    return hosts
-
-
-def relayed_ports(
-    backends: Iterable[Backend],
-    restricted: Restrictions,
-    addresses: Callable[[str, int, Prefixes], Sequence[IPAddress]],
-) -> tuple[set[tuple[str, int]], set[tuple[str, int, IPAddress]]]:
-    """Return the ports that need the IPv6 relay, because they have only IPv4 backends.
-
-    The first set has the unrestricted ports. The second has restricted ports with their addresses.
-    """
-    frontends = {backend.frontend for backend in backends}
-
-    def has(protocol: str, number: int, address: IPAddress | None, version: int) -> bool:
-        return PublishedPort(version, protocol, number, address) in frontends
-
-    everywhere = set()
-    for frontend in frontends:
-        if not isinstance(frontend, PublishedPort):
-            continue
-        port = frontend.protocol, frontend.number
-        is_unrestricted_ipv4 = frontend.version == 4 and frontend.address is None
-        if is_unrestricted_ipv4 and has(*port, LOOPBACK[4], 4) and not has(*port, LOOPBACK[6], 6):
-            everywhere.add(port)
-    by_address: set[tuple[str, int, IPAddress]] = set()
-    for (_, protocol, number), prefixes in restricted.items():
-        # While a port moves between services, a relay on all addresses could expose this service.
-        everywhere.discard((protocol, number))
-        if not has(protocol, number, RELAY_TARGET, 4):
-            continue
-        for address in addresses(protocol, number, prefixes):
-            if address.version == 6 and not has(protocol, number, address, 6):
-                by_address.add((protocol, number, address))
-    return everywhere, by_address
+def merged(parts: Iterable[Elements]) -> Elements:
+    elements: dict[str, dict[str, str]] = {}
+    for part in parts:
+        for name, items in part.items():
+            elements.setdefault(name, {}).update(items)
+    return elements

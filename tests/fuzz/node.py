@@ -26,6 +26,8 @@ from agent.networks.network import LocalNetwork
 from agent.nft.table import replace_commands
 from agent.places import HOST
 from agent.ports import mesh_rules
+from agent.ports.claims import MeshService, MeshTask
+from agent.ports.lifecycle import HostUse, Status, advance
 from agent.ports.mesh import RoutingMesh
 from swarm.errors import WireError
 from swarm.model import PortConfig
@@ -81,12 +83,12 @@ async def _apply(data: bytes) -> None:
     services = balancer._networks[local.id].backends
     slots = {frontend: services.slots(frontend) for frontend in services.changed}
     texts = [_commands(ServiceTable(VIRTUAL_ADDRESSES).update(slots, services.gateways))]
-    tasks = local.endpoints.rows
-    texts.append(str(mesh_rules.task_elements(tasks.values(), ()).values()))
-    ips = {task.ip for task in tasks.values()}
-    found = mesh_rules.port_backends(tasks, reachable=ips, engines=(), taken=lambda _, __: False)
-    for key, backend in found.items():
-        balancer.put_backend(HOST, key, backend)
+    service = MeshService("", list(map(MeshTask, local.endpoints.rows.values())), {})
+    texts.append(str(mesh_rules.task_elements(service).values()))
+    for port, claim in service.claims().items():
+        status = advance(Status(port=port), [claim], HostUse(), lambda _: ())
+        for backend in (*status.host_backends(), *status.router_backends()):
+            balancer.put_backend(HOST, str(backend), backend)
     ports = balancer._networks[HOST].backends
     slots = {frontend: ports.slots(frontend) for frontend in ports.changed}
     texts.append(_commands(ServiceTable(PUBLISHED_PORTS).update(slots, {})))

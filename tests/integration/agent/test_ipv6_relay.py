@@ -26,7 +26,7 @@ async def port() -> AsyncIterator[int]:
         running = asyncio.create_task(relay.run())
         await asyncio.sleep(0)
         number = server.sockets[0].getsockname()[1]
-        await relay.set_ports([("tcp", number)])
+        relay.open(("tcp", number), [None])
         try:
             if not relay.inodes:
                 pytest.skip("this machine has no ::1")

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from ipaddress import ip_address
 
-from agent.balancer.backends import SILENT, PortTarget, PublishedPort
+from agent.balancer.backends import SILENT, PortTarget
 from agent.endpoints import Endpoint
 from agent.gossip.records import EndpointRecord
 from agent.ports import mesh_rules
+from agent.ports.claims import MeshService, MeshTask
 from agent.ports.mesh_rules import MeshNode
 from swarm.model import PortConfig, PortProtocol
 
@@ -46,32 +47,19 @@ def test_the_number_of_a_node_is_the_end_of_its_address_and_its_subnet() -> None
 
 def test_engines_get_connections_at_the_published_port_and_we_at_the_target_port() -> None:
     """Nothing is sent to a task that is not reachable yet (d)."""
-    backends = mesh_rules.port_backends(
-        TASKS, reachable=REACHABLE, engines=ENGINES, taken=lambda *_: False
-    ).values()
-    assert {each.frontend for each in backends} == {
-        PublishedPort(4, "udp", 30053, address) for address in (None, ip_address("127.0.0.1"))
-    }
+    tasks = [
+        MeshTask(task, task.local or task.ip in REACHABLE, task.ip in ENGINES)
+        for task in TASKS.values()
+    ]
+    service = MeshService("", tasks, {})
+    backends = service.claims()["udp", 30053].backends
     assert {each.target: (each.serving, each.tier == SILENT) for each in backends} == {
         PortTarget(IPS["a"], 53): (True, True),
         PortTarget(IPS["b"], 30053): (True, False),
         PortTarget(IPS["c"], 53): (False, False),
     }
-    assert mesh_rules.task_elements(TASKS.values(), ENGINES) == {
-        "engines4": {"10.0.1.11": ""},
+    assert mesh_rules.engine_elements(tasks) == {"engines4": {"10.0.1.11": ""}, "engines6": {}}
+    assert mesh_rules.task_elements(service) == {
         "targets4": {"10.0.1.12 . udp . 30053": "10.0.1.12 . 53"},
-        "engines6": {},
-        "targets6": {},
         "open4": {"10.0.1.12 . udp . 53": ""},
-        "open6": {},
-        "restricted4": {},
-        "restricted6": {},
     }
-
-
-def test_ports_with_another_use_on_this_host_are_not_published() -> None:
-    def taken(protocol: str, number: int) -> bool:
-        return (protocol, number) == ("udp", 30053)
-
-    backends = mesh_rules.port_backends(TASKS, reachable=REACHABLE, engines=ENGINES, taken=taken)
-    assert backends == {}

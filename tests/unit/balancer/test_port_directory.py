@@ -5,11 +5,12 @@ import pytest
 from agent.endpoints import Endpoint
 from agent.gossip.records import EndpointRecord
 from agent.ports.allowlist_filter import ClientFilter
+from agent.ports.claims import MeshTask
 from agent.ports.mesh_rules import task_elements
 from swarm.api.overswarm.v1.policy_pb2 import WatchPortsResponse
 from swarm.model import PortConfig
 
-PORT = ("db", "tcp", 5432)
+PORT = ("tcp", 5432)
 TASK = Endpoint(
     local=True,
     record=EndpointRecord(
@@ -32,28 +33,33 @@ def started(run_dir, *, has_networks=False):
     return clients.directory
 
 
+def service(directory):
+    return directory.mesh_services([MeshTask(TASK)])["db"]
+
+
 def test_a_port_stays_closed_until_its_list_is_known(tmp_path):
-    assert not started(tmp_path).described(TASK).record.ingress_ports
+    assert not service(started(tmp_path)).claims()
     directory = started(tmp_path, has_networks=True)
-    assert not directory.described(TASK).record.ingress_ports
-    directory.update(message("none", in_mesh=True), ())
+    assert not service(directory).claims()
+    assert not task_elements(service(directory))
+    directory.update(message("none", in_mesh=True), {})
     restarted = started(tmp_path, has_networks=True)
-    assert restarted.described(TASK) == TASK
-    assert restarted.claims([])[PORT].is_held
-    elements = task_elements([TASK], (), restarted.ports_with_allowlist())
-    assert (len(elements["open4"]), len(elements["restricted4"])) == (0, 1)
+    assert service(restarted).claims()[PORT].is_serving
+    assert restarted.mesh_services([])["db"].claims()[PORT].is_current
+    assert task_elements(service(restarted)).keys() == {"restricted4"}
 
 
 def test_an_upgraded_node_keeps_its_ports_without_a_manager(tmp_path):
-    assert started(tmp_path, has_networks=True).described(TASK) == TASK
+    assert service(started(tmp_path, has_networks=True)).claims()[PORT].is_serving
 
 
 @pytest.mark.parametrize("news", [WatchPortsResponse(complete=True), message("any", retired=True)])
 def test_a_removed_port_keeps_its_list_while_a_task_has_it(tmp_path, news):
     directory = started(tmp_path)
-    directory.update(message("none", in_mesh=True), ())
-    directory.update(news, {PORT})
-    assert directory.ports_with_allowlist() == {PORT}
-    assert not directory.claims([TASK])[PORT].is_held
-    directory.update(WatchPortsResponse(complete=True), ())
-    assert not directory.ports
+    directory.update(message("none", in_mesh=True), {})
+    directory.update(news, {PORT: {"db"}})
+    claim = service(directory).claims()[PORT]
+    assert claim.has_allowlist
+    assert not claim.is_current
+    directory.update(WatchPortsResponse(complete=True), {})
+    assert not directory.services

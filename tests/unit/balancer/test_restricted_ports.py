@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from ipaddress import ip_address
 
 import pytest
@@ -14,8 +15,10 @@ from agent.linux.sockets import Listener
 from agent.networks import Attachment, Stage
 from agent.networks.records import endpoint_records
 from agent.ports import mesh_rules
+from agent.ports.claims import MeshService, MeshTask, Port
 from agent.ports.host_listeners import HostListeners
 from agent.ports.hostports import HostPort
+from agent.ports.lifecycle import HostUse, State, Status, advance
 from agent.tasks import spec
 from swarm import model
 from swarm.api.networkdb import endpoint_pb2
@@ -24,6 +27,7 @@ from swarm.errors import InvalidArgumentError, WireError
 OWN = [ip_address(each) for each in ("127.0.0.1", "::1", "10.1.0.5", "192.0.2.5", "fd01::5")]
 INGRESS = model.NetworkAttachment(network=model.Network(spec=model.NetworkSpec(ingress=True)))
 PORT = model.PortConfig(target_port=80, published_port=30000)
+FREE = Status(port=Port("tcp", 30000))
 
 
 def records(labels, *addresses, in_spec=PORT):
@@ -43,19 +47,20 @@ def records(labels, *addresses, in_spec=PORT):
     }
 
 
+def service(tasks, name="web"):
+    return MeshService(name, list(map(MeshTask, tasks.values())), {})
+
+
+def status_of(*services, before=FREE, programs=()):
+    claims = [claimant.claims()[FREE.port] for claimant in services]
+    return advance(before, claims, HostUse(programs), partial(select, OWN))
+
+
 def published(tasks):
     """Return the frontend addresses, and the relay's wildcard and specific addresses."""
-
-    def addresses(_, __, prefixes):
-        return select(OWN, prefixes)
-
-    backends = mesh_rules.port_backends(
-        tasks, reachable=(), engines=(), taken=lambda *_: False, addresses=addresses
-    ).values()
-    restricted = mesh_rules.restricted_ports(tasks.values())
-    everywhere, single = mesh_rules.relayed_ports(backends, restricted, addresses)
-    relayed = {"all" for _ in everywhere} | {str(each[2]) for each in single}
-    return {str(each.frontend.address or "all") for each in backends}, relayed
+    status = status_of(service(tasks))
+    frontends = {str(backend.frontend.address or "all") for backend in status.host_backends()}
+    return frontends, {str(address or "all") for address in status.relays()}
 
 
 @pytest.mark.parametrize(
@@ -79,9 +84,7 @@ def test_frontends_and_relays(prefixes, addresses, frontends, relayed):
 def test_nodes_without_the_feature_see_no_port_and_other_tasks_do_not_reach_it():
     (task,) = records({"overswarm.publish.30000": "127.0.0.1"}, "10.0.0.9/24").values()
     assert not task.record.ingress_ports
-    elements = {
-        name: found for name, found in mesh_rules.task_elements([task], ()).items() if found
-    }
+    elements = mesh_rules.task_elements(service({"task": task}))
     assert elements == {"restricted4": {"10.0.0.9 . tcp . 80": ""}}
 
 
@@ -99,13 +102,12 @@ def test_the_first_restricted_task_of_an_update_closes_the_port_for_all():
 
 
 def test_a_restricted_service_gets_no_clients_of_the_open_one_that_had_its_port():
-    (former,) = records({}, "10.0.0.8/24").values()
-    tasks = records({"overswarm.publish": "10.1.0.0/16"}, "10.0.0.9/24")
-    tasks["former"] = replace(former, record=replace(former.record, service_id="former"))
-    backends = mesh_rules.port_backends(
-        tasks, reachable=(), engines=(), taken=lambda *_: False, addresses=lambda *_: OWN[2:3]
-    )
-    stages = [stage for backend in backends.values() for stage in mesh_rules.stages(backend)]
+    former = service(records({}, "10.0.0.8/24"), "former")
+    restricted = service(records({"overswarm.publish": "10.1.0.0/16"}, "10.0.0.9/24"))
+    closed = status_of(former, restricted, before=status_of(former))
+    assert not any(stage.serving for stage in closed.host_backends() + closed.router_backends())
+    status = status_of(former, restricted, before=closed)
+    stages = status.host_backends() + status.router_backends()
     assert [f"{stage.frontend} : {stage.target}" for stage in stages if stage.serving] == [
         "10.1.0.5 . tcp . 30000 : 172.30.192.0 . 30000",
         "172.30.192.0 . tcp . 30000 : 10.0.0.9 . 80",
@@ -134,8 +136,10 @@ def test_invalid_labels_and_records_open_nothing():
 )
 def test_a_program_of_the_host_keeps_its_address_only(bound, blocks):
     listeners = HostListeners()
-    listeners.update([Listener(protocol="tcp", ip=ip_address(bound), port=80, inode="1")], 0)
-    assert listeners.has_at("tcp", 80, ip_address("10.1.0.5")) is blocks
+    listeners.update([Listener(protocol="tcp", ip=ip_address(bound), port=30000, inode="1")], 0)
+    restricted = service(records({"overswarm.publish": "10.1.0.0/16"}, "10.0.0.9/24"))
+    status = status_of(restricted, programs=listeners.addresses(FREE.port))
+    assert status.state is (State.PROGRAM if blocks else State.SERVING)
 
 
 @pytest.mark.parametrize(
