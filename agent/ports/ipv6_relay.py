@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 import structlog
 
+from agent.dataplane.plan.timeouts import UDP_TIMEOUT
 from agent.linux.descriptors import lifted
 from agent.ports.mesh_rules import LOOPBACK, RELAY_TARGET
 from agent.processes import readable
@@ -28,8 +29,8 @@ from swarm.util.ip import IPAddress
 MAX_FLOWS: Final = 4096
 """Maximum number of concurrently relayed TCP connections and UDP clients, across all ports."""
 
-UDP_TIMEOUT: Final = 30.0
-"""Seconds without a reply after which a UDP client is forgotten."""
+BUSY_UDP_TIMEOUT: Final = 30.0
+"""Replaces ``UDP_TIMEOUT`` while over half of ``MAX_FLOWS`` are used, to leave room for others."""
 
 _KINDS: Final = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 _CHUNK: Final = 1 << 16
@@ -191,17 +192,24 @@ class Ipv6Relay:
 
     async def _serve_udp(self, listener: socket.socket, target: tuple[str, int]) -> None:
         clients: dict[object, socket.socket] = {}
+        timers: dict[object, asyncio.Timeout] = {}
+
+        def deadline() -> float:
+            is_busy = self._flows > MAX_FLOWS // 2
+            return asyncio.get_running_loop().time() + (
+                BUSY_UDP_TIMEOUT if is_busy else UDP_TIMEOUT
+            )
 
         async def return_replies(key: object, client: object, arrival: list[Any]) -> None:
             try:
                 with contextlib.suppress(OSError):  # also the timeout
                     while True:
-                        async with asyncio.timeout(UDP_TIMEOUT):
+                        async with asyncio.timeout_at(deadline()) as timers[key]:
                             await readable(clients[key].fileno())
                         # Reply from the address to which the client sent its datagram.
                         listener.sendmsg([clients[key].recv(_CHUNK)], arrival, 0, client)  # type: ignore[arg-type]
             finally:
-                del clients[key]
+                del clients[key], timers[key]
 
         while True:
             await readable(listener.fileno())
@@ -212,6 +220,8 @@ class Ipv6Relay:
                     clients[key] = _prepared(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
                     self._start_flow(return_replies(key, client, arrival), clients[key])
                     clients[key].connect(target)
+                if key in timers and not timers[key].expired():
+                    timers[key].reschedule(deadline())
                 if key in clients:
                     clients[key].send(data)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 from collections.abc import AsyncIterator
 
 import pytest
@@ -50,3 +51,34 @@ async def test_an_answer_arrives_after_a_half_close_and_surplus_clients_are_drop
     for each in (writer, surplus_writer):
         each.close()
         await each.wait_closed()
+
+
+async def test_a_udp_client_is_remembered_for_two_minutes_after_each_datagram(monkeypatch):
+    loop = asyncio.get_running_loop()
+    now = loop.time()
+    monkeypatch.setattr(loop, "time", lambda: now)
+    relay = Ipv6Relay("::1")
+    running = asyncio.create_task(relay.run())
+    await asyncio.sleep(0)
+    with (
+        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server,
+        socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as client,
+    ):
+        server.setblocking(False)
+        client.setblocking(False)
+        server.bind(("127.0.0.1", 0))
+        number = server.getsockname()[1]
+        relay.open(("udp", number), [None])
+        sources = set()
+        for _ in range(3):
+            client.sendto(b"register", ("::1", number))
+            _, source = await loop.sock_recvfrom(server, 9)
+            sources.add(source)
+            now += 120
+            for _ in range(5):  # Let any timer that is due end its flow.
+                await asyncio.sleep(0)
+        assert sources == {source}
+        server.sendto(b"call", source)
+        assert await loop.sock_recv(client, 9) == b"call"
+    running.cancel()
+    await asyncio.wait([running])
