@@ -10,6 +10,7 @@ from typing import Final
 from agent.dataplane.names import MESH_PROTOCOL, OPTIONS_PROTOCOL, ROUTE_PROTOCOL, ROUTER_LINK_LOCAL
 from agent.dataplane.plan import firewall
 from agent.dataplane.plan.objects import ContainerInterface, ContainerRoutes, PlannedTable
+from agent.linux import privileges
 from agent.linux.netlink import Message, attribute
 from agent.linux.rtnetlink import (
     LOOPBACK,
@@ -151,7 +152,7 @@ def configure(wanted: ContainerInterface) -> None:
             default = ipaddress.ip_network((bytes(len(source.packed)), 0))
             requests += [
                 put_route(default, protocol=MESH_PROTOCOL, index=index, via=via, table=REPLY_TABLE),
-                create_rule(_reply_rule(source)),
+                *map(create_rule, _reply_rules(source)),
             ]
         if link.up:  # it is not new, so it may have outdated addresses
             own = (address for link_index, address in netlink.addresses() if link_index == index)
@@ -217,13 +218,26 @@ def _reply_rule(source: IPAddress) -> Rule:
     return Rule(version=source.version, table=REPLY_TABLE, priority=REPLY_TABLE, source=source)
 
 
+def _reply_rules(source: IPAddress) -> Iterator[Rule]:
+    yield _reply_rule(source)
+    if not privileges.can_rewrite_headers():
+        yield Rule(
+            version=source.version,
+            table=REPLY_TABLE,
+            priority=REPLY_TABLE,
+            mark=firewall.REPLY_MARK,
+            mask=0xFFFF_FFFF,
+        )
+
+
 def _reply_routes(
     netlink: RouteSocket, wanted: ContainerInterface, index: int
 ) -> frozenset[tuple[IPAddress, IPAddress]]:
     """Return the wanted reply routes for which both the route and its rule exist."""
     existing = set()
     for source, via in wanted.reply_routes:
-        if _reply_rule(source) not in netlink.rules(source.version):
+        rules = netlink.rules(source.version)
+        if any(rule not in rules for rule in _reply_rules(source)):
             continue
         for route in netlink.routes(source.version):
             if route.table == REPLY_TABLE and route.ifindex == index and route.via == via:
@@ -232,7 +246,10 @@ def _reply_routes(
 
 
 def _replies_table(wanted: ContainerInterface) -> PlannedTable:
-    return firewall.replies_table(wanted.name, (address.ip for address in wanted.addresses))
+    addresses = [address.ip for address in wanted.addresses]
+    return firewall.replies_table(
+        wanted.name, addresses, use_nat=not privileges.can_rewrite_headers()
+    )
 
 
 def _has_replies_table(wanted: ContainerInterface) -> bool:

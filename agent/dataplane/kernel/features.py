@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import functools
 import os
+import tempfile
 from collections.abc import Callable
-from dataclasses import dataclass
-from ipaddress import IPv4Address
+from dataclasses import dataclass, replace
+from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 from typing import Final
 
@@ -16,14 +17,16 @@ from agent.dataplane.kernel import executor
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.plan import firewall, multicast, timeouts, tunnel_rules
 from agent.dataplane.plan.objects import PlannedTable, VxlanDevice
-from agent.linux import conntrack, rtnetlink
+from agent.linux import conntrack, privileges, rtnetlink
 from agent.nft.table import replace_commands
 from swarm.contract import VXLAN_PORT
 from swarm.errors import HostError
-from swarm.linux.netns import in_new_netns, own_netns
+from swarm.linux import userns
+from swarm.linux.netns import NetnsDirectory, in_new_netns, own_netns
 from swarm.linux.nftables import Nftables
 
 _ADDRESS: Final = IPv4Address("192.0.2.1")
+_ADDRESS6: Final = IPv6Address("2001:db8::1")
 _SETTINGS: Final = DataplaneSettings(vtep=_ADDRESS, run_dir=Path())
 _EGRESS: Final = 'table netdev t { chain c { type filter hook egress device "lo" priority 0; }; }'
 _BALANCING: Final = """table inet t {
@@ -50,28 +53,43 @@ class Feature:
         needed_for: the functionality that depends on the feature.
         error: why it does not work, with the remedy; empty if it works.
         optional: the agent has a fallback.
+        forbidden: the kernel denies the feature to this process.
     """
 
     name: str
     needed_for: str
     error: str
     optional: bool = False
+    forbidden: bool = False
 
 
-def try_features() -> list[Feature]:
-    """Test every kernel feature.
+def try_features(*, ipv6: bool = False) -> list[Feature]:
+    """Test every kernel feature. With ``ipv6``, tunnels are tested over IPv6.
 
     This blocks briefly and needs root, but does not change the host.
     """
+    every = "all networks"
+    try:
+        privileges.require_namespaces()
+        Nftables().close()
+    except HostError as error:  # The other probes would fail for the same reason.
+        forbidden = privileges.is_denial(error)
+        return [
+            Feature(name="network setup", needed_for=every, error=str(error), forbidden=forbidden)
+        ]
+    settings = replace(_SETTINGS, vtep=_ADDRESS6) if ipv6 else _SETTINGS
+    can_rewrite = privileges.can_rewrite_headers()
     nat = functools.partial(
         _create, firewall.outbound_table(VXLAN_PORT), firewall.closed_table([4])
     )
-    replies = functools.partial(_create, firewall.replies_table("lo", [_ADDRESS]))
-    every = "all networks"
+    replies = functools.partial(
+        _create, firewall.replies_table("lo", [_ADDRESS], use_nat=not can_rewrite)
+    )
     ports = "published ports"
     probes: tuple[tuple[str, str, str, Callable[[], object]], ...] = (
+        ("namespace mounting", every, "", _mount_namespace),
         ("veth", every, "VETH", _veth),
-        ("VXLAN", every, "VXLAN", try_vxlan),
+        ("VXLAN", every, "VXLAN", lambda: try_vxlan(settings)),
         (
             "nftables",
             every,
@@ -94,45 +112,80 @@ def try_features() -> list[Feature]:
         ("conntrack zones", every, "NF_CONNTRACK_ZONES, NF_CONNTRACK_MARK", lambda: _run(_ZONES)),
         ("policy routing", ports, "IP_MULTIPLE_TABLES, IPV6_MULTIPLE_TABLES", _rules),
         ("dynamic sets", "published UDP ports", "NF_TABLES", replies),
-        ("packet copies", "multicast", multicast.KERNEL_OPTIONS, lambda: _run(multicast.PROBE)),
-        ("IPsec", "encrypted networks", "", lambda: ipsec.check_support(_SETTINGS)),
+        ("IPsec", "encrypted networks", "", lambda: ipsec.check_support(settings)),
     )
-    required = [
-        Feature(name=name, needed_for=purpose, error=_try(probe, options))
-        for name, purpose, options, probe in probes
-    ]
-    error = _try(lambda: _run(_EGRESS), "NETFILTER_EGRESS (Linux 5.16)")
+    features = [_feature(*probe) for probe in probes]
+    copies = _feature(
+        "packet copies", "multicast", multicast.KERNEL_OPTIONS, lambda: _run(multicast.PROBE)
+    )
+    if not can_rewrite:  # This is normal for such a host, and its networks run without multicast.
+        copies = replace(copies, error=privileges.NO_REWRITING, optional=True, forbidden=True)
     purpose = "published ports without a routing rule for each node"
-    return [*required, Feature(name="egress hook", needed_for=purpose, error=error, optional=True)]
+    egress = _feature(
+        "egress hook", purpose, "NETFILTER_EGRESS (Linux 5.16)", lambda: _run(_EGRESS)
+    )
+    buffers = _feature(
+        "enough socket buffer space", "large networks", "", privileges.require_large_buffers
+    )
+    return [*features, copies, replace(egress, optional=True), replace(buffers, optional=True)]
 
 
 @functools.cache
-def has_egress_hook() -> bool:
-    """Return whether nftables can see packets as they leave a device (Linux 5.16)."""
-    return not _try(lambda: _run(_EGRESS), "")
+def has_egress_hook(*, filter_only: bool = False) -> bool:
+    """Return whether nftables can rewrite packets as they leave a device (Linux 5.16).
+
+    With ``filter_only``, it is enough that rules can see and drop them.
+    """
+    if not filter_only and not privileges.can_rewrite_headers():
+        return False
+    return not _try(lambda: _run(_EGRESS))
 
 
 @functools.cache
 def has_timeout_policies() -> bool:
     """Return whether rules can set a connection's timeouts (``CONFIG_NF_CONNTRACK_TIMEOUT``)."""
     commands = replace_commands(timeouts.host_table(udp_policy=True), {})
-    return not _try(lambda: _run("\n".join(commands)), "")
+    return not _try(lambda: _run("\n".join(commands)))
 
 
 @functools.cache
 def can_copy_packets() -> bool:
-    return not _try(lambda: _run(multicast.PROBE), "")
+    return not _try(lambda: _run(multicast.PROBE))
 
 
-def _try(probe: Callable[[], object], options: str) -> str:
-    """Run a probe in a temporary namespace, and return its error message or ""."""
+def _feature(name: str, purpose: str, options: str, probe: Callable[[], object]) -> Feature:
+    """Try a feature that needs the given kernel options, and explain any failure."""
+    error = _try(probe)
+    if error is None:
+        return Feature(name=name, needed_for=purpose, error="")
+    forbidden = privileges.is_denial(error)
+    text = str(error)
+    if forbidden:
+        text += f": {privileges.denial_advice()}"
+    elif options:
+        needed = ", ".join(f"CONFIG_{option}" for option in options.split(", "))
+        text += f": use a kernel built with {needed}"
+        if userns.in_user_namespace():
+            text += f", and load its modules {userns.ON_OUTER_HOST}"
+    return Feature(name=name, needed_for=purpose, error=text, forbidden=forbidden)
+
+
+def _try(probe: Callable[[], object]) -> HostError | OSError | None:
+    """Run a probe in a temporary namespace, and return its error, if any."""
     try:
         with in_new_netns():
             probe()
     except (HostError, OSError) as error:
-        needed = ", ".join(f"CONFIG_{option}" for option in options.split(", "))
-        return f"{error}: use a kernel built with {needed}" if options else str(error)
-    return ""
+        return error
+    return None
+
+
+def _mount_namespace() -> None:
+    directory = NetnsDirectory(Path(tempfile.mkdtemp(prefix="overswarm-probe-")))
+    try:
+        directory.create("router")
+    finally:
+        directory.remove_directory()
 
 
 def _run(commands: str) -> None:

@@ -355,7 +355,7 @@ class Kernel:
 
     def has_egress_hook(self) -> bool:
         """Return whether nftables can see packets as they leave a device."""
-        return features.has_egress_hook()
+        return features.has_egress_hook(filter_only=True)
 
     def can_copy_packets(self) -> bool:
         """Return whether nftables can copy packets, which multicast and broadcast need."""

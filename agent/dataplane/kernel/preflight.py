@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterator
 from typing import Final
 
@@ -10,8 +11,10 @@ from agent.dataplane.kernel import features
 from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.plan.timeouts import TCP_SYSCTLS, UDP_SYSCTLS
+from agent.linux import privileges
 from agent.linux.sysctl import ROOT
 from swarm.errors import HostError
+from swarm.linux import userns
 from swarm.linux.netns import in_new_netns
 from swarm.reports.problems import Problem
 
@@ -71,8 +74,13 @@ def run(settings: DataplaneSettings, kernel: Kernel) -> tuple[Problem, ...]:
 def _check_features(settings: DataplaneSettings, kernel: Kernel) -> Iterator[Problem]:
     try:
         _try_router(settings)
-    except PermissionError as error:
-        raise HostError("the data plane needs root (CAP_NET_ADMIN and CAP_SYS_ADMIN)") from error
+    except (HostError, OSError) as error:
+        if not privileges.is_denial(error):
+            raise
+        cause = error.__cause__ or error
+        raise HostError(
+            f"cannot create a router ({cause}): {privileges.denial_advice()}"
+        ) from error
     try:
         kernel.check_encryption_support()
     except HostError as error:
@@ -125,7 +133,10 @@ def check_limits(*, raise_them: bool) -> Iterator[Problem]:
                 file.write_text(str(minimum), encoding="ascii")
                 continue
         if value < minimum:
+            remedy = f"sysctl -w {name}={minimum}"
+            if userns.in_user_namespace() and not os.access(file, os.W_OK):
+                remedy = f"run '{remedy}' {userns.ON_OUTER_HOST}"
             yield Problem(
                 text=f"{name} is {value}, but should be at least {minimum}",
-                remedy=f"sysctl -w {name}={minimum}",
+                remedy=remedy,
             )

@@ -131,16 +131,26 @@ UDP_CLIENTS: Final = 1 << 20
 """Maximum number of clients of published UDP ports that are tracked per container."""
 
 
-def replies_table(interface: str, addresses: Iterable[IPAddress]) -> PlannedTable:
+REPLY_MARK: Final = 0x6007_0000
+"""Packet mark, inside a container, of the UDP replies whose source address NAT will correct."""
+
+
+def replies_table(
+    interface: str, addresses: Iterable[IPAddress], *, use_nat: bool = False
+) -> PlannedTable:
     """Return the table that corrects the source address of UDP replies to routing mesh clients.
 
     If a server is bound to all addresses, the kernel picks the source address from the default
     route. The table records the clients seen on the ingress interface and rewrites replies to them.
     The corrected address then selects the route back into the mesh.
+
+    ``use_nat`` is for kernels that forbid rewriting a header directly. Source NAT happens after
+    routing, so :data:`REPLY_MARK` selects the route instead.
     """
     sets = {}
     arriving = []
     leaving = []
+    translating = []
     for address in sorted(addresses, key=lambda address: address.version):
         ip = IP[address.version]
         clients = f"clients{address.version}"
@@ -151,13 +161,24 @@ def replies_table(interface: str, addresses: Iterable[IPAddress]) -> PlannedTabl
         request = f"{ip} saddr . udp sport . udp dport"
         reply = f"{ip} daddr . udp dport . udp sport"
         arriving.append(f'iifname "{interface}" update @{clients} {{ {request} }}')
-        leaving.append(
-            f"{reply} @{clients} update @{clients} {{ {reply} }} {ip} saddr set {address}"  # noqa: S608  # not SQL
-        )
+        is_reply = f"{reply} @{clients} update @{clients} {{ {reply} }}"
+        if use_nat:
+            leaving.append(f"{is_reply} {ip} saddr {address} notrack accept")
+            leaving.append(f"{reply} @{clients} meta mark set {REPLY_MARK:#x}")
+            translating.append(
+                f"meta mark {REPLY_MARK:#x} {ip} saddr != {address} snat {ip} to {address}"
+            )
+        else:
+            leaving.append(f"{is_reply} {ip} saddr set {address}")
     chains = {
         "input": Chain("input priority -300", tuple(arriving)),
         "output": Chain("output priority -300", tuple(leaving), "route"),
     }
+    if use_nat:
+        # If the request were tracked, NAT would see a clash and change the reply's source port.
+        untracked = f'iifname "{interface}" meta l4proto udp notrack'
+        chains["prerouting"] = Chain("prerouting priority -300", (untracked,))
+        chains["postrouting"] = Chain("postrouting priority 99", tuple(translating), "nat")
     return build_table("inet", REPLIES_TABLE, chains, sets=sets)
 
 
