@@ -221,7 +221,9 @@ async def _until_signalled(options: config.Options) -> None:
         loop.add_signal_handler(number, termination.set)
     stopper = asyncio.create_task(stop_on_request())
     try:
-        await serve(options, withdrawal, stop, before_stop)
+        # In a task of its own: since Python 3.13, a task group that fails while it is cancelled
+        # cancels its parent again, which would interrupt the code below.
+        await asyncio.create_task(serve(options, withdrawal, stop, before_stop))
     except asyncio.CancelledError:
         if not stopping:
             raise
