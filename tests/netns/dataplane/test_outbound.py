@@ -20,7 +20,7 @@ pytestmark = pytest.mark.netns
 OUTSIDE, OUTSIDE6 = "192.0.2.2", "2001:db8:ffff::9"
 POOL6 = "fd6f:7673:7761:726d::"
 STATE = (
-    "ip -o link | cut -d: -f2; ip -6 addr | grep inet6 | sed 's/tentative//; s/ *$//'; "
+    "ip -o link | cut -d: -f2; ip -6 addr | grep inet6 | sed 's/ tentative//; s/ *$//'; "
     "ip -6 route | sed s/expires.*sec//; ip route; nft list ruleset; "
     "cd /proc/sys/net/ipv6/conf; for d in *; do echo $d $(cat $d/forwarding $d/accept_ra); done; "
     "cat /proc/sys/net/ipv4/ip_forward"

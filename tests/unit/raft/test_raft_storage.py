@@ -133,7 +133,8 @@ def test_an_installed_snapshot_replaces_the_whole_log(tmp_path: Path) -> None:
 
 def test_a_log_can_begin_after_a_snapshot(tmp_path: Path) -> None:
     snapshot = RaftSnapshot(index=40, term=1, membership=GROUP, data=os.urandom(120_000))
-    found = RaftStorage.create(tmp_path, IDENTITY, snapshot=snapshot).load()
+    with contextlib.closing(RaftStorage.create(tmp_path, IDENTITY, snapshot=snapshot)) as storage:
+        found = storage.load()
     assert (found.snapshot, found.entries) == (snapshot, ())
     assert (found.first_index, found.prev_term, found.state.commit) == (41, 1, 40)
 
