@@ -79,6 +79,7 @@ class PortOwners:
         self._unconfirmed: set[Port] = set()  # the kernel may still have their earlier rules
         self._waiting: set[Port] = set()
         self._needs_scan = False
+        self._has_applied = False
         self.relay = Ipv6Relay(relay_address, self._socket_at)
         self.is_waiting = Watched(value=False)
         for port in clients.mesh_ports:  # the previous agent may have left rules for these
@@ -120,13 +121,17 @@ class PortOwners:
             await self._scan()
         await self._confirm()
         while self._outdated:
-            batch = sorted(self._outdated)[:_BATCH]
+            batch = sorted(self._outdated)
+            # The first step replaces the previous agent's allowlists, so it must cover all ports.
+            if self._has_applied:
+                del batch[_BATCH:]
             self._outdated.difference_update(batch)
             try:
                 await self._apply([self._advance(port) for port in batch], router)
             except BaseException:
                 self._outdated.update(batch)
                 raise
+            self._has_applied = True
             await self._confirm()
             await asyncio.sleep(0)
         if poll:

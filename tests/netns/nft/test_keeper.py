@@ -76,6 +76,18 @@ def test_a_periodic_check_lists_nothing_without_a_transaction(keeper, monkeypatc
     assert keeper.check(HOST, force=False) == (0, [])
 
 
+def test_only_foreign_transactions_make_a_periodic_check_list(nft, keeper, monkeypatch):
+    keeper.put(HOST, TABLE, ELEMENTS)
+    keeper.check(HOST)
+    nft.run("add rule inet t other accept")
+    keeper.put(HOST, TABLE, {})
+    assert keeper.check(HOST, force=False) == (1, [])
+    keeper.check(HOST)
+    keeper.put(HOST, TABLE, ELEMENTS)
+    monkeypatch.delattr(compare, "read")
+    assert keeper.check(HOST, force=False) == (0, [])
+
+
 def test_what_users_add_to_a_table_with_their_chain_stays(nft, keeper):
     table = replace(TABLE, logs={}, chains={"in": Chain(rules=("jump user",))}, user_chain="user")
     keeper.put(HOST, table, ELEMENTS)
