@@ -7,7 +7,8 @@
 - :mod:`agent.dns.names` is the name table, and :mod:`agent.dns.records` fills it from endpoints.
 - :mod:`agent.dns.messages` parses queries and builds replies.
 - :mod:`agent.dns.prepared` caches local and forwarded replies in wire format.
-- :mod:`agent.dns.forwarder` queries upstream DNS servers.
+- :mod:`agent.dns.forwarder` queries upstream DNS servers, over :mod:`agent.dns.transport`.
+- :mod:`agent.dns.bypass` describes which queries can skip the DNS server of the engine.
 - :mod:`agent.dns.relay` adapts the messages that are forwarded.
 - :mod:`agent.dns.quota` limits the number of concurrent forwarded queries.
 - :mod:`agent.dns.resolvconf` reads the host's name servers.

@@ -5,11 +5,12 @@ Source: RFC 1035 (messages), RFC 6891 (EDNS), RFC 2308 (negative answers).
 
 from __future__ import annotations
 
+import re
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from ipaddress import ip_address
 from itertools import accumulate
@@ -49,6 +50,7 @@ MAX_ANSWERS: Final = 128
 HEADER_SIZE: Final = 12
 
 _HEADER: Final = struct.Struct(">HHHHHH")  # id, flags, and the four counts
+_RESPONSE: Final = 0x8000
 _OPCODE: Final = 0x7800
 _INCOMPLETE: Final = 0x020F  # truncated, or any error code
 _COPIED_FLAGS: Final = _OPCODE | dns.flags.RD | dns.flags.CD
@@ -60,6 +62,13 @@ _ADDRESS_SIZES: Final = {dns.rdatatype.A: 4, dns.rdatatype.AAAA: 16}
 _MAX_NAME: Final = 255
 _MAX_POINTER: Final = 0x3FFF
 _OPT_SIZE: Final = 11  # size of an EDNS record without options
+_TYPE_AND_CLASS: Final = struct.Struct(">HH")
+_HOSTNAME: Final = re.compile(rb"[\w-]+")
+_COMMON_EDNS: Final = re.compile(
+    rb"""\x00 \x00\x29 (?P<payload>..) \x00\x00 ..      # root, OPT, size, version 0, flags
+    (\x00\x00 | \x00\x0c \x00\x0a \x00\x08 .{8})        # no option, or a client cookie""",
+    re.DOTALL | re.VERBOSE,
+)
 _PARSER_ERRORS: Final = (dns.exception.DNSException, ValueError, struct.error, IndexError)
 
 
@@ -79,11 +88,16 @@ class Query:
         data: the message as received.
         name: the requested name in lower case without the final dot; empty for the root.
         udp_limit: maximum size of a UDP reply, in bytes.
+        raw_question: the question section as received.
     """
 
     data: bytes
     name: str
     udp_limit: int
+    raw_question: bytes = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.raw_question = self.data[HEADER_SIZE : _name_end(self.data, HEADER_SIZE) + 4]
 
     @cached_property
     def message(self) -> dns.message.Message:
@@ -95,9 +109,13 @@ class Query:
         return self.message.question[0]
 
     @property
-    def raw_question(self) -> bytes:
-        """The question section as received."""
-        return self.data[HEADER_SIZE : _name_end(self.data, HEADER_SIZE) + 4]
+    def is_parsed(self) -> bool:
+        """Whether the expensive :attr:`message` has been needed."""
+        return "message" in vars(self)
+
+    @property
+    def type_and_class(self) -> tuple[int, int]:
+        return _TYPE_AND_CLASS.unpack(self.raw_question[-4:])
 
 
 class Answer(NamedTuple):
@@ -127,13 +145,15 @@ def parse_query_untrusted(data: bytes) -> Query:
     if len(data) < _HEADER.size:
         raise BadQueryError("shorter than a DNS header")
     _, flags, questions, answers, authorities, additionals = _HEADER.unpack_from(data)
-    if flags & dns.flags.QR:
+    if flags & _RESPONSE:
         raise BadQueryError("a response, not a query")
     if flags & _OPCODE:
         raise BadQueryError("not a standard query", _refusal(data, dns.rcode.NOTIMP))
     if questions != 1 or answers or authorities or additionals > MAX_ADDITIONAL:
         raise BadQueryError("wrong number of records", _refusal(data, dns.rcode.FORMERR))
     try:
+        if query := _parse_common_query(data, additionals):
+            return query
         _check_limits(data, additionals)
         message = dns.message.from_wire(data)
         name = message.question[0].name.to_text(omit_final_dot=True).lower()
@@ -147,10 +167,39 @@ def parse_query_untrusted(data: bytes) -> Query:
     query = Query(
         data=data,
         name="" if name in {".", "@"} else name,
-        udp_limit=max(MIN_UDP, min(payload, MAX_UDP)),
+        udp_limit=_udp_limit(payload),
     )
     query.message = message
     return query
+
+
+def _parse_common_query(data: bytes, additionals: int) -> Query | None:
+    """Parse a query of the form that stub resolvers send, or return None for any other.
+
+    Parsing it with dnspython would take longer than forwarding it.
+    """
+    labels = []
+    end = HEADER_SIZE
+    while length := data[end]:
+        start = end + 1
+        end = start + length
+        if length >= 64 or end - HEADER_SIZE >= _MAX_NAME:
+            return None
+        labels.append(data[start:end])
+    if not _HOSTNAME.fullmatch(b"".join(labels)):
+        return None
+    end += 1 + _TYPE_AND_CLASS.size
+    if additionals == 0 and end == len(data):
+        udp_limit = MIN_UDP
+    elif additionals == 1 and (edns := _COMMON_EDNS.fullmatch(data, end)):
+        udp_limit = _udp_limit(int.from_bytes(edns["payload"], "big"))
+    else:
+        return None
+    return Query(data=data, name=b".".join(labels).decode().lower(), udp_limit=udp_limit)
+
+
+def _udp_limit(payload: int) -> int:
+    return max(MIN_UDP, min(payload, MAX_UDP))
 
 
 def _check_limits(data: bytes, additionals: int) -> None:
@@ -302,14 +351,14 @@ def reply_pointer(query: Query, target: str, ttl: int, limit: int) -> bytes:
     return response.to_wire(max_size=limit, prefer_truncation=True)
 
 
-def parse_reply_untrusted(data: bytes, query: Query) -> dns.rcode.Rcode:
+def parse_reply_untrusted(data: bytes, query: Query) -> int:
     """Return the response code of a server's reply.
 
     Raises:
         WireError: malformed, or not the reply to this query.
     """
     if _repeats_question(data, query):
-        return dns.rcode.Rcode(data[3] & 0xF)
+        return data[3] & 0xF
     if int.from_bytes(data[4:6], "big") > 1:
         raise WireError("reply with several questions")
     try:
@@ -382,7 +431,8 @@ def positive_records_untrusted(data: bytes, query: Query) -> list[RecordSpan]:
 
     The result is empty unless the reply is complete and has an answer of the requested type.
     """
-    if not _repeats_question(data, query):
+    question = data[HEADER_SIZE : HEADER_SIZE + len(query.raw_question)]
+    if question.lower() != query.raw_question.lower():
         return []
     _, flags, _, answers, authorities, additionals = _HEADER.unpack_from(data)
     if flags & _INCOMPLETE or not answers:
@@ -390,7 +440,7 @@ def positive_records_untrusted(data: bytes, query: Query) -> list[RecordSpan]:
     spans = record_spans_untrusted(data)
     if len(spans) != answers + authorities + additionals or spans[-1].end != len(data):
         return []
-    requested = int.from_bytes(query.raw_question[-4:-2], "big")
+    requested, _ = query.type_and_class
     records = []
     is_answered = False
     for index, span in enumerate(spans):
@@ -405,12 +455,8 @@ def positive_records_untrusted(data: bytes, query: Query) -> list[RecordSpan]:
 def _repeats_question(data: bytes, query: Query) -> bool:
     """Return whether a reply echoes the query's id and question byte for byte, as most do."""
     asked = query.data
-    end = HEADER_SIZE
-    while 0 < asked[end] < 64:  # the length of a label
-        end += asked[end] + 1
     return (
-        asked[end] == 0
-        and data.startswith(asked[HEADER_SIZE : end + 5], HEADER_SIZE)
+        data.startswith(query.raw_question, HEADER_SIZE)
         and data[:2] == asked[:2]
         and data[2] & 0xF8 == 0x80  # QR, and the opcode of a standard query
         and data[4:6] == asked[4:6]

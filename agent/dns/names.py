@@ -248,9 +248,11 @@ class NameTable:
         """
         name = fold(name)
         for network, label in self._candidates(networks, name):
+            if label == name:
+                continue
             service, _, slot = label.rpartition(".")
             forms = {label, label.removeprefix(TASKS_PREFIX), service if is_slot(slot) else label}
-            if label != name and any(form in network.known for form in forms):
+            if any(form in network.known for form in forms):
                 return True
         return False
 

@@ -78,20 +78,37 @@ class Prepared(NamedTuple):
         return Query(data=data, name=self.name, udp_limit=self.udp_limit)
 
 
+class _Received(NamedTuple):
+    """An upstream server's reply that has not been examined yet."""
+
+    reply: bytes
+    time: float
+    of_engine: bool
+
+
+_Key = tuple[bytes, bytes, bytes, bool]
+
+
 class PreparedReplies:
     """One container's cache of reply templates, valid until names or its networks change."""
 
     def __init__(self) -> None:
-        self._replies: dict[tuple[bytes, bytes, bytes, bool], Prepared] = {}
+        self._replies: dict[_Key, Prepared] = {}
+        self._received: dict[_Key, _Received] = {}
         self._size = 0
 
     def clear(self) -> None:
         self._replies.clear()
+        self._received.clear()
         self._size = 0
 
     def get(self, data: bytes, *, tcp: bool) -> Prepared | None:
         """Return the template for a raw query, ignoring its id and the case of its name."""
-        return self._replies.get(_key(data, tcp))
+        key = _key(data, tcp)
+        if received := self._received.pop(key, None):
+            self._size -= _ENTRY_BYTES + len(data) + len(received.reply)
+            self._prepare(self._replies[key].query(data), received, tcp=tcp)
+        return self._replies.get(key)
 
     def put(
         self, query: Query, reply: bytes | None, records: Sequence[bytes] = (), *, tcp: bool
@@ -100,7 +117,7 @@ class PreparedReplies:
 
         ``records`` are all of the name's address records, including any that did not fit.
         """
-        name = query.question.name.to_wire() or b""
+        name = query.raw_question[:-4]
         if not _is_plain(query.data, name):
             return
         prepared = Prepared(query.name, query.udp_limit)
@@ -118,10 +135,22 @@ class PreparedReplies:
     def cache(self, query: Query, reply: bytes, now: float, *, tcp: bool, of_engine: bool) -> None:
         """Cache an upstream server's reply, if it is cacheable.
 
-        :meth:`get` must already have an entry for the query.
+        :meth:`get` must already have an entry for the query. The reply only becomes a template
+        when the query is repeated, which many never are.
+        """
+        key = _key(query.data, tcp)
+        if key in self._replies and key not in self._received:
+            self._received[key] = _Received(reply, now, of_engine)
+            self._size += _ENTRY_BYTES + len(query.data) + len(reply)
+            if self._size > MAX_PREPARED_BYTES:
+                self.clear()
+
+    def _prepare(self, query: Query, received: _Received, *, tcp: bool) -> None:
+        """Store the template of an upstream server's reply, if it is cacheable.
 
         Its TTLs are reduced by the time for which it is kept, so no client uses it for too long.
         """
+        reply, received_at, of_engine = received
         spans = positive_records_untrusted(reply, query)
         shortest_ttl = min((span.ttl for span in spans), default=0)
         seconds = min(MAX_CACHE_SECONDS, shortest_ttl // 2)
@@ -141,7 +170,7 @@ class PreparedReplies:
             records=tuple(reply[span.start : span.end] for span in shuffled),
             fitting=len(shuffled),
             rest=reply[shuffled[-1].end :],
-            expires=now + seconds,
+            expires=received_at + seconds,
         )
         self._store(query, prepared, tcp=tcp)
 
@@ -159,8 +188,10 @@ class PreparedReplies:
 
 
 def _size(query: Query, prepared: Prepared) -> int:
-    parts = (query.data, query.data, prepared.aliases, *prepared.records, prepared.rest)
-    return _ENTRY_BYTES + _RECORD_BYTES * len(prepared.records) + sum(map(len, parts))
+    size = _ENTRY_BYTES + 2 * len(query.data) + len(prepared.aliases) + len(prepared.rest)
+    for record in prepared.records:
+        size += _RECORD_BYTES + len(record)
+    return size
 
 
 def _final_addresses(reply: bytes, answers: list[RecordSpan]) -> list[RecordSpan]:
@@ -186,14 +217,14 @@ def _is_plain(data: bytes, name: bytes) -> bool:
     rest = data[HEADER_SIZE + len(name) + 4 :]
     options = rest[11:]
     return (
-        data.startswith(name, HEADER_SIZE)
-        and name.index(0) == len(name) - 1
+        name.find(0) == len(name) - 1
+        and name.isascii()  # unlike a compression pointer
         and (not rest or (data[11] == 1 and rest.startswith(_OPT)))
         and (not options or options.startswith(_COOKIE + (len(options) - 4).to_bytes(2, "big")))
     )
 
 
-def _key(data: bytes, tcp: bool) -> tuple[bytes, bytes, bytes, bool]:
+def _key(data: bytes, tcp: bool) -> _Key:
     """Return the cache key of a raw query, which ignores its id and the case of its name.
 
     Label lengths are at most 63, so ``lower`` cannot mistake them for letters.

@@ -95,11 +95,14 @@ def open_sockets(
         return udp, tcp, table
 
 
-def upstream_socket(netns: str, kind: socket.SocketKind, server: str) -> socket.socket:
+def upstream_socket(
+    netns: str, kind: socket.SocketKind, server: str, *, ordinary: bool = False
+) -> socket.socket:
     """Return a socket in a container that bypasses the redirect. Call it in a worker thread.
 
     Answers can open outbound rules, so the container must not reply in the name of a server on its
     networks. The socket ignores local packets, and the router drops those with a forged source.
+    An ``ordinary`` socket has neither that filter nor the mark that bypasses the redirect.
 
     Raises:
         OSError: the host refused.
@@ -108,10 +111,11 @@ def upstream_socket(netns: str, kind: socket.SocketKind, server: str) -> socket.
     with in_netns(netns):
         sock = socket.socket(socket.AF_INET6 if ":" in server else socket.AF_INET, kind)
     try:
-        if server != ADDRESS:
+        if server != ADDRESS and not ordinary:
             attach_filter(sock, _NOT_FROM_LOOPBACK)
         sock.setblocking(False)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, _MARK)
+        if not ordinary:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, _MARK)
         return lifted(sock)
     except OSError:
         sock.close()

@@ -19,11 +19,13 @@ import dns.rdatatype
 import dns.reversename
 
 from agent.dns import messages, relay
-from agent.dns.forwarder import Forwarder, Idle, Upstream
+from agent.dns.bypass import Bypass
+from agent.dns.forwarder import Forwarder
 from agent.dns.messages import MAX_MESSAGE, Answer, Query
 from agent.dns.names import TASKS_PREFIX, NameTable, is_slot
 from agent.dns.prepared import Prepared, PreparedReplies
 from agent.dns.quota import OverloadedError, Quota
+from agent.dns.transport import SocketPool, Upstream
 from swarm.errors import UnavailableError
 
 MAX_FORWARDED: Final = 1024
@@ -41,7 +43,7 @@ MAX_BATCH: Final = 32
 A prepared reply costs one unit per record. A query that has to be parsed uses the whole budget.
 """
 FORWARD_COST: Final = 4
-"""Cost of forwarding a previously seen query, counted against :data:`MAX_BATCH`."""
+"""Cost of forwarding a query that dnspython need not parse, counted against :data:`MAX_BATCH`."""
 LABEL_SECONDS: Final = 1.0
 """Timeout for a forwarded query for a single-label name, in seconds.
 
@@ -62,7 +64,7 @@ class Server:
 
     ``networks`` has the ids of its networks, in order of preference. ``group`` owns the server's
     tasks. ``admit`` is awaited before a forwarded reply is sent, even a cached one. ``clock``
-    returns monotonic seconds.
+    returns monotonic seconds. ``find_bypass`` returns which queries can skip the engine's server.
     """
 
     def __init__(
@@ -76,12 +78,15 @@ class Server:
         group: asyncio.TaskGroup,
         admit: Admit | None = None,
         clock: Callable[[], float] = time.monotonic,
+        find_bypass: Callable[[], Awaitable[Bypass | None]] | None = None,
     ) -> None:
+        self._find_bypass = find_bypass
+        self._bypass_lookup: asyncio.Task[None] | None = None
+        self._bypass: Bypass | None = None
+        self._direct: tuple[Upstream, ...] = ()
         self.admit = admit
         self._clock = clock
         self._quota = Quota(MAX_FORWARDED)
-        self._networks = networks
-        self._upstreams = upstreams
         self._names = names
         self._prepared = PreparedReplies()
         self._version = names.version
@@ -93,17 +98,41 @@ class Server:
         self._connections: set[asyncio.Task[None]] = set()
         self._udp: socket.socket | None = None
         self._tcp: asyncio.Server | None = None
-        self._idle: Idle = {}
+        self._pool = SocketPool()
         self._closed = False
-
-    @property
-    def _has_engine(self) -> bool:
-        return any(upstream.is_engine for upstream in self._upstreams)
+        self.configure(networks, upstreams)
 
     def configure(self, networks: tuple[str, ...], upstreams: tuple[Upstream, ...]) -> None:
         self._networks = networks
         self._upstreams = upstreams
+        self._engine = next((upstream for upstream in upstreams if upstream.is_engine), None)
+        self._forwards_labels = any(upstream.netns for upstream in upstreams)
+        self.forget_bypass()
+
+    def forget_bypass(self) -> None:
+        """Clear the cache, and stop skipping the engine's server until that is known to be safe."""
+        if self._bypass_lookup is not None:
+            self._bypass_lookup.cancel()
+        self._bypass_lookup = None
+        self._bypass = None
         self._prepared.clear()
+
+    def _upstreams_for(self, query: Query) -> tuple[Upstream, ...]:
+        """Choose a query's servers. No query waits for the engine's API to provide the bypass."""
+        if self._bypass and self._bypass.applies_to(query.name) and not _is_label(query):
+            return self._direct
+        if self._engine and self._bypass_lookup is None:
+            self._bypass_lookup = self._group.create_task(self._load_bypass(self._engine.netns))
+        return self._upstreams
+
+    async def _load_bypass(self, netns: str) -> None:
+        if self._find_bypass is not None:
+            self._bypass = await self._find_bypass()
+        if self._bypass is not None:
+            self._direct = tuple(
+                Upstream(address) if from_host else Upstream(address, netns=netns, ordinary=True)
+                for address, from_host in self._bypass.servers
+            )
 
     async def listen(self, udp: socket.socket, tcp: socket.socket) -> None:
         """Start answering on two bound sockets; they are closed with the server."""
@@ -127,9 +156,8 @@ class Server:
             self._tcp.close()
         for task in self._connections | self._forwarded:
             task.cancel()
-        for kept in self._idle.values():
-            while kept:
-                kept.pop().close()
+        self.forget_bypass()
+        self._pool.close()
 
     def _receive(self, udp: socket.socket) -> None:
         work = 0
@@ -189,8 +217,7 @@ class Server:
             self._prepared.clear()
         prepared = self._prepared.get(data, tcp=tcp)
         if prepared is None:
-            self._handle_new(data, reply, tcp=tcp)
-            return MAX_BATCH
+            return self._handle_new(data, reply, tcp=tcp)
         needs_admission = self.admit is not None and prepared.is_cached
         if self._is_fresh(prepared) and not needs_admission:
             reply(prepared.reply(data, self._rng))
@@ -200,25 +227,26 @@ class Server:
     def _is_fresh(self, prepared: Prepared) -> bool:
         return bool(prepared.header) and self._clock() < prepared.expires
 
-    def _handle_new(self, data: bytes, reply: Reply, *, tcp: bool) -> None:
+    def _handle_new(self, data: bytes, reply: Reply, *, tcp: bool) -> int:
         try:
             query = messages.parse_query_untrusted(data)
         except messages.BadQueryError as error:
             reply(error.reply)
-            return
+            return MAX_BATCH
         local = answer(
             query,
             self._names,
             self._networks,
             self._rng,
             MAX_MESSAGE if tcp else query.udp_limit,
-            forward_labels=any(upstream.netns for upstream in self._upstreams),
+            forward_labels=self._forwards_labels,
             prepare=partial(self._prepared.put, query, tcp=tcp),
         )
-        if local is None:
-            self._start_forwarding(query, reply, tcp=tcp)
-        else:
+        if local is not None:
             reply(local)
+            return MAX_BATCH
+        cost = self._start_forwarding(query, reply, tcp=tcp)
+        return MAX_BATCH if query.is_parsed else cost
 
     def _start_forwarding(self, query: Query, reply: Reply, *, tcp: bool) -> int:
         """Forward a query in the background, and return the share of :data:`MAX_BATCH` used."""
@@ -252,19 +280,21 @@ class Server:
     ) -> bytes:
         """Return a cached or fresh upstream reply, after allowing it in the outbound rules."""
         async with self._quota, self._forwarder.quota:
-            has_engine = self._has_engine
+            has_engine = self._engine is not None
             if known and self._is_fresh(known):
                 message = known.reply(query.data, self._rng)
             else:
                 seconds = LABEL_SECONDS if _is_label(query) else None
+                upstreams = self._upstreams_for(query)
+                of_engine = self._engine in upstreams
                 message = await self._forwarder.ask(
-                    query, self._upstreams, tcp=tcp, idle=self._idle, seconds=seconds
+                    query, upstreams, tcp=tcp, pool=self._pool, seconds=seconds
                 )
                 # The entry is gone if names or servers have changed meanwhile.
                 is_current = known and self._prepared.get(query.data, tcp=tcp) is known
                 if is_current and len(message) <= limit:
                     now = self._clock()
-                    self._prepared.cache(query, message, now, tcp=tcp, of_engine=has_engine)
+                    self._prepared.cache(query, message, now, tcp=tcp, of_engine=of_engine)
             admit = None if has_engine else self.admit  # the container could forge such a reply
             if admit and not await admit(messages.parse_answer_untrusted(message, query)):
                 return messages.reply_code(query, dns.rcode.SERVFAIL, limit)
@@ -297,13 +327,10 @@ def answer(
 
     The reply has at most ``limit`` bytes. ``prepare`` is called with the result and its address
     records for caching. SRV replies are not cached, because their order affects the rest.
-
-    ``prepare`` gets the result and its address records, unless it has SRV records, whose order
-    changes the rest.
     """
-    kind = query.question.rdtype
+    kind, rdclass = query.type_and_class
     records = []
-    if query.question.rdclass != dns.rdataclass.IN:
+    if rdclass != dns.rdataclass.IN:
         return messages.reply_code(query, dns.rcode.REFUSED, limit)
     if kind == dns.rdatatype.SRV:
         services = names.service_records(networks, query.name)
@@ -317,6 +344,8 @@ def answer(
         shuffled = records.copy()
         rng.shuffle(shuffled)
         reply = messages.reply_addresses(query, shuffled, limit)
+    elif addresses is not None:
+        reply = messages.reply_code(query, dns.rcode.NOERROR, limit)
     else:
         reply = _without_addresses(query, names, networks, limit, forward_labels=forward_labels)
     prepare(reply, records)
@@ -326,7 +355,8 @@ def answer(
 def _without_addresses(
     query: Query, names: NameTable, networks: Sequence[str], limit: int, *, forward_labels: bool
 ) -> bytes | None:
-    if query.question.rdtype == dns.rdatatype.PTR:
+    kind, _ = query.type_and_class
+    if kind == dns.rdatatype.PTR:
         try:
             address = ip_address(dns.reversename.to_address(query.question.name))
         except (dns.exception.DNSException, ValueError):
@@ -336,8 +366,7 @@ def _without_addresses(
             if target is None:
                 return None
             return messages.reply_pointer(query, target, names.ttl, limit)
-    is_known = names.lookup(networks, query.name, "A") is not None
-    if is_known or (query.name[:1] == "_" and names.service_records(networks, query.name)):
+    if query.name[:1] == "_" and names.service_records(networks, query.name):
         return messages.reply_code(query, dns.rcode.NOERROR, limit)
     if (_is_label(query) and not forward_labels) or names.names_a_service(networks, query.name):
         return messages.reply_code(query, dns.rcode.NXDOMAIN, limit)

@@ -7,6 +7,7 @@ import importlib
 import socket
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
@@ -14,6 +15,7 @@ from weakref import WeakValueDictionary
 import structlog
 
 from agent.dns import redirect
+from agent.dns.bypass import Bypass, FindBypass
 from agent.dns.names import NameTable
 from agent.keeper.handover import DNS, Held
 from agent.keeper.keeper import SocketKeeper
@@ -76,6 +78,8 @@ class DnsService:
         self._changed = Wakeup()
         self.dataplane: Dataplane | None = None
         """The data plane that repairs the redirect tables of servers started or updated later."""
+        self.find_bypass: FindBypass | None = None
+        """Called when a container first has a query for its engine's DNS server."""
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def run(self) -> None:
@@ -125,8 +129,7 @@ class DnsService:
             networks: the ids of its networks, in order of preference.
             upstreams: servers for all names that are not in the table, as ``ADDRESS`` or
                 ``ADDRESS:PORT``. A container that has only internal networks gets none. 127.0.0.11
-                is the
-                server of the container's engine, which also knows names of a single label.
+                is the server of the container's engine, which also knows names of a single label.
             replaces: IPv4 addresses of other name servers whose queries are redirected to this one.
                 Only used when the server starts.
             admit: called with forwarded answers, if the container has outbound rules.
@@ -167,6 +170,7 @@ class DnsService:
                     rng=self._rng,
                     group=self._require_group(),
                     admit=admit,
+                    find_bypass=partial(self._bypass_of, key),
                 )
                 await server.listen(udp, tcp)
             except BaseException:
@@ -186,6 +190,17 @@ class DnsService:
                 with suppress(SwarmError):  # the namespace may be gone, and the redirect with it
                     await asyncio.to_thread(redirect.remove, netns_path)
                 log.info("dns.stopped", container=key)
+
+    def forget_bypass(self, key: str | None = None) -> None:
+        """Discard what :attr:`find_bypass` returned for one container, or for all of them."""
+        if key is None:
+            for served in self._served.values():
+                served.server.forget_bypass()
+        elif key in self._served:
+            self._served[key].server.forget_bypass()
+
+    async def _bypass_of(self, key: str) -> Bypass | None:
+        return await self.find_bypass(key) if self.find_bypass else None
 
     def _lock(self, key: str) -> asyncio.Lock:
         """Return the lock that is held while a container's server starts or stops."""

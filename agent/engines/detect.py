@@ -44,6 +44,8 @@ class Event(NamedTuple):
     kind: str
     action: str
     id: str
+    member: str = ""
+    """The ID of the container that a network has gained or lost, if any."""
 
 
 def find_engine(chosen: Path | None = None) -> Path | None:

@@ -54,9 +54,10 @@ DATA_ROOT: Final = "/var/lib/docker"
 _ENDPOINT_SETTINGS: Final = ("IPAMConfig", "Aliases", "Links", "DriverOpts", "GwPriority")
 """Endpoint settings that a user can specify when connecting a container to a network."""
 
+_ENDPOINT_ACTIONS: Final = ("connect", "disconnect")
 _EVENTS: Final = {
     "type": ["container", "network"],
-    "event": ["create", "destroy", "die", "health_status", "kill", "rename"],
+    "event": ["create", "destroy", "die", "health_status", "kill", "rename", *_ENDPOINT_ACTIONS],
 }
 
 T = TypeVar("T")
@@ -119,7 +120,11 @@ class Docker(Adapter):
     async def events(self, since: float) -> AsyncIterator[Event]:
         async for event in self.api.events(_EVENTS, since=since):
             actor = event.get("Actor") or {}
-            yield Event(str(event.get("Type")), str(event.get("Action")), str(actor.get("ID")))
+            action = str(event.get("Action"))
+            container_id = ""
+            if action in _ENDPOINT_ACTIONS:
+                container_id = str((actor.get("Attributes") or {}).get("container"))
+            yield Event(str(event.get("Type")), action, str(actor.get("ID")), container_id)
 
     async def next_change(
         self, container_id: str, events: asyncio.Queue[Event], health_interval: float

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import structlog
 
-from agent.engines import plugin
+from agent.dns.service import DnsService
+from agent.engines import plugin, resolver
 from agent.engines.detect import root_of
 from agent.engines.docker import Docker
 from agent.engines.driver import Driver, check_docker_labels
@@ -99,6 +101,7 @@ class DockerPlugin:
 
         async with asyncio.TaskGroup() as group:
             group.create_task(self.networks.run(in_use))
+            group.create_task(self._offer_dns_bypass(networks.dns))
             group.create_task(
                 after_outages(
                     session, self._driver.turned_away, lambda _: restart_failed(self._docker)
@@ -149,11 +152,30 @@ class DockerPlugin:
                     await self._locate_engine()
                     await self._reconcile(networks)
                     self._driver.turned_away.set()  # Starts may have failed before this agent ran.
-                if event.kind != "container":
+                if event.kind != "container" and not event.member:
                     self.networks.changed.set()
                 elif event.action == "rename":
                     await self._refresh_container(event.id)
                 event = await events.get()
+
+    async def _offer_dns_bypass(self, dns: DnsService) -> None:
+        """Let queries skip Docker's DNS server, and reconsider when a container's networks change.
+
+        This has its own subscription, so that it never waits behind a slow request to Docker.
+        """
+        dns.find_bypass = partial(resolver.find_bypass, self._docker)
+        try:
+            with self._engine.events() as events:
+                dns.forget_bypass()
+                while True:
+                    event = await events.get()
+                    if event is CONNECTED:
+                        dns.forget_bypass()
+                    elif event.member:
+                        dns.forget_bypass(event.member)
+        finally:
+            dns.find_bypass = None
+            dns.forget_bypass()
 
     async def _reconcile(self, networks: Networks) -> None:
         """Detach endpoints that the engine no longer has, and refresh the names of the others."""

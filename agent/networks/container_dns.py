@@ -19,14 +19,14 @@ class ContainerDns:
     """Starts, updates and stops the DNS servers. The caller holds the container's lock."""
 
     def __init__(self, dns: DnsService, local: LocalNetworks) -> None:
-        self._dns = dns
+        self.service = dns
         self._local = local
 
     async def start(self, request: AttachRequest) -> None:
         """Start the DNS server of a container that is not on any network yet."""
         if not self._local.attachments(request.container_id):
             replaces = _replaced_servers(request.owner)
-            await self._dns.serve(
+            await self.service.serve(
                 request.container_id, request.netns, networks=(), upstreams=(), replaces=replaces
             )
 
@@ -34,14 +34,14 @@ class ContainerDns:
         """Serve the names of the container's networks, or stop the server if it has none."""
         attachments = self._local.attachments(container_id)
         if not attachments:
-            await self._dns.stop(container_id)
+            await self.service.stop(container_id)
             return
         first = attachments[0]
         interface = limited_interface(attachments)
         if first.waiting and not netns_exists(first.netns):
             return  # older engines create the namespace after they have connected it
         gate = self._local.policy.gate
-        await self._dns.serve(
+        await self.service.serve(
             container_id,
             first.netns,
             networks=self._search_order(attachments),

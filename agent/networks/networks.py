@@ -78,6 +78,7 @@ class Networks:
         self._ports = ports
         self.clients = clients
         self._dns = dns
+        self.dns = dns.service
         self._operations = operations
         self.leases = Leases(allocations)
         self.expected = ExpectedEndpoints()

@@ -7,6 +7,7 @@ import json
 import os
 import socket
 import struct
+import time
 from collections.abc import Iterator, Sequence
 from ipaddress import ip_address
 from pathlib import Path
@@ -61,6 +62,28 @@ def parse_settings(text: str | None) -> dict[str, Any]:
     raise HostError("Docker's configuration file is not a JSON object, so Docker would not start")
 
 
+def _config_path(proc: Path) -> Path:
+    name = next(flag_values(read_strings(proc / "cmdline"), "config-file"), DEFAULT_CONFIG)
+    return proc / ("root" if name.startswith("/") else "cwd") / name.lstrip("/")
+
+
+def startup_settings(proc: Path) -> dict[str, Any]:
+    """Return the ``daemon.json`` that dockerd started with, given its ``/proc`` directory.
+
+    Raises:
+        HostError, OSError: the file cannot be read, or has changed since.
+    """
+    path = _config_path(proc)
+    if not path.exists():
+        return {}
+    start_ticks = int((proc / "stat").read_text().rpartition(")")[2].split()[19])
+    booted_at = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+    started_at = booted_at + (start_ticks + 1) / os.sysconf("SC_CLK_TCK")
+    if path.stat().st_ctime > started_at:
+        raise HostError("Docker's configuration file has changed since Docker started")
+    return parse_settings(path.read_text(errors="replace"))
+
+
 def name_servers(proc: Path) -> tuple[str, ...]:
     """Return the DNS servers that dockerd is configured with, given its ``/proc`` directory.
 
@@ -72,8 +95,7 @@ def name_servers(proc: Path) -> tuple[str, ...]:
     for value in flag_values(argv, "dns"):
         servers += value.split(",")
     if not servers:
-        name = next(flag_values(argv, "config-file"), DEFAULT_CONFIG)
-        path = proc / ("root" if name.startswith("/") else "cwd") / name.lstrip("/")
+        path = _config_path(proc)
         with contextlib.suppress(FileNotFoundError):
             servers = parse_settings(path.read_text(errors="replace")).get("dns") or []
     try:

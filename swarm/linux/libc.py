@@ -77,6 +77,12 @@ def setns(descriptor: int, kind: int) -> None:
     _check(_libc.setns(descriptor, kind), "setns")
 
 
+def disconnect(descriptor: int) -> None:
+    """Disconnect a UDP socket, which also releases a port that the kernel chose for it."""
+    unspecified = bytes(16)  # a sockaddr of the family AF_UNSPEC
+    _check(_libc.connect(descriptor, unspecified, len(unspecified)), "disconnect")
+
+
 def mount(source: str, target: str, *, flags: int) -> None:
     """Bind-mount a file or directory at ``target``, or change the flags of an existing mount."""
     result = _libc.mount(os.fsencode(source), os.fsencode(target), None, flags, None)

@@ -8,7 +8,7 @@ import select
 import socket
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 
 import dns.edns
 import dns.flags
@@ -20,8 +20,10 @@ import uvloop
 from support.waiting import until
 
 from agent.dns import forwarder as module
-from agent.dns.forwarder import Forwarder, Upstream
+from agent.dns import transport
+from agent.dns.forwarder import Forwarder
 from agent.dns.messages import parse_query_untrusted
+from agent.dns.transport import Upstream
 from swarm.errors import InvalidArgumentError, UnavailableError
 
 QUERY = parse_query_untrusted(dns.message.make_query("example.org", "A", id=99).to_wire())
@@ -283,7 +285,7 @@ def test_a_kept_socket_survives_what_happens_between_queries(
     engine = Upstream("127.0.0.11", netns="container")
 
     async def scenario() -> None:
-        idle: module.Idle = {}
+        idle = transport.SocketPool()
         async with servers(good("192.0.2.1"), good("192.0.2.2")) as (old, new):
             current = old
 
@@ -292,8 +294,8 @@ def test_a_kept_socket_survives_what_happens_between_queries(
                 opened[-1].connect(("127.0.0.1", current.upstream.port))
                 return opened[-1]
 
-            monkeypatch.setattr(module, "_connect", connect)
-            found = await forwarder.ask(QUERY, (engine,), tcp=False, idle=idle)
+            monkeypatch.setattr(transport, "_connect", connect)
+            found = await forwarder.ask(QUERY, (engine,), tcp=False, pool=idle)
             assert address(found) == "192.0.2.1"
             if event == "duplicate":
                 old.transport.sendto(found, opened[0].getsockname())
@@ -306,12 +308,33 @@ def test_a_kept_socket_survives_what_happens_between_queries(
             if event == "error":
                 opened[0].send(b"refused")
             await until(lambda: not select.select(opened, [], [], 0)[0])
-            found = await forwarder.ask(QUERY, (engine,), tcp=False, idle=idle)
+            found = await forwarder.ask(QUERY, (engine,), tcp=False, pool=idle)
             assert address(found) == ("192.0.2.1" if current is old else "192.0.2.2")
             assert len(opened) == (1 if current is old else 2)
-            (kept,) = idle[engine]
-            kept.close()
+            idle.close()
 
     with ThreadPoolExecutor() as pool:  # which leaves the event loop of other tests alone
         pool.submit(uvloop.run, scenario()).result()
     assert all(sock.fileno() == -1 for sock in opened)
+
+
+async def test_a_reused_socket_has_a_new_port_for_each_query(forwarder):
+    ports = set()
+    async with servers(good("192.0.2.1")) as (one,):
+        with closing(transport.SocketPool()) as pool:
+            for _ in range(20):
+                await forwarder.ask(QUERY, (one.upstream,), tcp=False, pool=pool)
+                ports.add(one.client[1])
+            (channel,) = pool._idle[one.upstream]
+            assert channel._socket.getsockname()[1] == 0
+    assert len(ports) > 15
+
+
+async def test_idle_sockets_are_limited_in_number_and_time(monkeypatch):
+    monkeypatch.setattr(transport, "IDLE_SECONDS", 0)
+    pool = transport.SocketPool()
+    sockets = [socket.socket(type=socket.SOCK_DGRAM) for _ in range(transport.MAX_IDLE + 1)]
+    for sock in sockets:
+        pool.put(Upstream("127.0.0.1"), transport.Channel(sock))
+    assert [sock.fileno() for sock in sockets].count(-1) == 1
+    await until(lambda: all(sock.fileno() == -1 for sock in sockets))

@@ -29,6 +29,7 @@ class Node(asyncio.DatagramProtocol):
         self.group, self.records = group, records
         self.now, self.flags, self.rcode = 0.0, 0, dns.rcode.NOERROR
         self.asked, self.held, self.holds = 0, [], False
+        self.containers = []
         self.names = NameTable()
         self.names.set_network("n1", "org")
         self.forwarder = forwarder.Forwarder(rng=Random(1))
@@ -53,7 +54,7 @@ class Node(asyncio.DatagramProtocol):
             self.transport.sendto(*self.held.pop())
 
     def container(self, admit=None):
-        return server.Server(
+        container = server.Server(
             names=self.names,
             networks=("n1",),
             upstreams=self.upstreams,
@@ -63,6 +64,8 @@ class Node(asyncio.DatagramProtocol):
             admit=admit,
             clock=lambda: self.now,
         )
+        self.containers.append(container)
+        return container
 
 
 @asynccontextmanager
@@ -75,6 +78,8 @@ async def node_with(*records, address="127.0.0.1"):
             yield node
         finally:
             transport.abort()
+            for container in node.containers:
+                container.close()
 
 
 @pytest.fixture(autouse=True)

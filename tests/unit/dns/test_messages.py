@@ -303,3 +303,26 @@ def test_a_reply_with_thousands_of_questions_is_refused():
     reply = query.data[:2] + b"\x80\0\x30\0" + bytes(6) + b"\0\0\1\0\1" * 0x3000
     with pytest.raises(WireError, match="several questions"):
         messages.parse_reply_untrusted(reply, query)
+
+
+@pytest.mark.parametrize("options", [None, [], [dns.edns.GenericOption(10, b"cookie\n!")]])
+def test_common_queries_are_parsed_as_dnspython_does(monkeypatch, options):
+    def parse(data):
+        try:
+            return messages.parse_query_untrusted(data)
+        except messages.BadQueryError as error:
+            return error.reply
+
+    intact = dns.message.make_query("_A-1.b", "A", options=options).to_wire()
+    assert not parse(intact).is_parsed
+    samples = [intact, intact + b"\0"]
+    for length in (57, 58, 59, 60, 64):  # around the longest name and label
+        labels = (b"\x3f" + b"a" * 63) * 3 + bytes([length]) + b"a" * length
+        samples.append(intact[:12] + labels + intact[17:])
+    for offset in range(len(intact)):
+        samples.append(intact[:offset])
+        for value in b"\0\1.\xc0":
+            samples.append(intact[:offset] + bytes([value]) + intact[offset + 1 :])
+    results = list(map(parse, samples))
+    monkeypatch.setattr(messages, "_parse_common_query", lambda *_: None)
+    assert results == list(map(parse, samples))

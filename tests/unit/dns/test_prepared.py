@@ -152,6 +152,9 @@ def test_the_memory_is_limited(monkeypatch) -> None:
     large = messages.parse_query_untrusted(wire("db"))
     replies.put(large, bytes(2000), tcp=False)
     assert replies.get(large.data, tcp=False) is None
+    replies.put(large, None, tcp=False)
+    replies.cache(large, bytes(2000), 0, tcp=False, of_engine=False)
+    assert replies.get(large.data, tcp=False) is None
 
 
 def test_a_query_whose_meaning_depends_on_its_id_is_not_prepared() -> None:
@@ -170,8 +173,10 @@ def test_a_damaged_reply_is_cached_whole_or_not_at_all() -> None:
         damaged, replies = bytearray(intact), PreparedReplies()
         damaged[rng.randrange(len(intact))] = rng.choice((0, 1, 41, 0xC0, rng.randrange(256)))
         reply = bytes(damaged[: rng.randrange(2 * len(intact))])
+        replies.put(query, None, tcp=False)
         replies.cache(query, reply, 0, tcp=False, of_engine=False)
-        if cached := replies.get(query.data, tcp=False):
+        cached = replies.get(query.data, tcp=False)
+        if cached.is_cached:
             kept += 1
             assert len(cached.reply(query.data, rng)) == len(reply)
     assert 0 < kept < 1000

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarm.docker.process import name_servers
+from swarm.docker.process import name_servers, startup_settings
 from swarm.errors import HostError
 
 DEFAULT = "root/etc/docker/daemon.json"
@@ -33,3 +33,13 @@ def test_servers_are_read_where_dockerd_reads_them(tmp_path, flags, path, expect
 def test_a_malformed_file_is_an_error(tmp_path, content):
     with pytest.raises(HostError):
         name_servers(process(tmp_path, "", DEFAULT, content))
+
+
+def test_a_file_that_is_newer_than_dockerd_is_not_what_it_started_with(tmp_path):
+    proc = process(tmp_path, "", DEFAULT, '{"debug": true}')
+    fields = "7 (dockerd) S" + " 0" * 18
+    (proc / "stat").write_text(f"{fields} {2**50}")
+    assert startup_settings(proc) == {"debug": True}
+    (proc / "stat").write_text(f"{fields} 0")
+    with pytest.raises(HostError, match="has changed"):
+        startup_settings(proc)
