@@ -42,6 +42,9 @@ INSPECT_SECONDS: Final = 120.0
 Docker blocks an inspect request until the container has finished starting.
 """
 
+CREATE_NETWORK_SECONDS: Final = 300.0
+"""Timeout for creating a network. The task that needs it fails after that."""
+
 NETWORK_OPTION: Final = "network"
 """IPAM option that carries the swarm network's ID.
 
@@ -301,7 +304,10 @@ class Docker(Adapter):
         """Create Docker's copy of a swarm network and return the copy's ID."""
         request = _overlay_request(network) if is_overlay(network) else _local_request(network)
         request |= {"Name": name, "CheckDuplicate": True}
-        return str((await self.api.call("POST", "/networks/create", request))["Id"])
+        created = await self.api.call(
+            "POST", "/networks/create", request, timeout=CREATE_NETWORK_SECONDS
+        )
+        return str(created["Id"])
 
     async def reconnect_stopped(self, name: str, network_id: str) -> None:
         """Reconnect stopped containers to a recreated network, for example after a prune.
