@@ -12,7 +12,7 @@ from typing import Final
 
 import structlog
 
-from agent.linux.netlink import NETLINK_NETFILTER, Message, NetlinkSocket, attributes, to_int
+from agent.linux.netlink import NETLINK_NETFILTER, Message, NetlinkSocket, attributes
 from agent.nft import compare
 from agent.nft.table import Elements, Table, change_commands, replace_commands
 from agent.nft.user_rules import UserRules
@@ -212,4 +212,4 @@ def _generation() -> int:
     """Return this namespace's nftables generation, which every transaction increments."""
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
         answer = netlink.get(Message(_GETGEN, 0, _NFGENMSG)) or b""
-    return to_int(attributes(answer, len(_NFGENMSG)).get(_GEN_ID))
+    return int.from_bytes(attributes(answer, len(_NFGENMSG)).get(_GEN_ID, b""), "big")
