@@ -1,53 +1,61 @@
 """Throughput and latency of an encrypted overlay, compared with Docker and a manual setup.
 
-Where this kernel has no ESP it runs in an emulated machine under Debian's stock kernel: only the
-shares of the floor mean anything there, the figures themselves are those of an emulator.
+Where this kernel has no ESP, it runs in an emulated machine under Debian's stock kernel. Only the
+ratios are meaningful there. Rates are per elapsed second, because the kernel may leave some of the
+encryption to other threads.
 """
 
 from __future__ import annotations
 
 import json
+import socket
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import asdict
 from functools import partial
+from ipaddress import ip_address
 from pathlib import Path
-from typing import Any
 
-from support.namespaces import packets, stopwatch
-
-sys.path.insert(0, str(Path(__file__).parents[1]))  # in the guest this is the program
-
-from kernel import machine
 from support.docker.mixed import engine_lab, engines_in
+from support.namespaces import packets, stopwatch
 from support.namespaces.world import Child, World
 
 from agent.dataplane import IpsecKey
-from bench import traffic
+from agent.dataplane.drivers import esp_socket
+from bench import by_hand, exchanges, traffic
+from bench.exchanges import Route
+from bench.ipvs import run_emulated
+from bench.rounds import alternate, compare
 from bench.table import Row, SkippedError, progress
 from swarm.errors import HostError
+from swarm.linux.netns import in_netns
 from swarmctl.lab import processes
 from swarmctl.lab.engine import IMAGE, DockerEngine, missing_programs
 
 KEYS = [IpsecKey(lamport=number, key=bytes([number]) * 16) for number in (1, 2, 3)]
-AEAD = "'rfc4106(gcm(aes))' 0x000102030405060708090a0b0c0d0e0f10111213 64"
-"""As Docker's: AES-128-GCM, 64-bit ICV."""
-GUEST_ROUNDS, GUEST_SECONDS, GUEST_PINGS = 10, 2.0, 200
-TIMEOUT = 1800
+AEAD = "'rfc4106(gcm(aes))' 0x000102030405060708090a0b0c0d0e0f10111213 128"
+"""Overswarm's cipher: AES-128-GCM with a 128-bit tag."""
+ROUNDS = 100
+DATAGRAMS = 30
+DATAGRAM = bytes(1300)
+OURS, DOCKER, BY_HAND = "Overswarm", "Docker", "the same hops by hand"
+COMPARISONS = ((OURS, DOCKER), (BY_HAND, DOCKER), (OURS, BY_HAND))
 ENGINE_SECONDS = 300
 """For each step of an engine under emulation."""
 
 
 def run() -> Sequence[Row]:
     """Measure here, or in the emulated machine where this kernel lacks ESP."""
-    traffic.require_tools()
+    if missing := missing_programs():
+        raise SkippedError(f"needs {', '.join(missing)}")
     with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder:
         try:
             return measure(Path(folder) / "here")
         except HostError:
-            return _in_guest(Path(folder))
+            return run_emulated("bench.encrypted")
 
 
 def measure(directory: Path) -> list[Row]:
@@ -56,21 +64,55 @@ def measure(directory: Path) -> list[Row]:
     Raises:
         HostError: it has no ESP.
     """
-    directory.mkdir()
-    world = World(directory)
-    try:
-        ours = _overlay(world)
-        baselines = {f"ESP, {traffic.BRIDGED}": _by_hand(world)}
-        if lacking := missing_programs():
-            progress(f"not compared with dockerd: {', '.join(lacking)} missing")
-            return traffic.compare("encrypted: ", ours, baselines)
-        with _engines(world, directory) as baselines["dockerd"]:
-            return traffic.compare("encrypted: ", ours, baselines)
-    finally:
-        world.close()
+    with closing(World(directory)) as world:
+        ours, mtu = _overlay(world)
+        with _by_hand(world, mtu) as manual, _engines(world, directory) as docker:
+            return list(_rows({OURS: ours, BY_HAND: manual, DOCKER: docker}))
 
 
-def _overlay(world: World) -> tuple[Any, Any, str]:
+def _rows(routes: Mapping[str, Route]) -> Iterator[Row]:
+    stream = partial(exchanges.bulk, clock=time.perf_counter)
+    round_trips = partial(exchanges.round_trips, clock=time.perf_counter)
+    for what, unit, step in (
+        ("TCP stream", "Gbit/s", stream),
+        ("TCP round trips", "k/s", round_trips),
+    ):
+        progress(what)
+        with ExitStack() as stack:
+            steps = {}
+            for name, route in routes.items():
+                steps[name] = partial(step, stack.enter_context(route.open()))
+            yield from _compare(what, unit, steps)
+    steps = {name: partial(_datagrams, route) for name, route in routes.items()}
+    yield from _compare("one-way UDP", "/s", steps)
+
+
+def _compare(what: str, unit: str, steps: Mapping[str, Callable[[], float]]) -> Iterator[Row]:
+    rates = alternate(steps, ROUNDS)
+    for name, peer in COMPARISONS:
+        target = 1 if (name, peer) == (OURS, DOCKER) else None
+        yield compare(
+            f"{what}, {name}", rates[name], rates[peer], unit=unit, peer=peer, target=target
+        )
+
+
+def _datagrams(route: Route) -> float:
+    """Return the datagrams per second that arrive when they are sent one after the other."""
+    with in_netns(route.server):
+        server = socket.socket(type=socket.SOCK_DGRAM)
+    with server, in_netns(route.client), socket.socket(type=socket.SOCK_DGRAM) as client:
+        server.bind((route.address, 0))
+        server.settimeout(10)
+        client.connect(server.getsockname())
+        start = time.perf_counter()
+        for _ in range(DATAGRAMS):
+            client.send(DATAGRAM)
+            server.recv(len(DATAGRAM))
+        return DATAGRAMS / (time.perf_counter() - start)
+
+
+def _overlay(world: World) -> tuple[Route, int]:
+    """Return a route through an encrypted network that has a service, and its MTU."""
     net = traffic.network_of(1, encrypted=True)
     one, two = world.pair()
     for node in (one, two):
@@ -79,33 +121,40 @@ def _overlay(world: World) -> tuple[Any, Any, str]:
     first = world.attach(one, net, "10.0.1.2/24")
     second = world.attach(two, net, "10.0.1.3/24")
     world.gossip()
-    return first, second, "10.0.1.3"
-
-
-def _by_hand(world: World) -> tuple[Any, Any, str]:
-    """The hand-made VXLAN, its UDP port sent through one association each way."""
-    one, two = world.nodes[-2:]
-    for node in (one, two):
-        for source, target, spi in ((one, two, 0x101), (two, one, 0x102)):
-            node.sh(
-                f"ip xfrm state add src {source.vtep} dst {target.vtep} proto esp spi {spi} "
-                f"mode transport aead {AEAD}"
-            )
-        there = two if node is one else one
-        spi = 0x101 if node is one else 0x102
-        node.sh(
-            f"ip xfrm policy add dir out src {node.vtep} dst {there.vtep} proto udp "
-            f"dport {traffic.PORT + 1} tmpl src {node.vtep} dst {there.vtep} proto esp spi {spi} "
-            "mode transport"
-        )
-    return traffic.bridged((one, two), world.container, mtu=1424)
+    traffic.serve(world)
+    for container in (first, second):
+        by_hand.redirect_dns(container)
+    (link,) = json.loads(first.sh("ip -json link show eth0"))
+    return Route(first.netns, second.netns, "10.0.1.3"), link["mtu"]
 
 
 @contextmanager
-def _engines(world: World, folder: Path) -> Iterator[tuple[Any, Any, str]]:
+def _by_hand(world: World, mtu: int) -> Iterator[Route]:
+    """Send the hand-made VXLAN tunnel through ESP in UDP, in Overswarm's format."""
+    paths = by_hand.build(world, mtu)
+    port = esp_socket.PORTS[0]
+    options = f"flag esn replay-window 4096 aead {AEAD} encap espinudp {port} {port} 0.0.0.0"
+    with ExitStack() as stack:
+        for host, local in zip(paths.hosts, by_hand.VTEPS, strict=True):
+            with in_netns(host.netns):
+                stack.enter_context(esp_socket.create(ip_address(local)))
+            for source, target in (by_hand.VTEPS, by_hand.VTEPS[::-1]):
+                ends = f"src {source} dst {target}"
+                association = f"{ends} proto esp spi 256 mode transport"
+                host.sh(f"ip xfrm state add {association} {options}")
+                if source == local:
+                    host.sh(
+                        f"ip xfrm policy add dir out {ends} proto udp dport 4789 tmpl {association}"
+                    )
+        yield paths.two_nodes
+
+
+@contextmanager
+def _engines(world: World, folder: Path) -> Iterator[Route]:
     """Start a swarm of two engines, with a task on each that is on an encrypted network."""
     first, second = world.container(), world.container()
     with engine_lab("benc") as lab:
+        lab.forks_daemons = True
         lab.build(["m1"])  # a lab needs a host; its daemon is in no cluster
         with engines_in(lab, ("d1", "d2"), folder) as engines:
             one, two = engines.values()
@@ -120,7 +169,7 @@ def _engines(world: World, folder: Path) -> Iterator[tuple[Any, Any, str]]:
             address = _enter_task(second, two)
             if not first.call(packets.ping_until, address, 25.0):
                 raise RuntimeError("the engines' containers do not reach each other")
-            yield first, second, address
+            yield Route(first.netns, second.netns, address)
 
 
 def _enter_task(child: Child, engine: DockerEngine) -> str:
@@ -132,28 +181,6 @@ def _enter_task(child: Child, engine: DockerEngine) -> str:
     return str(shown["NetworkSettings"]["Networks"]["secret"]["IPAddress"])
 
 
-def _in_guest(folder: Path) -> list[Row]:
-    try:
-        cache = machine.prepare()
-    except machine.UnavailableError as error:
-        raise SkippedError(f"this kernel has no ESP, and no other can be had: {error}") from error
-    share = folder / "share"
-    share.mkdir()
-    done = machine.run(
-        [sys.executable, str(Path(__file__)), "/run/out/rows.json"],
-        cache=cache,
-        share=share,
-        timeout=TIMEOUT,
-        cores=2,
-    )
-    report = share / "rows.json"
-    if not report.exists():
-        raise RuntimeError(
-            f"the guest left no result: {done.console[-500:]}\n{done.output[-3000:]}"
-        )
-    return [Row.from_dict(row) for row in json.loads(report.read_text(encoding="utf-8"))]
-
-
 def main() -> None:
     """Measure in the guest and leave the rows in a file."""
     from kernel.conftest import Forked
@@ -161,7 +188,7 @@ def main() -> None:
 
     prepare_kernel()
     Child.spawn = staticmethod(Forked)  # type: ignore[assignment]  # starting Python anew takes seconds here
-    traffic.ROUNDS, traffic.SECONDS, traffic.PINGS = GUEST_ROUNDS, GUEST_SECONDS, GUEST_PINGS
+    exchanges.ROUND_TRIPS, exchanges.BULK = 20, 1 << 18
     rows = measure(Path("/tmp/bench"))
     Path(sys.argv[1]).write_text(json.dumps([asdict(row) for row in rows]), encoding="utf-8")
 

@@ -50,29 +50,29 @@ def blocking(*ends: socket.socket) -> None:
         end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
-def round_trips(conversation: Conversation) -> float:
-    """Return thousands of round trips of 64 bytes per CPU second."""
+def round_trips(conversation: Conversation, clock: Callable[[], float] = time.thread_time) -> float:
+    """Return thousands of round trips of 64 bytes per second of ``clock``."""
     client, server, data = conversation.client, conversation.server, bytes(64)
     blocking(client, server)
-    start = time.thread_time()
+    start = clock()
     for _ in range(ROUND_TRIPS):
         client.send(data)
         server.send(server.recv(64))
         client.recv(64)
-    return ROUND_TRIPS / (time.thread_time() - start) / 1e3
+    return ROUND_TRIPS / (clock() - start) / 1e3
 
 
-def bulk(conversation: Conversation) -> float:
-    """Return Gbit per CPU second."""
+def bulk(conversation: Conversation, clock: Callable[[], float] = time.thread_time) -> float:
+    """Return Gbit per second of ``clock``."""
     client, server, buffer = conversation.client, conversation.server, bytearray(1 << 18)
     blocking(client, server)
-    done, start = 0, time.thread_time()
+    done, start = 0, clock()
     while done < BULK:
         left = client.send(buffer, socket.MSG_DONTWAIT)
         done += left
         while left:
             left -= server.recv_into(buffer)
-    return 8 * done / (time.thread_time() - start) / 1e9
+    return 8 * done / (clock() - start) / 1e9
 
 
 def new_connections(route: Route) -> float:

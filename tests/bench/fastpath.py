@@ -7,7 +7,8 @@ CPU time is measured. The paths take turns, batch by batch. The hosts' own netwo
 nodes without the fast path.
 
 A client outside has a veth to the first host of each pair. Docker's routing mesh needs IPVS, so the
-peer of a published port is ``docker run -p`` on a bridge, which does less.
+peer of a published port is ``docker run -p`` on a bridge, which does less. :mod:`bench.by_hand`
+shows what our hops cost without our rules.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import os
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -26,9 +27,10 @@ import dns.message
 import dns.query
 from support.lab.cluster import Cluster
 from support.namespaces import conversations
+from support.namespaces.world import World
 from support.waiting import eventually
 
-from bench import system
+from bench import by_hand, system
 from bench.exchanges import (
     WORKLOADS,
     Route,
@@ -47,6 +49,7 @@ ATTACHMENTS = 30
 PORT = 8000
 
 FAST, ORDINARY, DOCKER, HOSTS = "fast path", "ordinary path", "Docker", "the hosts' own network"
+BY_HAND = "the same hops by hand"
 SAME, TWO, VIRTUAL = "same node", "two nodes", "virtual address"
 MESH_SAME, MESH_OTHER = "published port, same node", "published port, other node"
 GOALS = {
@@ -56,7 +59,14 @@ GOALS = {
     MESH_OTHER: (0.65, 0.65, 0.6),
 }
 """Against Docker: round trips, bulk data and new connections."""
-COMPARISONS = ((FAST, DOCKER), (ORDINARY, DOCKER), (FAST, HOSTS), (VIRTUAL, FAST))
+COMPARISONS = (
+    (FAST, DOCKER),
+    (ORDINARY, DOCKER),
+    (BY_HAND, DOCKER),
+    (FAST, BY_HAND),
+    (FAST, HOSTS),
+    (VIRTUAL, FAST),
+)
 Routes = dict[str, dict[str, Route]]
 """By path, and then by what carries it."""
 NODES = {FAST: ("w1", "w2"), ORDINARY: ("w3", "w4")}
@@ -79,15 +89,22 @@ def run() -> Sequence[Row]:
         routes = _ours(lab)
         for path, route in stack.enter_context(_docker(lab, Path(folder))).items():
             routes[path][DOCKER] = route
+        world = stack.enter_context(closing(World(Path(folder) / "by-hand")))
+        manual = by_hand.build(world)
+        routes[SAME][BY_HAND] = manual.same_node
+        routes[TWO][BY_HAND] = manual.two_nodes
+        routes[MESH_SAME][BY_HAND] = manual.mesh_same_node
+        routes[MESH_OTHER][BY_HAND] = manual.mesh_other_node
         rows = [row for path in GOALS for row in _traffic(path, routes[path], GOALS[path])]
         rows += _attachments(lab)
+        del routes[TWO][BY_HAND]  # its offloads stay on
         for host in CABLES:
             conversations.set_offloads(str(lab.state.netns(host)), CABLE, on=False)
         return [*rows, *_traffic(f"{TWO}, no offloads", routes[TWO], GOALS[TWO])]
 
 
 def _ours(lab: Lab) -> Routes:
-    """Start a client and two services on each pair of nodes; all are on one network."""
+    """Start a client and four services on each pair of nodes; all are on one network."""
     names = ["m1", *NODES[FAST], *NODES[ORDINARY]]
     cluster, state = Cluster(lab), lab.build(names)
     routes: Routes = {path: {} for path in GOALS}
@@ -110,11 +127,15 @@ def _ours(lab: Lab) -> Routes:
         outside, entry = _connect_client(lab, near)
         for host, direct, mesh in ((near, SAME, MESH_SAME), (far, TWO, MESH_OTHER)):
             name, port = f"on-{host}", next(ports)
-            placed = ("--detach=false", "--name", name, "--constraint", f"node.hostname=={host}")
-            cluster.swarm("m1", "service", "create", *placed, "-p", f"{port}:{port}", *idle)
+            placed = ("--detach=false", "--constraint", f"node.hostname=={host}")
+            create = partial(cluster.swarm, "m1", "service", "create", *placed)
+            # Like Docker's, the server on the overlay network publishes no port.
+            create("--name", name, *idle)
+            create("--name", f"published-{host}", "-p", f"{port}:{port}", *idle)
             task = conversations.container_netns(lab, host, name)
+            published = conversations.container_netns(lab, host, "published")
             routes[direct][kind] = Route(client, task, _resolve(client, f"tasks.{name}"))
-            routes[mesh][kind] = Route(outside, task, entry, port)
+            routes[mesh][kind] = Route(outside, published, entry, port)
             if (kind, direct) == (FAST, TWO):
                 routes[TWO][VIRTUAL] = Route(client, task, _resolve(client, name))
         routers = [
