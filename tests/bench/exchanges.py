@@ -1,4 +1,4 @@
-"""Measures TCP connections by the CPU time of the one thread that holds both ends."""
+"""Measures TCP connections with one thread that holds both ends, by default in CPU time."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ ROUND_TRIPS = 400
 CONNECTIONS = 50
 BULK = 8 << 20
 """Bytes in one batch."""
+
+Clock = Callable[[], float]
 
 
 class Route(NamedTuple):
@@ -50,7 +52,7 @@ def blocking(*ends: socket.socket) -> None:
         end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
-def round_trips(conversation: Conversation, clock: Callable[[], float] = time.thread_time) -> float:
+def round_trips(conversation: Conversation, clock: Clock = time.thread_time) -> float:
     """Return thousands of round trips of 64 bytes per second of ``clock``."""
     client, server, data = conversation.client, conversation.server, bytes(64)
     blocking(client, server)
@@ -62,7 +64,7 @@ def round_trips(conversation: Conversation, clock: Callable[[], float] = time.th
     return ROUND_TRIPS / (clock() - start) / 1e3
 
 
-def bulk(conversation: Conversation, clock: Callable[[], float] = time.thread_time) -> float:
+def bulk(conversation: Conversation, clock: Clock = time.thread_time) -> float:
     """Return Gbit per second of ``clock``."""
     client, server, buffer = conversation.client, conversation.server, bytearray(1 << 18)
     blocking(client, server)
@@ -75,13 +77,13 @@ def bulk(conversation: Conversation, clock: Callable[[], float] = time.thread_ti
     return 8 * done / (clock() - start) / 1e9
 
 
-def new_connections(route: Route) -> float:
-    """Return thousands of connections per CPU second, each with one request and one answer."""
+def new_connections(route: Route, clock: Clock = time.thread_time) -> float:
+    """Return thousands of connections per second of ``clock``, each with one round trip."""
     with in_netns(route.server):
         listener = socket.create_server(("", route.port))
     with listener, in_netns(route.client):
         blocking(listener)
-        target, start = (route.address, listener.getsockname()[1]), time.thread_time()
+        target, start = (route.address, listener.getsockname()[1]), clock()
         for _ in range(CONNECTIONS):
             with socket.socket() as client:
                 client.connect(target)
@@ -89,15 +91,17 @@ def new_connections(route: Route) -> float:
                     client.send(b"?")
                     server.send(server.recv(1))
                     client.recv(1)
-        return CONNECTIONS / (time.thread_time() - start) / 1e3
+        return CONNECTIONS / (clock() - start) / 1e3
 
 
-def _established(measure: Callable[[Conversation], float], route: Route) -> float:
+def _established(
+    measure: Callable[[Conversation, Clock], float], route: Route, clock: Clock = time.thread_time
+) -> float:
     """Use a new connection for each batch, so that the state of one does not decide the result."""
     with route.open() as conversation:
         if measure is bulk:
             bulk(conversation)  # lets the windows grow
-        return measure(conversation)
+        return measure(conversation, clock)
 
 
 WORKLOADS = (

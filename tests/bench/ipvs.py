@@ -1,7 +1,8 @@
 """Virtual addresses and the routing mesh beside those of a Docker swarm, in an emulated machine.
 
 Docker needs IPVS for both, which Debian's stock kernel has. An emulator weighs instructions
-differently from a processor, so only the ratios are meaningful, and they are estimates.
+differently from a processor, so only the ratios are meaningful, and they are estimates. Rates are
+per elapsed second on one core, because this kernel leaves some packets to ``ksoftirqd``.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import json
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
@@ -30,7 +32,7 @@ from swarmctl.lab.engine import IMAGE, DockerEngine, missing_programs
 from swarmctl.lab.processes import wait_until
 
 TIMEOUT = 1200
-ROUNDS = 30
+ROUNDS = 50
 TARGET = 1.1
 PORTS = {"near": 8000, "far": 8001}
 ROLES = {"near": "manager", "far": "worker"}
@@ -142,8 +144,11 @@ def _rows(path: str, routes: Mapping[str, Route]) -> Iterator[Row]:
         wait_until(partial(exchanges.connects, route), seconds=10, what=f"{name} fails: {path}")
     progress(path)
     for what, unit, step in exchanges.WORKLOADS:
-        rates = alternate({name: partial(step, route) for name, route in routes.items()}, ROUNDS)
-        title = f"emulated, {path}, {what} per CPU second"
+        rates = alternate(
+            {name: partial(step, route, time.perf_counter) for name, route in routes.items()},
+            ROUNDS,
+        )
+        title = f"emulated, {path}, {what}"
         yield compare(title, rates[OURS], rates[PEER], unit=unit, peer=PEER, target=TARGET)
 
 
