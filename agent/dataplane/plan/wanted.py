@@ -44,6 +44,8 @@ from swarm.util.ip import IPAddress, IPNetwork
 
 _SYSCTLS: Final = (
     ("net/ipv4/ip_forward", "1"),
+    # Packets only pass through a router, so looking for a local socket first is wasted time.
+    ("net/ipv4/ip_early_demux", "0"),
     # A redirect would tell a container that the other one is on its own link.
     ("net/ipv4/conf/all/send_redirects", "0"),
     ("net/ipv4/conf/default/send_redirects", "0"),
