@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from support.hosts.systemd_hosts import SystemdHost
+from support.hosts.base import BootableHost
 from support.lab.releases import PROJECT
 
 PLAYBOOKS = PROJECT / "deploy/ansible"
@@ -36,6 +36,7 @@ class Controller:
 
     def __init__(self, home: Path, packages: Path) -> None:
         self.home = home
+        self.playbooks = PLAYBOOKS
         self.variables = {
             "ansible_user": "admin",
             "ansible_ssh_private_key_file": f"{home}/key",
@@ -45,13 +46,13 @@ class Controller:
         }
         subprocess.run(["ssh-keygen", "-qt", "ed25519", "-N", "", "-f", home / "key"], check=True)
 
-    def provision(self, host: SystemdHost) -> None:
+    def provision(self, host: BootableHost) -> None:
         """Give a host what a cloud provider would."""
         host_key = host.run(_PROVISION, (self.home / "key.pub").read_bytes()).splitlines()[-1]
         with (self.home / "known_hosts").open("a") as known_hosts:
             known_hosts.write(f"{host.address} {host_key}\n")
 
-    def play(self, name: str, hosts: Sequence[SystemdHost], *, fails=False, **variables) -> str:
+    def play(self, name: str, hosts: Sequence[BootableHost], *, fails=False, **variables) -> str:
         """Return a playbook's verbose output, having checked that no secret was logged."""
         groups = {"managers": {"hosts": {}}, "workers": {"hosts": {}}}
         for host in hosts:
@@ -64,7 +65,7 @@ class Controller:
         command = [
             "nsenter", f"--net={hosts[0].gateway}", "unshare", "--pid", "--kill-child",
             shutil.which("ansible-playbook"), "-vvv", "-i", self.home / "inventory.json",
-            PLAYBOOKS / f"{name}.yml",
+            self.playbooks / f"{name}.yml",
         ]  # fmt: skip
         with log.open("w") as file:
             status = subprocess.call(
@@ -87,7 +88,7 @@ def changes(output: str) -> int:
 
 
 @contextmanager
-def controller_of(hosts: Sequence[SystemdHost], package: Path) -> Iterator[Controller]:
+def controller_of(hosts: Sequence[BootableHost], package: Path) -> Iterator[Controller]:
     with tempfile.TemporaryDirectory(prefix="ansible-", dir="/tmp") as home:  # short, for sockets
         controller = Controller(Path(home), package.parent)
         for host in hosts:
