@@ -8,7 +8,7 @@ PROGRAMS := agent/fastpath/router.o
 # Without compiled modules, every process that the tests start would compile the source again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help runtime test-unit coverage hooks demo demo-docker demo-encrypted demo-migrate demo-stack test test-tools test-all test-release test-distribution test-migration-kernel record check docs soak combinations endure bench install package image lock clean
+.PHONY: help runtime test-unit coverage hooks demo demo-docker demo-encrypted demo-migrate demo-stack test test-tools test-all test-release test-machines test-distribution test-migration-kernel record check docs soak combinations endure bench install package image lock clean
 help:
 	@echo "Overswarm: containers on different hosts share private networks."
 	@echo
@@ -23,6 +23,7 @@ help:
 	@echo "  make test-all        all other tests: failures, long partitions, the current Docker and Podman, stock kernel (50 minutes)"
 	@echo "  make test-distribution  a few of these with the distribution's Docker and Podman"
 	@echo "  make test-release    expensive variants, to run before a release; not part of CI"
+	@echo "  make test-machines   the last part of these: the packages on emulated x86-64 and arm64 machines"
 	@echo "  make test-migration-kernel  a half-migrated swarm under a stock kernel in an emulated machine; not part of CI"
 	@echo "  make record          record the results of a real Docker swarm for tests/conformance again"
 	@echo "  make check           format, lint, types, imports, spelling, all supported Python versions"
@@ -116,8 +117,16 @@ test-tools: runtime $(PROGRAMS)
 test-all: test-tools
 	$(WITH_ENGINES) $(PYTEST) -m "(long or hypothesis) and not release" --hypothesis-profile all --costs 60 $(ARGS)
 
+# Emulation is slow, so these tests run alone.
+MACHINE_TESTS = tests/hosts/test_machines.py
+
 test-release: test-tools
-	$(WITH_ENGINES) $(PYTEST) --numprocesses 2 -m release --costs 60 $(ARGS)
+	$(WITH_ENGINES) $(PYTEST) --numprocesses 2 -m release --ignore $(MACHINE_TESTS) --costs 60 $(ARGS)
+	$(if $(ARGS),,$(MAKE) test-machines)
+
+test-machines: runtime
+	@bash deploy/packages.sh test hosts kernel machines
+	$(BIN)/pytest $(MACHINE_TESTS) $(ARGS)
 
 test-distribution: test-tools
 	$(PYTEST) --numprocesses 2 -m "distribution and not release" --costs 10 $(ARGS)

@@ -21,6 +21,7 @@
 #   wireguard  WireGuard in user space, for its test
 #   browser a browser for the tests of the web page
 #   kernel  an emulated machine for the tests that need a stock kernel
+#   machines  with "kernel", whole virtual machines for x86-64 and arm64
 #
 # Installs only what is missing, and needs root only then. Every program that the project calls is listed here.
 set -euo pipefail
@@ -136,6 +137,15 @@ for group in "$@"; do
       need qemu-system-x86 program qemu-system-x86_64
       need busybox-static static_busybox
       need kmod program depmod
+      ;;
+    machines)
+      need qemu-system-arm program qemu-system-aarch64
+      need qemu-user-static test -e /usr/lib/binfmt.d/qemu-aarch64.conf
+      need mmdebstrap program mmdebstrap
+      need debian-archive-keyring test -e /usr/share/keyrings/debian-archive-keyring.gpg
+      need dpkg-dev program dpkg-scanpackages
+      need e2fsprogs program mkfs.ext4
+      need xz-utils program xz
       ;;
     *) die "unknown group $group" ;;
   esac

@@ -66,6 +66,7 @@ class Wiretap:
         return leaks
 
     def close(self):
+        _active.remove(self)
         for ring in self._rings:
             ring.close()
 
@@ -78,7 +79,7 @@ def check_all():
             assert not leaks, f"{len(leaks)} frames show plain text: {leaks[0][:160].hex()}"
     finally:
         while _active:
-            _active.pop().close()
+            _active[-1].close()
 
 
 class _Ring:
