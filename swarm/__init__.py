@@ -11,6 +11,7 @@ Start reading at ``model``, which defines the cluster's objects (nodes, networks
 - ``client``: a gRPC client for the local daemon.
 - ``scheduler``: the library for external schedulers.
 - ``identity``: node IDs, join tokens and certificates.
+- ``images``: references to the images that managers store, and their download.
 - ``net``: TLS connections.
 - ``docker``: Docker's JSON and templates, and a client for container engines.
 - ``linux``: network namespaces, nftables and system calls.

@@ -24,6 +24,7 @@ from swarm.api.docker.swarmkit.logbroker_pb2_grpc import LogsStub
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.api.overswarm.v1.diagnostics_pb2_grpc import DiagnosticsStub
 from swarm.api.overswarm.v1.exec_pb2_grpc import ExecStub
+from swarm.api.overswarm.v1.images_pb2_grpc import ImagesStub
 from swarm.api.overswarm.v1.keys_pb2_grpc import KeysStub
 from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
 from swarm.api.overswarm.v1.log_pb2_grpc import LogStub
@@ -85,6 +86,7 @@ class Client:
             self.scheduler = SchedulerStub(channel)
             self.diagnostics = DiagnosticsStub(channel)
             self.exec = ExecStub(channel)
+            self.images = ImagesStub(channel)
 
     def info(self) -> local_pb2.InfoResponse:
         return self.local.Info(local_pb2.InfoRequest())

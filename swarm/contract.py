@@ -42,6 +42,12 @@ CERTIFICATES: Final = "certificates"
 RAFT: Final = "raft"
 """Directory of the manager's log in the state directory."""
 
+IMAGES: Final = "images"
+"""Directory of a manager's swarm images in the state directory."""
+
+FETCHING_PREFIX: Final = "fetching the image: "
+"""Start of a task's status message while its node downloads a swarm image."""
+
 ETCD_STATE: Final = "etcd.json"
 """File in the ``raft`` directory that holds a manager's local state when the log is in etcd."""
 

@@ -30,6 +30,8 @@ class Feature(StrEnum):
     OUTBOUND_NAMES = "outbound-names"
     """Support for host names in outbound rules."""
     EXEC = "exec"
+    IMAGES = "images"
+    """Support for fetching swarm images and, as a manager, for storing them."""
     DEVICES = "devices"
     JOB_CONTROLS = "job-controls"
     """Support for sticky jobs, schedule timeouts, pausing, and shorthands such as ``@daily``."""

@@ -145,7 +145,7 @@ class Engine:
         self._require_open()
         options: dict[str, Any] = {} if timeout is None else {"timeout": timeout}
         if body is not None:
-            options["data" if isinstance(body, bytes) else "json"] = body
+            options["data" if isinstance(body, bytes | AsyncIterator) else "json"] = body
         try:
             async with self._http.request(
                 method, path, params=query, headers=headers, **options

@@ -15,6 +15,7 @@ from typing import Final, TypeAlias
 from swarm import contract
 from swarm.errors import InvalidArgumentError
 from swarm.features import FEATURES_LABEL
+from swarm.images.reference import IMAGES_LABEL
 from swarm.settings import addressing, allowlists, balancing, cron, devices, network_options, policy
 from swarm.settings.label_values import boolean_of, parse_boolean, parse_duration
 from swarm.settings.routes import ROUTES_LABEL
@@ -291,6 +292,7 @@ LABELS: Final = (
     _internal(contract.ENGINE_LOST_LABEL, "the engine's outage is a long one", Place.ENGINE),
     _internal(contract.ENGINE_PROBLEM_LABEL, "why the container engine is down", Place.ENGINE),
     _internal(contract.EXHAUSTED_KEY_LABEL, "the IPsec key that should rotate early", Place.ENGINE),
+    _internal(IMAGES_LABEL, "the architecture of the swarm images that it runs", Place.ENGINE),
     _internal(ROUTES_LABEL, "the subnets that the host uses", Place.ENGINE),
     _internal(devices.DEVICES, "the devices that the node offers", Place.ENGINE),
     _internal(devices.PRIVILEGED, "the node allows privileged tasks", Place.ENGINE),

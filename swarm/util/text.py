@@ -92,3 +92,12 @@ def pem(data: bytes, name: str) -> bytes:
         if line.startswith("DEK-Info:"):
             kept.append("\n")  # An empty line ends the headers of an encrypted key.
     return "".join(kept).encode()
+
+
+def show_size(size: float) -> str:
+    """Format a number of bytes as ``docker images`` does, such as ``49.2MB``."""
+    for unit in ("B", "kB", "MB", "GB"):
+        if round(size) < 1000:
+            return f"{size:.3g}{unit}"
+        size /= 1000
+    return f"{size:.3g}TB"
