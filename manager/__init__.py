@@ -4,8 +4,8 @@ Each package imports only those below it:
 
 - ``process``: starts and stops the manager, and runs the leader's duties;
 - ``rpc``: the gRPC server, access rules, forwarding to the leader, and the handlers of all RPCs;
-- ``dispatcher`` (node sessions), ``scheduler`` (the built-in scheduler) and ``ca`` (certificates,
-  root rotation);
+- ``dispatcher`` (node sessions), ``scheduler`` (the built-in scheduler), ``ca`` (certificates,
+  root rotation) and ``images`` (image storage);
 - ``cluster``: operations on networks, services, tasks and nodes; allocation of addresses and ports;
 - ``store`` (the objects) and ``raft`` or ``etcd`` (replicate them), connected by the interfaces in
   ``replication``.

@@ -18,6 +18,7 @@ from manager.cluster.devices import annotations_for_tasks, why_not_offered
 from manager.cluster.endpoints import needs_ingress
 from manager.cluster.fixed_addresses import slot_addresses
 from manager.cluster.host_ports import host_ports
+from manager.cluster.images import image_of, why_unusable
 from manager.cluster.network_spec import check_platform, is_encrypted
 from manager.cluster.nodes import has_overlay_driver, runs_own_agent
 from manager.cluster.policy import why_unfit
@@ -350,6 +351,14 @@ class Placer:
                 RefusalReason.NODE_LACKS_DRIVER,
                 f"node {name_of(node) or node_id} {reason}",
                 "place the task on a node with the current Overswarm",
+                node_id=node_id,
+                service_id=service.id,
+            )
+        if reason := why_unusable(node.description, image_of(service.spec.task)):
+            raise _refused(
+                RefusalReason.NODE_LACKS_DRIVER,
+                f"node {name_of(node) or node_id} {reason}",
+                "place the task on a node with the current Overswarm and the image's architecture",
                 node_id=node_id,
                 service_id=service.id,
             )

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from swarm.docker.task_templates import expand_sample
 from swarm.errors import InvalidArgumentError, UnimplementedError
+from swarm.images.reference import is_swarm_image, parse
 from swarm.model import Annotations, TaskSpec
 from swarm.specs import container_of
 
@@ -48,6 +49,8 @@ def check_container(spec: TaskSpec, service: Annotations) -> None:
 def _check_image(image: str) -> None:
     if not image:
         raise InvalidArgumentError("ContainerSpec: image reference must be provided")
+    if is_swarm_image(image):
+        parse(image)
     registry, slash, rest = image.partition("/")
     without_registry = rest if slash and _REGISTRY.fullmatch(registry) else image
     match = _REPOSITORY.fullmatch(without_registry)

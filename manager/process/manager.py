@@ -26,6 +26,8 @@ from manager.cluster.cluster import forget_expired_certificates
 from manager.cluster.nodes import check_version, demote_lost_managers
 from manager.config import SECOND, ManagerConfig, Mode
 from manager.dispatcher.dispatcher import Dispatcher
+from manager.images.replicator import Replicator
+from manager.images.storage import ImageStorage
 from manager.process.autolock import Autolock
 from manager.process.from_backup import enter_restored_swarm, read_backup
 from manager.process.join import (
@@ -48,6 +50,7 @@ from manager.raft import StateLostError
 from manager.replication import Log, LogStatus
 from manager.rpc.access import authorize_by_certificate, authorize_locally
 from manager.rpc.forwarding import Forwarder
+from manager.rpc.images import Images, ImageTransfer
 from manager.rpc.leader import LeaderTracker
 from manager.rpc.requests import StoreClient
 from manager.rpc.server import MANAGERS, MEMBERS, PUBLIC, RpcServer, serve
@@ -55,7 +58,7 @@ from manager.rpc.services import manager_services
 from manager.scheduler import Scheduler
 from manager.store import Change, Store
 from swarm.api.docker.swarmkit import ca_pb2, ca_pb2_grpc
-from swarm.contract import BACKUP, CERTIFICATES, MANAGER_SOCKET, RAFT
+from swarm.contract import BACKUP, CERTIFICATES, DOCKER_SOCKET, IMAGES, MANAGER_SOCKET, RAFT
 from swarm.errors import HostError, InvariantError, PreconditionError, SwarmError, UnavailableError
 from swarm.identity.authority import new_key_and_csr, new_root
 from swarm.identity.certs import Credentials, Identity, PeerIdentity, Role
@@ -101,6 +104,8 @@ class Manager:
         self._log_dir = state_dir / RAFT
         self._backup = state_dir / BACKUP
         self._control_socket = run_dir / MANAGER_SOCKET
+        self._docker_socket = run_dir / DOCKER_SOCKET
+        self._images = ImageStorage(state_dir / IMAGES)
         self._listener = listener
         self._keystore = KeyStore(state_dir / CERTIFICATES)
         self._dialer = TlsDialer(directory=self._control_socket.with_name("dial"))
@@ -264,6 +269,7 @@ class Manager:
             credentials=trusting,
             listen=[self.config.listen],
         )
+        replicator = await self._open_images(identity)
         services = manager_services(
             client,
             replication=replication,
@@ -276,6 +282,8 @@ class Manager:
             check_health=partial(check_health, self._dialer),
             apply_autolock=autolock.apply,
             prepare_log=prepare_log,
+            images=Images(client, replicator, self._docker_socket),
+            image_transfer=ImageTransfer(client, replicator),
         )
         follower = LogFollower(
             self._log_dir,
@@ -337,6 +345,7 @@ class Manager:
                 run_while_leading(self._leader, replication.read_barrier, leader_duties)
             )
             group.create_task(forwarder.run())
+            group.create_task(replicator.run())
             for server in servers:
                 started = asyncio.Event()
                 group.create_task(serve(server, started))
@@ -354,6 +363,18 @@ class Manager:
             finally:
                 if not self._log_moves:
                     await replication.stop_gracefully()  # the port must still accept votes
+
+    async def _open_images(self, identity: Identity) -> Replicator:
+        await asyncio.to_thread(self._images.load)
+        return Replicator(
+            node_id=identity.node_id,
+            storage=self._images,
+            store=self.store,
+            read_barrier=self.replication.read_barrier,
+            managers=self.managers,
+            dialer=self._dialer,
+            clock=self.clock,
+        )
 
     async def _enter_swarm(self, identity: Identity, build: Callable[..., bytes]) -> None:
         """Commit a new or restored swarm's first transaction, and save the issued certificate."""

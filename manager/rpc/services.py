@@ -18,6 +18,7 @@ from manager.rpc.dispatcher import DispatcherService
 from manager.rpc.events import Events
 from manager.rpc.exec import Exec
 from manager.rpc.health import DockerHealth, with_standard_services
+from manager.rpc.images import Images, ImageTransfer
 from manager.rpc.log_access import LogService, PrepareLog
 from manager.rpc.logs import LogBroker
 from manager.rpc.membership import RaftMembership
@@ -45,6 +46,7 @@ from swarm.api.overswarm.v1 import (
     diagnostics_pb2,
     events_pb2,
     exec_pb2,
+    images_pb2,
     keys_pb2,
     log_pb2,
     migration_pb2,
@@ -71,6 +73,8 @@ def manager_services(
     check_health: Callable[[str, str], Awaitable[None]],
     apply_autolock: Callable[[], Awaitable[None]],
     prepare_log: PrepareLog,
+    images: Images | None = None,
+    image_transfer: ImageTransfer | None = None,
 ) -> tuple[RpcService, ...]:
     """Create the handlers of all the manager's gRPC services.
 
@@ -108,6 +112,8 @@ def manager_services(
         (migration_pb2, "NodeMove", NodeMove(client, dispatcher)),
         (reachability_pb2, "Reachability", Reachability()),
         (events_pb2, "Events", Events(client)),
+        (images_pb2, "Images", images),
+        (images_pb2, "ImageTransfer", image_transfer),
         (raft_pb2, "Raft", raft),
     )
     services = [

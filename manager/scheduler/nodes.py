@@ -15,6 +15,7 @@ from typing import Final, TypeAlias
 
 from manager.cluster.devices import why_not_offered
 from manager.cluster.host_ports import host_ports
+from manager.cluster.images import image_of, why_unusable
 from manager.cluster.nodes import can_run, engine_of
 from manager.cluster.policy import why_unfit
 from manager.cluster.service_spec import service_networks
@@ -58,6 +59,7 @@ _ENGINE_DOWN: Final = "the container engine is down on {}"
 _NO_RUNTIME: Final = "unsupported kind of task on {}"
 _PORT_IN_USE: Final = "host-mode port already in use on {}"
 _UNSUPPORTED: Final = "unsupported setting on {}: it "
+_UNUSABLE_IMAGE: Final = "unsupported image on {}: it "
 _FULL: Final = "max replicas per node limit exceed"
 
 _VOLUME_MOUNT: Final = 1
@@ -123,6 +125,7 @@ class NodeChooser:
         self._ports = host_ports(service.endpoint)
         self._takes_capacity = bool(self._ports) or self._wanted != Resources()
         self._plugins = _plugins(spec)
+        self._image = image_of(spec)
         self._networks = _networks(view, service)
         self._spread_keys = spread_keys(spec.placement)
         self._failures = _recent_failures(view, service, now)
@@ -332,6 +335,8 @@ class NodeChooser:
             if runtime_of(spec) != "container":
                 return _NO_RUNTIME
             return _ENGINE_DOWN if has_engine_outage(node) else _NO_ENGINE
+        if reason := why_unusable(node.description, self._image):
+            return _UNUSABLE_IMAGE + reason
         if reason := why_unfit(node.description, self._networks, self._service.spec):
             return _UNSUPPORTED + reason
         if reason := why_not_offered(node.description, self._service.spec.annotations.labels):

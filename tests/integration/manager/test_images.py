@@ -1,0 +1,239 @@
+"""Real managers store, copy, serve and remove images. A small server exports the archives."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import random
+import shutil
+import time
+from contextlib import suppress
+from dataclasses import replace
+
+import grpc.aio
+import pytest
+from aiohttp import web
+from support.docker.image_stores import config_of, layer, write_archive
+from support.store.manager_groups import Group
+from support.waiting import until
+
+from manager.clock import Clock
+from swarm.api.docker.swarmkit import control_pb2
+from swarm.api.overswarm.v1 import images_pb2 as pb
+from swarm.api.overswarm.v1.images_pb2_grpc import ImagesStub, ImageTransferStub
+from swarm.errors import NotFoundError
+from swarm.images import blobs
+from swarm.images.blobs import BlobDirectory
+from swarm.images.download import Download
+from swarm.images.reference import RETENTION_SECONDS, parse
+from swarm.model import Task, TaskState, TaskStatus
+
+BASE = layer("base", random.Random(1).randbytes(3 * blobs.CHUNK_BYTES))
+
+
+@pytest.fixture
+def log_settings(monkeypatch):
+    monkeypatch.setattr("manager.images.replicator.SYNC_SECONDS", (0.2, 0.2))
+    return {}
+
+
+@pytest.fixture
+async def group(short_dir, make_swarm):
+    group = Group(short_dir, make_swarm)
+    yield group
+    await group.close()
+
+
+async def push(swarm, version="1", *, omit_base=False, cut=None, **request):
+    layers = [BASE, layer("version", version.encode())]
+    config = config_of(layers)
+    path = swarm.run_dir / "image.tar"
+    exported = [replace(BASE, content=b""), layers[1]] if omit_base else layers
+    write_archive(path, "web:latest", config, exported)
+
+    async def answer(request):
+        if request.path.endswith("/json"):
+            return web.json_response({"Id": f"sha256:{config.digest}"})
+        return web.Response(body=path.read_bytes()[:cut])
+
+    runner = web.ServerRunner(web.Server(answer))
+    await runner.setup()
+    await web.UnixSite(runner, str(swarm.run_dir / "docker.sock")).start()
+    try:
+        call = ImagesStub(swarm.local).PushImage(pb.PushImageRequest(**{"image": "web", **request}))
+        return [message async for message in call][-1]
+    finally:
+        await runner.cleanup()
+
+
+def files(swarm):
+    return {path.name for path in swarm.state_dir.glob("images/blobs/*")}
+
+
+async def await_copies(swarm, expected):
+    async with asyncio.timeout(60):
+        while True:
+            with suppress(grpc.aio.AioRpcError):  # during an election
+                response = await ImagesStub(swarm.local).ListImages(pb.ListImagesRequest())
+                if {image.reference: len(image.managers) for image in response.images} == expected:
+                    return
+            await asyncio.sleep(0.05)
+
+
+async def use(swarm, reference):
+    """Create or update the service ``web``."""
+    task = {"container": {"image": reference}}
+    spec = {"annotations": {"name": "web"}, "task": task, "replicated": {}}
+    if service := swarm.view.services.find("web"):
+        request = control_pb2.UpdateServiceRequest(service_id=service.id, spec=spec)
+        request.service_version.index = service.meta.version.index
+        await swarm.control.UpdateService(request)
+    else:
+        await swarm.control.CreateService(control_pb2.CreateServiceRequest(spec=spec))
+
+
+async def worker_with_task(swarm, reference):
+    worker = await swarm.worker()
+    await use(swarm, reference)
+    service = swarm.view.services.find("web")
+    task = Task(
+        id="t" * 25,
+        service_id=service.id,
+        node_id=worker.node_id,
+        spec=service.spec.task,
+        desired_state=TaskState.RUNNING,
+        status=TaskStatus(state=TaskState.ASSIGNED),
+    )
+    await swarm.manager.store.transact(lambda tx: tx.create(task))
+    return worker
+
+
+def download_for(worker, reference, *managers):
+    targets = [manager.target for manager in managers]
+    directory = BlobDirectory(worker.directory / "blobs")
+    dialer = worker.dialer(worker.credentials)
+    return Download(dialer, lambda: targets, parse(reference), directory, preferred=targets[0])
+
+
+async def test_a_worker_reads_only_the_images_of_its_tasks(swarm, code_of):
+    own = (await push(swarm, "1")).reference
+    other = (await push(swarm, "2")).reference
+    channel = (await worker_with_task(swarm, own)).connect()
+    stub = ImageTransferStub(channel)
+    assert len((await stub.GetImage(pb.ImageRequest(reference=own))).layers) == 2
+    digest = parse(other).digest
+    for call in (
+        stub.GetImage(pb.ImageRequest(reference=other)),
+        stub.ReadBlob(pb.ReadBlobRequest(reference=other, digest=digest)).read(),
+        stub.ExchangeRecords(pb.ImageRecords()),
+        stub.CopyImage(pb.ImageRecord(reference=own)).read(),
+        ImagesStub(channel).PushImage(pb.PushImageRequest(image="web")).read(),
+        ImagesStub(channel).ListImages(pb.ListImagesRequest()),
+        ImagesStub(channel).RemoveImage(pb.ImageRequest(reference=other)),
+    ):
+        assert (await code_of(call))[0] == "PERMISSION_DENIED"
+    foreign_blob = stub.ReadBlob(pb.ReadBlobRequest(reference=own, digest=digest))
+    assert (await code_of(foreign_blob.read()))[0] == "NOT_FOUND"
+
+
+async def test_an_interrupted_download_resumes(swarm):
+    reference = (await push(swarm)).reference
+    worker = await worker_with_task(swarm, reference)
+    positions = []
+
+    def interrupt(done, _total):
+        positions.append(done)
+        raise RuntimeError
+
+    with pytest.raises(RuntimeError):
+        await download_for(worker, reference, swarm).fetch(interrupt)
+    download = download_for(worker, reference, swarm)
+    record = await download.fetch(lambda done, _: positions.append(done))
+    assert positions[:2] == [blobs.CHUNK_BYTES, 2 * blobs.CHUNK_BYTES]
+    stored = download.blobs.path(record.layers[0].digest).read_bytes()
+    assert gzip.decompress(stored) == BASE.content
+
+
+async def test_a_push_that_fails_or_is_a_dry_run_stores_no_image(swarm, code_of, monkeypatch):
+    planned = (await push(swarm, dry_run=True)).reference
+    assert "stopped exporting" in (await code_of(push(swarm, cut=100_000)))[1]
+    assert "not a valid image name" in (await code_of(push(swarm, name="Web:1")))[1]
+    assert "not the name or ID" in (await code_of(push(swarm, image="a b")))[1]
+    with monkeypatch.context() as patch:
+        free = blobs.RESERVED_BYTES + 1000
+        disk = shutil.disk_usage("/")._replace(total=1 << 40, free=free)
+        patch.setattr(shutil, "disk_usage", lambda _: disk)
+        assert "not enough space" in (await code_of(push(swarm)))[1]
+    assert files(swarm) == set()
+    assert "out of its export" in (await code_of(push(swarm, omit_base=True)))[1]
+    await await_copies(swarm, {})
+
+    assert (await push(swarm)).reference == planned
+    await push(swarm, "2", omit_base=True)  # now the manager has that layer
+    assert len(files(swarm)) == 5
+
+
+async def test_an_image_that_no_manager_has_is_reported(swarm):
+    reference = (await push(swarm, dry_run=True)).reference
+    worker = await worker_with_task(swarm, reference)
+    await await_copies(swarm, {reference: 0})
+    with pytest.raises(NotFoundError, match="swarm image push"):
+        await download_for(worker, reference, swarm).fetch_config()
+
+
+@pytest.mark.long
+async def test_only_images_outside_the_current_and_previous_spec_expire(stopped_swarm):
+    swarm = stopped_swarm
+    offset = 0
+    swarm.clock = Clock(wall=lambda: time.time_ns() + offset)
+    await swarm.start()
+    references = [(await push(swarm, version)).reference for version in "123"]
+    for reference in references:
+        await use(swarm, reference)
+    tags = pb.ImageTags(tags=[parse(reference).local_tag for reference in references])
+    stub = ImageTransferStub(swarm.local)
+    assert (await stub.FindObsolete(tags)).tags == []
+    offset = (RETENTION_SECONDS + 1) * 10**9
+    await await_copies(swarm, dict.fromkeys(references[1:], 1))
+    await until(lambda: len(files(swarm)) == 5)
+    assert (await stub.FindObsolete(tags)).tags == tags.tags[:1]
+
+
+@pytest.mark.long
+async def test_managers_catch_up_on_pushes_and_removals(group):
+    first = await group.found()
+    old = (await push(first, "1")).reference
+    second = await group.add()
+    third = await group.add()
+    await await_copies(first, {old: 3})
+
+    await third.stop()
+    new = await push(first, "2")
+    assert parse(new.reference).digest in files(second)
+    (warning,) = new.warnings
+    assert "has no copy yet" in warning
+    await ImagesStub(second.local).RemoveImage(pb.ImageRequest(reference=old))
+    await third.start()
+    await await_copies(third, {new.reference: 3})
+    await until(lambda: len(files(third)) == 3)
+
+    await push(third, "1")
+    await await_copies(first, {old: 3, new.reference: 3})
+    worker = await worker_with_task(group.leader(), old)
+    await third.stop()
+    await download_for(worker, old, third, second).fetch(lambda *_: None)
+
+
+@pytest.mark.long
+async def test_a_damaged_copy_is_avoided_and_replaced(group):
+    first = await group.found()
+    second = await group.add()
+    reference = (await push(first)).reference
+    path = max(first.state_dir.glob("images/blobs/*"), key=lambda path: path.stat().st_size)
+    content = path.read_bytes()
+    path.write_bytes(content[::-1])
+    worker = await worker_with_task(group.leader(), reference)
+    download = download_for(worker, reference, first, second)
+    await download.fetch(lambda *_: None)
+    assert download.blobs.path(path.name).read_bytes() == content
+    await until(lambda: path.exists() and path.read_bytes() == content)
