@@ -9,6 +9,7 @@
 - ``policy`` enforces network policies, and ``flows`` records connections.
 - ``fastpath`` caches forwarding decisions in BPF programs.
 - ``runtime`` runs containers, and ``tasks`` runs service tasks in them.
+- ``images`` loads images from the managers into the engine.
 - ``engines`` provides network plugins for Docker, Podman and other container engines.
 - ``linux`` wraps netlink, sysctls and other kernel interfaces. ``nft`` manages nftables tables.
 - ``diagnostics`` answers diagnostic queries.

@@ -27,6 +27,7 @@ PREFIXES: Final = (
     "/docker.swarmkit.v1.CA/GetUnlockKey",
     "/docker.swarmkit.v1.Logs/",
     "/overswarm.v1.Events/",
+    "/overswarm.v1.Images/",
     "/overswarm.v1.Keys/",
     "/overswarm.v1.Slots/",
     "/overswarm.v1.Log/Move",
@@ -41,6 +42,7 @@ STREAMS: Final = frozenset(
         "/docker.swarmkit.v1.Logs/SubscribeLogs",
         "/overswarm.v1.Diagnostics/Ask",
         "/overswarm.v1.Events/WatchEvents",
+        "/overswarm.v1.Images/PushImage",
         "/overswarm.v1.Scheduler/Watch",
     }
 )

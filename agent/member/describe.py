@@ -19,6 +19,7 @@ from swarm.contract import (
 )
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.identity.certs import Credentials, certificates_untrusted, tls_info
+from swarm.images.reference import IMAGES_LABEL, architecture_of
 from swarm.model import (
     EngineDescription,
     NodeDescription,
@@ -117,6 +118,7 @@ def describe(
     if exhausted_key is not None:
         labels[EXHAUSTED_KEY_LABEL] = str(exhausted_key)
     labels[ROUTES_LABEL] = routes
+    labels[IMAGES_LABEL] = architecture_of(platform.machine())
     labels[FEATURES_LABEL] = SUPPORTED
     labels[AGENT_VERSION_LABEL] = version()
 

@@ -21,6 +21,7 @@ from agent.dns.service import DnsService
 from agent.engines.plugins import Plugins
 from agent.flows import FlowRecorder
 from agent.gossip import Gossip
+from agent.images.fetcher import ImageFetcher
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
 from agent.linux import privileges
@@ -394,6 +395,14 @@ class RunningMember:
         if self._node is not None:
             service.events.node_changed(self._node)
         group.create_task(self._plugins.connect(networks, self.session))
+        images = ImageFetcher(
+            self._settings.state_dir,
+            self._info.node_id,
+            self._plugins.engine,
+            self.session,
+            self._dialer,
+        )
+        group.create_task(images.run())
         host = ImageHost(
             settings=self._settings,
             node_id=self._info.node_id,
@@ -401,6 +410,7 @@ class RunningMember:
             session=self.session,
             networks=networks,
             plugins=self._plugins,
+            images=images,
             engine=self._plugins.engine,
         )
         self._tasks = TaskRunner(host, self._runtime)

@@ -30,6 +30,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import ipaddress
+import os
 import re
 import shutil
 from collections.abc import Iterable, Mapping
@@ -48,6 +49,7 @@ from swarm.contract import (
     DAEMON_SOCKET,
     DOCKER_SOCKET,
     ETCD_STATE,
+    IMAGES,
     MANAGER_CONFIG,
     RAFT,
 )
@@ -284,6 +286,8 @@ class StateDirectory:
 
     def wipe_manager(self) -> None:
         """Delete the files of the manager process after a demotion."""
+        with contextlib.suppress(OSError):
+            os.utime(self.path / IMAGES)  # starts their retention period; see agent.images.fetcher
         (self.path / MANAGER_CONFIG).unlink(missing_ok=True)
         self.wipe_log()
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from agent.config import Options
 from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
+from agent.images.fetcher import ImageFetcher
 from agent.networks import Networks
 from agent.session.service import Session
 from agent.tasks.spec import NODE_LABEL, labelled_task
@@ -21,6 +22,7 @@ class ImageHost:
         former_nodes: ids that this host has had, whose tasks no manager can reach any more.
         session: provides the tasks' secrets and configs.
         plugins: connect the engine to the networks.
+        images: downloads images from the managers.
     """
 
     settings: Options
@@ -30,6 +32,7 @@ class ImageHost:
     networks: Networks
     plugins: Plugins
     engine: HostEngine
+    images: ImageFetcher
 
     async def found_tasks(self) -> list[Task]:
         """Return the tasks that have a container in the engine, reconstructed from its labels."""

@@ -30,6 +30,7 @@ from agent.tasks.devices import check_offered
 from agent.tasks.endpoints import overlays
 from agent.tasks.engine_exec import execute
 from agent.tasks.engine_logs import read_lines
+from agent.tasks.fetch_progress import FetchProgress
 from agent.tasks.health import Health, StartChecks
 from agent.tasks.host import ImageHost
 from agent.tasks.init_process import InitProcess
@@ -46,6 +47,7 @@ from swarm.contract import DOCKER_SOCKET
 from swarm.docker.client import EngineError
 from swarm.docker.task_templates import expand_payload
 from swarm.errors import SwarmError, UnavailableError
+from swarm.images import reference
 from swarm.model import PortConfig, PortProtocol, PublishMode, Task, TaskState
 
 PAUSE_LABEL: Final = "overswarm.network"
@@ -97,6 +99,7 @@ class ImageContainer:
         self._key = workload_id(task.id)
         self._id = ""  # the container's ID in the engine
         self._pause_id = ""
+        self._local_image = ""  # the name of a swarm image in the engine
         self._secrets = TaskFiles(host.settings.run_dir, self._key, self._read_file)
         self._engine = host.engine
         self._guard = OutageGuard(host, task)
@@ -260,7 +263,12 @@ class ImageContainer:
         engine = await self._engine.require()
         image_spec.check_supported(self._task, self._spec, engine.version)
         await check_offered(self._host.settings, self._task)
-        await engine.pull(self._spec.image, self._spec.pull_options.registry_auth)
+        if reference.is_swarm_image(self._spec.image):
+            image = reference.parse(self._spec.image)
+            progress = FetchProgress(self._host.session, self._task.id)
+            self._local_image = await self._host.images.fetch(image, progress.update)
+        else:
+            await engine.pull(self._spec.image, self._spec.pull_options.registry_auth)
 
     async def _create(self) -> None:
         engine = await self._engine.require()
@@ -281,6 +289,8 @@ class ImageContainer:
             network=network,
             secrets=secrets,
         )
+        if self._local_image:
+            request["Image"] = self._local_image
         query = {"name": container_name(self._task)}
         answer = await engine.api.call(
             "POST", "/containers/create", request, query=query, timeout=CREATE_TIMEOUT

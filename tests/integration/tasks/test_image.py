@@ -206,6 +206,7 @@ async def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
             networks=networks,
             plugins=Plugins(tmp_path, tmp_path, engine, str),
             engine=engine,
+            images=None,
         )
     following.cancel()
     await asyncio.wait({following})

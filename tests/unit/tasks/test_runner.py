@@ -233,6 +233,7 @@ class World:
             networks=self.networks,
             plugins=Plugins(nowhere, nowhere, engine, str),
             engine=engine,
+            images=None,
         )
 
     @contextlib.asynccontextmanager
