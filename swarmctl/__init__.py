@@ -6,6 +6,7 @@
 - ``migrate``: ``swarm migrate``, which takes over a Docker swarm.
 - ``policy``: the checks of ``swarm policy check``.
 - ``flows``: connection records and suggested policy rules.
+- ``images``: pushes images to the managers.
 - ``ui``: the web page.
 - ``lab``: a cluster on one machine, with a network namespace for each host.
 - ``compat``: deprecated parts of the library.

@@ -27,6 +27,7 @@ _COMMANDS: Final = {
     "exec": "swarmctl.cli.containers.commands:exec_",
     "flows": "swarmctl.cli.networking.flows:flows",
     "gossip": "swarmctl.cli.networking.gossip:gossip",
+    "image": "swarmctl.cli.services.images:image",
     "info": "swarmctl.cli.admin.cluster:info",
     "init": "swarmctl.cli.admin.cluster:init",
     "join": "swarmctl.cli.admin.cluster:join",
@@ -57,7 +58,7 @@ _COMMANDS: Final = {
 
 _HEADINGS: Final = {
     "Common commands": "stack service migrate init join doctor",
-    "Management commands": "node network secret config policy",
+    "Management commands": "node network image secret config policy",
     "Troubleshooting commands": "info ui trace connectivity flows endpoints gossip",
     "Swarm commands": "join-token leave update backup restore unlock* ca client-cert rotate-keys",
     "Commands for containers without an image": "run exec ps logs stop rm attach detach",
@@ -78,7 +79,6 @@ _DOCKER_COMMANDS: Final = frozenset(
         "context",
         "cp",
         "events",
-        "image",
         "images",
         "inspect",
         "kill",
@@ -169,7 +169,7 @@ def swarm(ctx: click.Context, host: str | None) -> None:
       swarm migrate check                   # if you run Docker Swarm today
       swarm lab up                          # a trial cluster on this machine
 
-    Commands for the swarm follow Docker's names and options. For images, volumes and everything
+    Commands for the swarm follow Docker's names and options. For builds, volumes and everything
     else, use the docker command. The packages install the manual in /usr/share/doc/overswarm/docs.
     """  # noqa: D301
     ctx.obj = host

@@ -13,6 +13,7 @@ from swarmctl.engineapi import (
     containers,
     disk_usage,
     events,
+    images,
     logs,
     networks,
     nodes,
@@ -101,6 +102,8 @@ def find_handler(method: str, path: str) -> tuple[Handler, str] | None:
     handler = ROUTES.get((method, path))
     if handler is not None:
         return handler, ""
+    if images.is_lookup(method, path):
+        return images.look_up, ""
     _, first, *rest = f"{path}/".split("/")
     if rest and rest[0]:
         name, *rest = rest

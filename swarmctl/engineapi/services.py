@@ -14,6 +14,7 @@ from swarm.settings.label_values import is_on
 from swarmctl.engineapi.access_warnings import access_warnings
 from swarmctl.engineapi.daemon import MAX_VALUES
 from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.images import constrain_for_older_managers
 from swarmctl.engineapi.names import random_name, unused_name
 from swarmctl.engineapi.networks import resolve_targets
 from swarmctl.engineapi.policy_warnings import add_stack_problems, rule_warnings
@@ -66,6 +67,7 @@ async def inspect(call: Call) -> Response:
 async def create(call: Call) -> Response:
     spec, warnings = read_spec(specs_pb2.ServiceSpec, await call.body())
     drop_default_update(spec)
+    await constrain_for_older_managers(call, spec)
     if not spec.annotations.name:
         stem = random_name()
         similar = await call.daemon.list("service", name_prefixes=[stem])
@@ -90,6 +92,7 @@ async def update(call: Call) -> Response:
     current = to_json(service.spec.task).get("ContainerSpec", {}).get("Image", "")  # or a program
     if spec.task.container.image == f"{current}:latest":  # the docker command adds it
         spec.task.container.image = current
+    await constrain_for_older_managers(call, spec)
     if not restore_unchanged(spec, service.spec):  # gRPC clients may have stored names of networks
         await resolve_targets(call, spec.task.networks)
         if not restore_unchanged(spec, service.spec) and spec.task.HasField("container"):

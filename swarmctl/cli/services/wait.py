@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 import click
 
+from swarm.contract import FETCHING_PREFIX
 from swarm.errors import PreconditionError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.parsing.options import FunctionT, flag, is_turned_off
@@ -108,7 +109,12 @@ def progress(service: Row, tasks: Sequence[Row], *, is_rollback: bool = False) -
     text = f"{done} of {wanted} tasks {verb}"
     errors = [task["Status"] for task in tasks if task["Status"].get("Err")]
     _, _, obstacle = update.get("Message", "").partition("; waiting for ")
-    if obstacle:
+    preparing = [task["Status"] for task in tasks if task["Status"]["State"] == "preparing"]
+    messages = [status.get("Message", "") for status in preparing]
+    downloads = [message for message in messages if message.startswith(FETCHING_PREFIX)]
+    if downloads:
+        text += f" ({downloads[0]})"
+    elif obstacle:
         text += f" (waiting for {obstacle})"
     elif errors and not is_done:
         latest = max(errors, key=lambda status: status["Timestamp"])

@@ -1,0 +1,51 @@
+"""Pushes images from this manager's engine to the managers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple, TypeAlias
+
+import grpc
+
+from swarm.api.overswarm.v1 import images_pb2 as pb
+from swarm.client import Client, translate_error
+from swarm.errors import UnavailableError
+
+PushProgress: TypeAlias = Callable[[str, int, int], None]
+"""A function that receives the current step, its finished bytes, and their total or 0."""
+
+
+class Pushed(NamedTuple):
+    """A pushed image's reference, and a warning for each manager that has no copy."""
+
+    reference: str
+    warnings: tuple[str, ...]
+
+
+def push_image(
+    client: Client, image: str, *, name: str = "", progress: PushProgress | None = None
+) -> Pushed:
+    """Store an image on all reachable managers. ``name`` defaults to the image's repository.
+
+    Raises:
+        NotFoundError: the engine has no such image.
+    """
+    return _push(client, pb.PushImageRequest(image=image, name=name), progress)
+
+
+def reference_of(client: Client, image: str, *, name: str = "") -> str:
+    """Return the reference that :func:`push_image` would, without storing anything."""
+    return _push(client, pb.PushImageRequest(image=image, name=name, dry_run=True), None).reference
+
+
+def _push(client: Client, request: pb.PushImageRequest, progress: PushProgress | None) -> Pushed:
+    status = pb.ImageProgress()
+    try:
+        for status in client.images.PushImage(request):
+            if progress is not None and not status.reference:
+                progress(status.step, status.done_bytes, status.total_bytes)
+    except grpc.RpcError as error:
+        raise translate_error(error, str(client.path)) from error
+    if not status.reference:
+        raise UnavailableError("the manager stopped during the push: push the image again")
+    return Pushed(status.reference, tuple(status.warnings))

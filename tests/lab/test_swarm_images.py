@@ -1,0 +1,189 @@
+"""Images from the managers, with both of Docker's image stores and with Podman."""
+
+from __future__ import annotations
+
+import gzip
+import json
+from contextlib import ExitStack
+
+import pytest
+from support.application.images import Blob
+from support.docker.image_stores import config_of, docker, engine_with, layer, load
+from support.docker.mixed import engine_lab
+from support.lab.cluster import Cluster
+from support.lab.releases import stop
+from support.waiting import eventually
+
+from swarm.api.overswarm.v1.images_pb2 import ImageRecord
+from swarm.images.reference import parse
+from swarmctl.images import reference_of
+from swarmctl.lab.image import busybox_image
+
+pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
+
+STORES = {"m1": "containerd", "m2": "vfs", "w1": "podman"}
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with engine_lab("simg") as lab, ExitStack() as engines:
+        lab.forks_daemons = True
+        lab.build(list(STORES))
+        for host, store in STORES.items():
+            engines.enter_context(engine_with(lab, host, store))
+        lab.form(list(STORES))
+        yield Cluster(lab)
+
+
+@pytest.fixture(autouse=True)
+def _remove_services(cluster):
+    yield
+    if services := cluster.swarm("m1", "service", "ls", "-q").split():
+        cluster.swarm("m1", "service", "rm", *services)
+
+
+def layers_of(name, version="1"):
+    repeated = layer("repeated", b"")
+    return [Blob.of(busybox_image(name)), repeated, repeated, layer("version", version.encode())]
+
+
+def push(cluster, host, name, version="1"):
+    load(cluster.lab, host, f"{name}:latest", layers_of(name, version))
+    return cluster.swarm(host, "image", "push", name).strip()
+
+
+def create(cluster, name, reference, *options):
+    options += ("--mode=global", "--update-parallelism=0", f"--name={name}")
+    result = cluster.lab.run("m1", "docker", "service", "create", "-d", *options, reference)
+    assert (result.returncode, result.stderr) == (0, "")  # no warning about a registry
+
+
+def tasks(cluster, name):
+    form = "--format={{.Image}} {{.CurrentState}} {{.Error}}"
+    return cluster.swarm("m1", "service", "ps", "--no-trunc", form, name)
+
+
+def await_version(cluster, name, reference, version):
+    eventually(lambda: tasks(cluster, name), lambda text: text.count(f"{reference} Running") == 3)
+    assert "Rejected" not in tasks(cluster, name)
+    for host in STORES:
+        container = docker(cluster.lab, host, "ps", "-q", f"--filter=name={name}")
+        assert docker(cluster.lab, host, "exec", container, "cat", "/version") == version
+
+
+def listed(cluster):
+    lines = cluster.swarm("m1", "image", "ls", "--format=json").splitlines()
+    return {row["Reference"]: row for row in map(json.loads, lines)}
+
+
+def tags(cluster, host):
+    return set(docker(cluster.lab, host, "images", "--format={{.Repository}}:{{.Tag}}").split())
+
+
+def restart(cluster, host):
+    stop(cluster.lab, host)
+    cluster.lab.start(host)
+    cluster.lab.await_ready("m1", len(STORES))
+
+
+def test_every_store_runs_an_image_and_fetches_only_the_new_layer_of_an_update(cluster):
+    first = push(cluster, "m1", "web")
+    create(cluster, "web", first)
+    await_version(cluster, "web", first, "1")
+
+    second = push(cluster, "m1", "web", "2")
+    docker(cluster.lab, "m1", "rmi", "web")
+    cluster.swarm("m1", "service", "update", "-d", f"--image={second}", "web")
+    await_version(cluster, "web", second, "2")
+    for host in STORES:
+        log = cluster.lab.state.log(host).read_text().splitlines()
+        (loaded,) = (line for line in log if "image.loaded" in line and second in line)
+        assert json.loads(loaded)["fetched_layers"] == 1, host
+        assert not (cluster.lab.state.state_dir(host) / "downloads" / parse(second).digest).exists()
+
+    assert listed(cluster)[first]["Copies"] == "2/2 (m1, m2)"
+    assert "needed for a rollback" in cluster.attempt("m2", "image", "rm", first).stderr
+
+
+def test_the_reference_depends_only_on_the_content(cluster):
+    load(cluster.lab, "m1", "example.com:5000/same:7", layers_of("same"))
+    with cluster.lab.client("m1") as client:
+        planned = reference_of(client, "example.com:5000/same:7")
+    assert planned not in listed(cluster)
+    assert parse(planned).digest == config_of(layers_of("same")).digest
+    assert push(cluster, "m2", "same") == planned
+    assert cluster.swarm("m2", "image", "push", parse(planned).digest[:12]).strip() == planned
+
+
+def test_an_image_for_another_architecture_is_not_placed(cluster):
+    load(cluster.lab, "m1", "foreign:latest", [layer("foreign", b"")], "s390x")
+    reference = cluster.swarm("m1", "image", "push", "foreign").strip()
+    cluster.swarm("m1", "service", "create", "-d", "--name=foreign", f"--image={reference}")
+    expected = "unsupported image on 3 nodes: it cannot run an image for s390x"
+    eventually(lambda: tasks(cluster, "foreign"), lambda text: expected in text)
+
+
+def test_mistakes_are_explained(cluster):
+    assert "build or pull it here" in cluster.attempt("m1", "image", "push", "absent").stderr
+    assert "manager" in cluster.attempt("w1", "image", "push", "absent").stderr
+    result = cluster.attempt("m1", "service", "create", "--image=overswarm.invalid/web:latest")
+    assert "not a complete reference" in result.stderr
+
+
+def test_nodes_remove_only_the_images_that_the_managers_have_dropped(cluster):
+    dropped = push(cluster, "m2", "dropped")
+    create(cluster, "dropped", dropped)
+    await_version(cluster, "dropped", dropped, "1")
+    cluster.swarm("m1", "service", "rm", "dropped")
+    cluster.swarm("m1", "image", "rm", "dropped")
+    assert dropped not in listed(cluster)
+    tag = parse(dropped).local_tag
+    for host in ("m2", "w1"):
+        eventually(lambda host=host: docker(cluster.lab, host, "ps", "-aq"), "")
+        before = tags(cluster, host)
+        assert tag in before
+        restart(cluster, host)  # an agent cleans up when it starts
+        eventually(lambda host=host: tags(cluster, host), before - {tag})
+
+
+@pytest.mark.release
+def test_podman_is_a_source_and_a_rollback_survives_a_prune(cluster):
+    cluster.swarm("m1", "node", "promote", "w1")
+    eventually(lambda: cluster.attempt("w1", "image", "ls").returncode, 0)
+    first = push(cluster, "w1", "pod")
+    second = push(cluster, "w1", "pod", "2")
+    cluster.swarm("m1", "node", "demote", "w1")
+    eventually(lambda: cluster.attempt("w1", "image", "ls").returncode, 1)
+    create(cluster, "pod", first)
+    await_version(cluster, "pod", first, "1")
+    cluster.swarm("m1", "service", "update", "-d", f"--image={second}", "pod")
+    await_version(cluster, "pod", second, "2")
+    for host in STORES:
+        docker(cluster.lab, host, "container", "prune", "-f")
+        docker(cluster.lab, host, "image", "prune", "-af")
+        assert parse(first).local_tag not in tags(cluster, host)
+    cluster.swarm("m1", "service", "rollback", "-d", "pod")
+    await_version(cluster, "pod", first, "1")
+
+
+@pytest.mark.release
+def test_no_store_accepts_a_layer_that_the_config_does_not_name(cluster):
+    reference = push(cluster, "m2", "mixed")
+    docker(cluster.lab, "m2", "rmi", "mixed")
+    wrong = Blob.of(gzip.compress(layer("version", b"wrong").content))
+    for host in ("m1", "m2"):
+        images = cluster.lab.state.state_dir(host) / "images"
+        (images / "blobs" / wrong.digest).write_bytes(wrong.content)
+        for path in images.glob("*.image"):
+            record = ImageRecord.FromString(path.read_bytes())
+            if record.reference == reference:
+                record.layers[-1].digest = wrong.digest
+                record.layers[-1].size = wrong.size
+                path.write_bytes(record.SerializeToString())
+        restart(cluster, host)
+    create(cluster, "mixed", reference, "--restart-condition=none")
+    eventually(lambda: tasks(cluster, "mixed"), lambda text: text.count("cannot load") == 3)
+    for host in STORES:
+        assert parse(reference).local_tag not in tags(cluster, host)
+    cluster.swarm("m1", "service", "rm", "mixed")
+    cluster.swarm("m1", "image", "rm", "mixed")

@@ -1,0 +1,90 @@
+"""Images from the managers: a very large one, and a cluster that is halfway through an upgrade."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+from support.application.images import Blob
+from support.docker.image_stores import engine_with, large_layer, load
+from support.docker.mixed import engine_lab
+from support.lab.cluster import Cluster
+from support.lab.releases import LAST, Release, upgrade
+from support.waiting import eventually
+
+from swarmctl.lab import processes
+from swarmctl.lab.image import IMAGE, busybox_image
+
+pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.release]
+
+MAX_GROWTH_MIB = 48
+
+
+def tasks(cluster, service, host="m1"):
+    form = "--format={{.Node}} {{.CurrentState}} {{.Error}}"
+    return cluster.swarm(host, "service", "ps", "--no-trunc", form, service)
+
+
+def peak_memory(lab):
+    """Return the highest resident size so far of each daemon process, in MiB."""
+    peaks = {}
+    for host in lab.state.hosts:
+        for module in ("agent", "manager", "swarmctl.engineapi"):
+            for pid in processes.find_module(lab.state, host, module):
+                status = Path(f"/proc/{pid}/status").read_text()
+                peaks[host, module, pid] = int(re.search(r"VmHWM:\s+(\d+)", status)[1]) >> 10
+    return peaks
+
+
+@pytest.mark.timeout(1800)
+def test_memory_stays_flat_with_an_image_of_two_gigabytes(tmp_path, record_property):
+    def deploy(name, megabytes):
+        noise = large_layer(tmp_path / "layer", megabytes)
+        load(lab, "m1", f"{name}:latest", [Blob.of(busybox_image("")), noise])
+        noise.content.unlink()
+        pushed = lab.run("m1", "swarm", "image", "push", name, timeout=900)
+        assert pushed.returncode == 0, pushed.stderr
+        assert "Warning" not in pushed.stderr
+        options = (f"--name={name}", "--constraint=node.hostname==m2")
+        cluster.swarm("m1", "service", "create", *options, f"--image={pushed.stdout.strip()}")
+        eventually(lambda: tasks(cluster, name), lambda text: "Running" in text, seconds=900)
+        assert len(tasks(cluster, name).splitlines()) == 1
+        return peak_memory(lab)
+
+    with engine_lab("big") as lab:
+        cluster = Cluster(lab)
+        lab.build(["m1", "m2"])
+        with engine_with(lab, "m1", "containerd"), engine_with(lab, "m2", "containerd"):
+            lab.form(["m1", "m2"])
+            before = deploy("small", 1)
+            after = deploy("large", 2000)
+    growth = {process: after[process] - peak for process, peak in before.items()}
+    record_property("growth in MiB", growth)
+    assert max(growth.values()) <= MAX_GROWTH_MIB
+
+
+def test_a_leader_with_the_last_release_avoids_the_nodes_with_that_release(tmp_path):
+    release = Release.extract(LAST, tmp_path / "release")
+    with engine_lab("oimg") as lab:
+        cluster = Cluster(lab)
+        with release.daemons():
+            lab.build(["m1", "m2"])
+        upgrade(lab, "m2")
+        with engine_with(lab, "m1", "containerd"), engine_with(lab, "m2", "containerd"):
+            lab.form(["m1", "m2"])
+            pushed = cluster.attempt("m2", "image", "push", IMAGE)
+            assert "manager m1 has no copy yet: it runs Overswarm 0.4.0" in pushed.stderr
+            cluster.swarm(
+                "m2", "service", "create", "--name=web", "--mode=global", "--stop-signal=KILL",
+                f"--image={pushed.stdout.strip()}", "--", "sleep", "9999",
+            )  # fmt: skip
+            listed = eventually(lambda: tasks(cluster, "web", "m2"), lambda text: "Running" in text)
+            assert "m1" not in listed
+
+            upgrade(lab, "m1")
+            lab.await_ready("m1", 2)
+            eventually(lambda: tasks(cluster, "web"), lambda text: text.count("Running") == 2)
+            eventually(lambda: cluster.swarm("m1", "image", "ls"), lambda text: "2/2" in text)
+            cluster.swarm("m2", "service", "update", "--label-add=a=b", "web")
+            assert "overswarm.images" not in cluster.swarm("m2", "service", "inspect", "web")
