@@ -1,14 +1,12 @@
 # A proxy, a web application, its database and nightly dumps. README.md explains how to deploy it.
-version: "3.8"
-
 services:
   proxy:
     image: traefik:v3.7
-    command:
-      - --providers.swarm.exposedByDefault=false
-      - --providers.swarm.refreshSeconds=5
-      - --entryPoints.web.address=:80
-      - --global.checkNewVersion=false
+    environment:  # unlike a command, other files can add to it
+      TRAEFIK_PROVIDERS_SWARM_EXPOSEDBYDEFAULT: "false"
+      TRAEFIK_PROVIDERS_SWARM_REFRESHSECONDS: "5"
+      TRAEFIK_ENTRYPOINTS_WEB_ADDRESS: ":80"
+      TRAEFIK_GLOBAL_CHECKNEWVERSION: "false"
     ports:
       - {target: 80, published: 80, mode: host}
     volumes:
@@ -20,8 +18,12 @@ services:
         constraints: [node.role == manager]
 
   web:
-    image: ${WEB_IMAGE:?set it to the image that you built from web/}
-    environment: {PGHOST: db, PGUSER: shop, PGDATABASE: shop}
+    image: ${WEB_IMAGE:-shop-web}
+    environment:
+      PGHOST: db
+      PGUSER: shop
+      PGDATABASE: shop
+      MIGRATE_ON_CONNECT: "true"  # docker stack deploy cannot run a job first
     secrets: [db_password]
     ports: ["8000:8000"]  # on every node, without the proxy
     networks: [front, back]

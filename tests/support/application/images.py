@@ -8,7 +8,9 @@ import io
 import json
 import re
 import subprocess
+import sys
 import tarfile
+import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -53,7 +55,7 @@ def traefik() -> Image:
 
 
 def postgres() -> Image:
-    entrypoint = Path(__file__).with_name("postgres-entrypoint.sh").read_text()
+    entrypoint = Path(__file__).with_name("postgres-entrypoint.sh").read_bytes()
     data = "/var/lib/postgresql/data"
     config = {
         "Env": [_PATH, f"PGDATA={data}"],
@@ -62,13 +64,13 @@ def postgres() -> Image:
         "Volumes": {data: {}},
         "StopSignal": "SIGINT",
     }
-    top = _layer_with("usr/bin/docker-entrypoint.sh", entrypoint)
+    top = _layer_with({"usr/bin/docker-entrypoint.sh": entrypoint})
     return Image([*_layers("base", "postgres"), top], config)
 
 
 def web(release: str) -> Image:
     """Return what the example's Dockerfile builds. Its answers name the ``release``."""
-    dockerfile = dict(re.findall(r"(?m)^([A-Z]+) (.*)", (EXAMPLE / "web/Dockerfile").read_text()))
+    dockerfile = web_dockerfile()
     source = (EXAMPLE / "web/shop.py").read_text() + ("(" if release == BROKEN else "")
     config = {
         "Env": [_PATH, f"RELEASE={release}"],
@@ -76,7 +78,40 @@ def web(release: str) -> Image:
         "User": dockerfile["USER"],
         "WorkingDir": dockerfile["WORKDIR"],
     }
-    return Image([*_layers("base", "python"), _layer_with("app/shop.py", source)], config)
+    schema = (EXAMPLE / "web/schema.sql").read_bytes()
+    top = _layer_with({"app/shop.py": source.encode(), "app/schema.sql": schema})
+    return Image([*_layers("base", "python"), top], config)
+
+
+def python() -> Image:
+    """Return a base image on which the example's Dockerfile builds unchanged and offline.
+
+    It has pip, and the wheels that the Dockerfile installs, which are downloaded from PyPI.
+    """
+    requirements = re.findall(r'"(.*?)"', web_dockerfile()["RUN"])
+    files = {"usr/bin/pip": b'#!/bin/sh\nexec python3 "$(echo /wheels/pip-*)/pip" "$@"\n'}
+    with tempfile.TemporaryDirectory() as directory:
+        # The image has the distribution's Python, which need not be the one that runs the tests.
+        pip = (sys.executable, "-m", "pip", "--python=/usr/bin/python3", "--quiet")
+        download = ("download", "--only-binary=:all:", f"--dest={directory}")
+        subprocess.run([*pip, *download, "pip", *requirements], check=True)
+        for wheel in Path(directory).iterdir():
+            files[f"wheels/{wheel.name}"] = wheel.read_bytes()
+    for name in ("libpthread.so.0", "libdl.so.2"):  # only the wheels link to them
+        library = f"usr/lib/x86_64-linux-gnu/{name}"
+        files[library] = Path("/", library).read_bytes()
+    variables = [
+        "PATH=/usr/local/bin:/usr/bin",
+        "PIP_NO_INDEX=1",
+        "PIP_FIND_LINKS=/wheels",
+        "PIP_BREAK_SYSTEM_PACKAGES=1",
+    ]
+    return Image([*_layers("base", "python"), _layer_with(files)], {"Env": variables})
+
+
+def web_dockerfile() -> dict[str, str]:
+    """Return the arguments of each instruction in the example's Dockerfile."""
+    return dict(re.findall(r"(?m)^([A-Z]+) (.*)", (EXAMPLE / "web/Dockerfile").read_text()))
 
 
 def _layers(*names: str) -> list[Blob]:
@@ -86,14 +121,16 @@ def _layers(*names: str) -> list[Blob]:
     return [Blob(digests[path.name], path.stat().st_size, path) for path in paths]
 
 
-def _layer_with(path: str, text: str) -> Blob:
-    content = io.BytesIO()
-    with tarfile.open(fileobj=content, mode="w") as archive:
-        for parent in reversed(Path(path).parents[:-1]):
+def _layer_with(files: dict[str, bytes]) -> Blob:
+    parents = {parent for path in files for parent in Path(path).parents[:-1]}
+    layer = io.BytesIO()
+    with tarfile.open(fileobj=layer, mode="w") as archive:
+        for parent in sorted(parents):
             directory = tarfile.TarInfo(str(parent))
             directory.type, directory.mode = tarfile.DIRTYPE, 0o755
             archive.addfile(directory)
-        file = tarfile.TarInfo(path)
-        file.size, file.mode = len(text.encode()), 0o755
-        archive.addfile(file, io.BytesIO(text.encode()))
-    return Blob.of(content.getvalue())
+        for path, content in files.items():
+            file = tarfile.TarInfo(path)
+            file.size, file.mode = len(content), 0o755
+            archive.addfile(file, io.BytesIO(content))
+    return Blob.of(layer.getvalue())

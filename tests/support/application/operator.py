@@ -13,7 +13,7 @@ from support.application.images import EXAMPLE
 from swarm.errors import HostError
 from swarmctl.lab.processes import TIMEOUT_FACTOR
 
-_NOBODY = 65534
+NOBODY = 65534
 
 
 class Operator:
@@ -42,7 +42,7 @@ class Operator:
     def attempt(
         self, *words: str, stdin: str = "", socket: Path | None = None, seconds: float = 300
     ) -> subprocess.CompletedProcess[str]:
-        user = {} if self.root else {"user": _NOBODY, "group": _NOBODY, "extra_groups": ["docker"]}
+        user = {} if self.root else {"user": NOBODY, "group": NOBODY, "extra_groups": ["docker"]}
         result = subprocess.run(
             [self.home / "docker", "-H", f"unix://{socket or self.socket}", *words],
             cwd=self.home,
@@ -68,4 +68,4 @@ class Operator:
 
     def _hand_over(self) -> None:
         for path in (self.home, *self.home.rglob("*")):
-            os.chown(path, _NOBODY, _NOBODY)
+            os.chown(path, NOBODY, NOBODY)

@@ -31,10 +31,14 @@ _OCI = "application/vnd.oci.image"
 
 
 class Registry:
-    """Runs during a ``with`` block. Its files are removed with the lab."""
+    """Runs during a ``with`` block. Its files are removed with the lab.
 
-    def __init__(self, lab: LabState) -> None:
+    A ``public`` registry asks for no password.
+    """
+
+    def __init__(self, lab: LabState, *, public: bool = False) -> None:
         self._lab = lab
+        self._public = public
         self._directory = lab.state_root / "image-registry"
         self._storage = self._directory / "docker/registry/v2"
         self._log = self._directory / "log"
@@ -49,6 +53,8 @@ class Registry:
             "auth": {"htpasswd": {"realm": "lab", "path": str(self._directory / "htpasswd")}},
             "storage": {"filesystem": {"rootdirectory": str(self._directory)}},
         }
+        if self._public:
+            del config["auth"]
         (self._directory / "config.yml").write_text(json.dumps(config))
         command = [
             "setpriv", "--pdeathsig=KILL", "nsenter", f"--net={self._lab.underlay_netns}",

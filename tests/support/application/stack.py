@@ -33,7 +33,7 @@ class Stack:
         self.release = "1"
         self._files = itertools.count(1)
         self.postgres = registry.publish("postgres:lab", images.postgres())
-        self._services: dict[str, Any] = {
+        self.overrides: dict[str, Any] = {
             "proxy": {"image": registry.publish("traefik:lab", images.traefik())},
             "db": {"image": self.postgres},
             "backup": {"image": self.postgres},
@@ -42,7 +42,7 @@ class Stack:
 
     def override(self, **services: dict) -> None:
         """Add settings, in the form of a stack file, to services in all later deployments."""
-        _merge(self._services, services)
+        _merge(self.overrides, services)
 
     def install(self) -> None:
         """Follow the example's README, and wait until everything runs."""
@@ -63,8 +63,8 @@ class Stack:
         """Publish a release, and return the arguments of ``docker`` that deploy it."""
         image = self.registry.publish(f"shop:{release}", images.web(release))
         self.operator.variables["WEB_IMAGE"] = image
-        web = {"image": image, **self._services.get("web", {})}
-        content = {"version": "3.8", "services": {**self._services, "web": web}, **sections}
+        web = {"image": image, **self.overrides.get("web", {})}
+        content = {"services": {**self.overrides, "web": web}, **sections}
         file = self.operator.home / f"lab-{next(self._files)}.yml"
         file.write_text(json.dumps(content, indent=1))
         flags = ("--with-registry-auth", "--resolve-image=changed")

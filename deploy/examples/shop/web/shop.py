@@ -3,6 +3,8 @@
 PUT /orders/NUMBER   stores an order, and answers once it is committed
 GET /orders          lists the numbers
 GET /health          succeeds even without the database, since a restart would not bring that back
+
+Run as a program, it applies schema.sql to the database.
 """
 
 import contextlib
@@ -20,10 +22,8 @@ import psycopg2
 
 RELEASE = os.environ.get("RELEASE", "1")
 PASSWORD = Path("/run/secrets/db_password").read_text().strip()
-SCHEMA = """
-    SELECT pg_advisory_xact_lock(1);  -- replicas start at the same time
-    CREATE TABLE IF NOT EXISTS orders (number bigint PRIMARY KEY, placed timestamptz DEFAULT now())
-"""
+SCHEMA = Path(__file__).with_name("schema.sql").read_text()
+MIGRATE_ON_CONNECT = os.environ.get("MIGRATE_ON_CONNECT") == "true"
 
 log = logging.getLogger(__name__)
 idle_connections: queue.LifoQueue[Any] = queue.LifoQueue()
@@ -38,8 +38,14 @@ def connect() -> Any:
         tcp_user_timeout=10_000,
     )
     connection.autocommit = True
-    connection.cursor().execute(SCHEMA)
+    if MIGRATE_ON_CONNECT:
+        migrate(connection)
     return connection
+
+
+def migrate(connection: Any) -> None:
+    """Apply the schema in one transaction. The lock makes concurrent callers take turns."""
+    connection.cursor().execute(f"SELECT pg_advisory_xact_lock(1);\n{SCHEMA}")
 
 
 def query(statement: str, *values: object) -> list[Any]:
@@ -80,3 +86,7 @@ def application(environ: WSGIEnvironment, start_response: StartResponse) -> list
     headers = {"Content-Type": "application/json", "Content-Length": str(len(body))}
     start_response(status, list(headers.items()))
     return [body]
+
+
+if __name__ == "__main__":
+    migrate(connect())
