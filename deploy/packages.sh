@@ -19,6 +19,7 @@
 #   resolvers  BIND, and compilers for glibc and musl, for the tests of DNS clients
 #   hosts   containers that boot systemd, and Ansible, for the tests of reboots and playbooks
 #   wireguard  WireGuard in user space, for its test
+#   acme    Pebble, the test server of Let's Encrypt, for the test of the example's HTTPS
 #   browser a browser for the tests of the web page
 #   kernel  an emulated machine for the tests that need a stock kernel
 #   machines  with "kernel", whole virtual machines for x86-64 and arm64
@@ -125,6 +126,10 @@ for group in "$@"; do
       need wireguard-tools program wg
       ;;
     monitoring) need prometheus program prometheus ;;
+    acme)
+      need pebble program pebble
+      need openssl program openssl
+      ;;
     browser) need chromium program chromium ;;
     bench)
       need iperf3 program iperf3
