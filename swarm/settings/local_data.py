@@ -31,7 +31,8 @@ def unprotected_data(spec: ServiceSpec) -> list[str]:
     """
     if spec.replicated is None or boolean_of(spec.annotations.labels, STICKY_LABEL) is not None:
         return []
-    return sorted({mount.source for mount in container_of(spec.task).mounts if _is_local(mount)})
+    mounts = container_of(spec.task).mounts
+    return sorted({mount.source for mount in mounts if is_local_data(mount)})
 
 
 def risk_of(spec: ServiceSpec, nodes: Iterable[Node]) -> str:
@@ -56,7 +57,8 @@ def is_data(mount: specs_pb2.Mount) -> bool:
     return mount.type == specs_pb2.MOUNT_TYPE_VOLUME
 
 
-def _is_local(mount: specs_pb2.Mount) -> bool:
+def is_local_data(mount: specs_pb2.Mount) -> bool:
+    """Return whether a mount can hold data that exists only on the task's node."""
     driver = mount.volume_options.driver_config
     return (
         is_data(mount)

@@ -1,0 +1,16 @@
+"""Translates a Compose project into a stack, and plans its deployment.
+
+The input is the output of ``docker compose config``, and the result is the JSON of Docker's API.
+This package does no I/O.
+The command that gathers the input and carries out the plan is :mod:`swarmctl.cli.deploy`.
+
+- ``model``: the project, the cluster's state and the resulting stack.
+- ``translate``: builds the stack. Start reading here.
+- ``keys``: which Compose keys take effect, are ignored, or are refused.
+- ``container``, ``lifecycle``, ``resources``, ``mounts``, ``networks``, ``ports``, ``files``: the
+  parts of a service's spec.
+- ``placement``: keeps services on the nodes that have their data.
+- ``conflicts``: checks the stack against what already exists.
+- ``plan``: compares the stack with the running services.
+- ``values``: converts durations, sizes and templates.
+"""

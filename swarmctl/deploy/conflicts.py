@@ -1,0 +1,247 @@
+"""Checks a stack against what already exists, so that a deployment fails before it begins."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from swarm.api.docker.swarmkit.specs_pb2 import Mount, NetworkSpec, ServiceSpec
+from swarm.docker.convert import Json, from_json
+from swarm.settings import devices
+from swarm.settings.local_data import is_data
+from swarm.settings.policy import STACK_LABEL
+from swarmctl.deploy.files import KINDS
+from swarmctl.deploy.model import (
+    PROJECT_LABEL,
+    ClusterState,
+    FileName,
+    Project,
+    Report,
+    Stack,
+    StackService,
+    container_of,
+    is_job,
+    mode_of,
+    stack_of,
+)
+from swarmctl.deploy.networks import PREDEFINED
+from swarmctl.deploy.placement import local_data, may_run_on
+from swarmctl.deploy.ports import port_key
+from swarmctl.policy.findings import Fault, Specs
+from swarmctl.text import listed
+
+
+def check_conflicts(project: Project, stack: Stack, cluster: ClusterState) -> None:
+    """Add to the stack's report whatever in the cluster stands in its way."""
+    if not _check_plain_compose(stack, cluster):
+        _check_writers(stack, cluster)
+        for request in stack.networks.values():
+            _check_network(request, cluster, stack.report.about(f"network {request['Name']}"))
+    _check_external(project, cluster, stack.report)
+    _check_ports(stack, cluster)
+    _check_policy(stack, cluster)
+    for service in stack.services.values():
+        report = stack.report.about(f"service {service.key}")
+        _check_devices(service, cluster, report)
+        if service.name in cluster.services:
+            _check_replacement(service.spec, cluster.services[service.name]["Spec"], report)
+        else:
+            _check_external_volumes(project, service, cluster, report)
+
+
+def _container_name(container: Json) -> str:
+    return str(container["Names"][0]).removeprefix("/")
+
+
+def _check_plain_compose(stack: Stack, cluster: ClusterState) -> bool:
+    """Refuse a project that has containers under Compose, and return whether it has.
+
+    Stopped containers count too, because their restart policy can start them after a reboot.
+    """
+    names = []
+    for container in cluster.containers:
+        labels = container.get("Labels") or {}
+        # The project's label alone proves nothing: images that Compose has built carry it.
+        if labels.get(PROJECT_LABEL) == stack.name and "com.docker.compose.config-hash" in labels:
+            names.append(_container_name(container))
+    if names:
+        stack.report.refuse(
+            f"project {stack.name} already exists here under plain Compose ({listed(names)}): run"
+            f" 'docker compose -p {stack.name} down' without --volumes, and deploy again. Its named"
+            " volumes are then reused; copy any data out of anonymous volumes first"
+        )
+    return bool(names)
+
+
+def _check_writers(stack: Stack, cluster: ClusterState) -> None:
+    """Refuse to add a writer to data that a container or a leftover service writes to."""
+    writers = {}
+    for container in cluster.containers:
+        if container["State"] not in {"running", "paused", "restarting"}:
+            continue
+        name = _container_name(container)
+        for mount in container.get("Mounts") or ():
+            if mount.get("RW"):
+                source = mount.get("Name") or mount.get("Source")
+                writers[source] = (f"container {name}", f"docker stop {name}")
+    for name, deployed in cluster.stack_services(stack.name).items():
+        if name not in stack.services and cluster.running_on(name):
+            for source in local_data(deployed["Spec"]):
+                writers[source] = (f"service {name}", f"swarm service scale {name}=0")
+    for service in stack.services.values():
+        sources = _written(service.spec)
+        is_known_job = is_job(service.spec) and service.name in cluster.services
+        if is_known_job or cluster.running_on(service.name):
+            sources -= _written(cluster.services[service.name]["Spec"])
+        for source in sorted(sources & writers.keys()):
+            writer, command = writers[source]
+            stack.report.refuse(
+                f"service {service.key} would write to {source} while {writer} does:"
+                f" run '{command}' first"
+            )
+
+
+def _written(spec: Json) -> set[str]:
+    mounts = container_of(spec).get("Mounts", ())
+    return {mount["Source"] for mount in mounts if is_data(from_json(Mount, mount))}
+
+
+def _check_network(request: Json, cluster: ClusterState, report: Report) -> None:
+    name = request["Name"]
+    if name not in cluster.networks:
+        if name in cluster.local_networks:
+            report.refuse(f"this node has a local one of that name: run 'docker network rm {name}'")
+        return
+    spec = cluster.networks[name]["Spec"]
+    options = spec.get("DriverConfiguration", {}).get("Options", {})
+    pools = spec.get("IPAMOptions", {}).get("Configs", ())
+    labels = {key: value for key, value in request["Labels"].items() if key != STACK_LABEL}
+    differs = {
+        "internal": request.get("Internal", False) != spec.get("Internal", False),
+        "attachable": request.get("Attachable", False) != spec.get("Attachable", False),
+        "enable_ipv6": request.get("EnableIPv6", False) != spec.get("IPv6Enabled", False),
+        "labels": not labels.items() <= spec["Labels"].items(),
+        "ipam": not _subnets(request.get("IPAM", {}).get("Config", ())) <= _subnets(pools),
+    }
+    for option, value in request.get("Options", {}).items():
+        differs[option] = options.get(option) != value
+    advice = "give the network another name, so that a new one is created"
+    for setting in filter(differs.get, differs):
+        if setting in {"internal", "encrypted"}:
+            report.refuse(f"{setting} cannot change on an existing network: {advice}")
+        else:
+            report.warn(f"the change of {setting} is ignored: {advice}")
+
+
+def _subnets(pools: Iterable[Json]) -> set[str]:
+    return {pool["Subnet"] for pool in pools if "Subnet" in pool}
+
+
+def _external(project: Project, kind: str) -> list[str]:
+    definitions = project.config.get(f"{kind}s", {}).values()
+    return [definition["name"] for definition in definitions if definition.get("external")]
+
+
+def _check_external(project: Project, cluster: ClusterState, report: Report) -> None:
+    for name in _external(project, "network"):
+        if name in cluster.networks or name in PREDEFINED:
+            continue
+        advice = f"run 'swarm network create --attachable {name}'"
+        if name in cluster.local_networks:
+            advice = f"remove this node's local network of that name, and {advice}"
+        report.refuse(f"the swarm lacks the external network {name}: {advice}")
+    for kind in KINDS:
+        for name in _external(project, kind):
+            if FileName(kind, name) not in cluster.files:
+                advice = f"run 'swarm {kind} create {name} FILE'"
+                report.refuse(f"the swarm lacks the external {kind} {name}: {advice}")
+
+
+def _check_external_volumes(
+    project: Project, service: StackService, cluster: ClusterState, report: Report
+) -> None:
+    """Refuse a missing external volume, in whose place a node would create an empty one."""
+    if service.name in cluster.homes or _has_own_constraints(project, service):
+        return
+    missing = set(_external(project, "volume")) - cluster.volumes.keys()
+    for mount in container_of(service.spec).get("Mounts", ()):
+        if mount.get("Source") in missing:
+            report.refuse(
+                f"this node lacks the external volume {mount['Source']}: create it, or add a"
+                " constraint for the node that has it"
+            )
+
+
+def _has_own_constraints(project: Project, service: StackService) -> bool:
+    deploy = project.services[service.key].get("deploy", {})
+    return bool(deploy.get("placement", {}).get("constraints"))
+
+
+def _mesh_ports(spec: Json) -> list[str]:
+    keys = []
+    for port in spec.get("EndpointSpec", {}).get("Ports", ()):
+        if port.get("PublishedPort") and port["PublishMode"] == "ingress":
+            keys.append(port_key(port))
+    return keys
+
+
+def _check_ports(stack: Stack, cluster: ClusterState) -> None:
+    owners: dict[str, str] = {}
+    for name, deployed in cluster.services.items():
+        owners.update(dict.fromkeys(_mesh_ports(deployed["Spec"]), name))
+    for service in stack.services.values():
+        for port in _mesh_ports(service.spec):
+            owner = owners.setdefault(port, service.name)
+            if owner != service.name:
+                stack.report.refuse(
+                    f"service {service.key}: {owner} already publishes port {port}: choose another"
+                    " port, or remove it from that service first"
+                )
+
+
+def _check_policy(stack: Stack, cluster: ClusterState) -> None:
+    """Report what ``swarm policy check`` would find, including invalid labels."""
+    existing = Specs(
+        (from_json(ServiceSpec, service["Spec"]) for service in cluster.services.values()),
+        {item["ID"]: from_json(NetworkSpec, item["Spec"]) for item in cluster.networks.values()},
+    )
+    networks = {}
+    for name, request in stack.networks.items():
+        driver = {"Name": request["Driver"], "Options": request.get("Options")}
+        networks[name] = from_json(NetworkSpec, request | {"DriverConfiguration": driver})
+    services = [from_json(ServiceSpec, service.spec) for service in stack.services.values()]
+    for finding in existing.of_stack(Specs(services, networks)):
+        if finding.fault in {Fault.INVALID, Fault.UNCHANGED}:
+            stack.report.refuse(str(finding))
+        else:
+            stack.report.warn(str(finding))
+
+
+def _check_devices(service: StackService, cluster: ClusterState, report: Report) -> None:
+    access = devices.parse_lenient(service.spec["Labels"])
+    if access == devices.NONE:
+        return
+    refusals = []
+    for node in cluster.nodes.values():
+        if node.description and node.description.engine and may_run_on(service.spec, node):
+            labels = node.description.engine.labels
+            offered = labels.get(devices.DEVICES, "").split(",")
+            reason = access.why_refused(offered, privileged=devices.PRIVILEGED in labels)
+            if not reason:
+                return
+            refusals.append(f"{cluster.hostname(node.id)} {reason}")
+    if refusals:
+        report.warn(f"it cannot start yet, because node {min(refusals)}")
+
+
+def _check_replacement(spec: Json, deployed: Json, report: Report) -> None:
+    name = spec["Name"]
+    if stack_of(deployed) != stack_of(spec):
+        report.refuse(f"{name} exists outside this project: remove it, or use --project-name")
+    elif mode_of(deployed) != mode_of(spec):
+        report.refuse(
+            f"its mode cannot change from {mode_of(deployed)} to {mode_of(spec)}:"
+            f" run 'swarm service rm {name}' first"
+        )
+    for label in sorted(deployed["Labels"].keys() - spec["Labels"].keys()):
+        if label.startswith("overswarm."):
+            report.warn(f"it loses the label {label}, which the file does not set")

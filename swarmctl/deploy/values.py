@@ -1,0 +1,60 @@
+"""Converts the values in Compose's output to those of Docker's API."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from swarm.docker.convert import Json
+from swarm.errors import InvalidArgumentError
+
+_NANOSECONDS: Final = {"ns": 1, "µs": 1e3, "ms": 1e6, "s": 1e9, "m": 60e9, "h": 3600e9}
+_DURATION_PART: Final = re.compile(r"([\d.]+)(ns|µs|ms|s|m|h)")
+_SIZE: Final = re.compile(r"(\d{1,18})([kmgt]?)b?", re.ASCII)
+_PLACEHOLDER: Final = (
+    r"\s*\.(?:Service\.(?:ID|Name)|Task\.(?:ID|Name|Slot)"
+    r"|Node\.(?:ID|Hostname|Platform\.(?:OS|Architecture)))\s*\}\}"
+)
+_OTHER_BRACES: Final = re.compile(r"\{\{(?!" + _PLACEHOLDER + ")")
+
+
+def duration(text: str | None) -> int | None:
+    """Convert a duration as Go prints it, such as ``1m30s``, to nanoseconds."""
+    if text is None:
+        return None
+    if text.startswith("-"):
+        raise InvalidArgumentError(f"the duration {text} must not be negative")
+    parts = _DURATION_PART.findall(text)
+    return sum(round(float(number) * _NANOSECONDS[unit]) for number, unit in parts)
+
+
+def size(text: str) -> int:
+    """Convert the size in a tmpfs option, such as ``64m``, to bytes."""
+    match = _SIZE.fullmatch(text.lower())
+    if match is None:
+        raise InvalidArgumentError(f"{text!r} is not a size such as 64m")
+    exponent = ("", "k", "m", "g", "t").index(match[2])
+    return int(match[1]) << (10 * exponent)
+
+
+def file_mode(value: int | str) -> int:
+    """Convert a file mode, which is a number or a string of octal digits."""
+    if isinstance(value, int):
+        return value
+    if not re.fullmatch("[0-7]{1,5}", value):
+        raise InvalidArgumentError(f"{value!r} is not a file mode such as 0440")
+    return int(value, 8)
+
+
+def escape_template(text: str) -> str:
+    """Escape ``{{`` in a field that nodes expand as a template.
+
+    Compose has no templates, so braces are meant for the application. Swarm's own placeholders,
+    such as ``{{.Task.Slot}}``, are the exception.
+    """
+    return _OTHER_BRACES.sub('{{"{{"}}', text)
+
+
+def present(**fields: Any) -> Json:
+    """Return a JSON object without the fields that are None or empty. Zero and False remain."""
+    return {key: value for key, value in fields.items() if value not in (None, "", [], {})}
