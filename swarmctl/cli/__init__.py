@@ -2,7 +2,8 @@
 
 Start reading at ``main``, which runs a command, and ``tree``, which maps commands to modules.
 
-- ``admin``, ``services``, ``networking``, ``containers`` and ``tools`` contain the commands.
+- ``admin``, ``services``, ``deploy``, ``networking``, ``containers`` and ``tools`` contain the
+  commands.
 - ``views`` implements the most common ones, such as ``node ls``, without importing click.
 - ``parsing`` handles arguments and help, and ``printing`` handles output.
 - ``api`` is a lightweight Docker API client, used for nodes, networks, services, secrets, configs

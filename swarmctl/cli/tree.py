@@ -20,6 +20,7 @@ _COMMANDS: Final = {
     "config": "swarmctl.cli.services.secrets_configs:config",
     "connectivity": "swarmctl.cli.tools.diagnose:connectivity",
     "daemon": "swarmctl.cli.admin.daemon:daemon",
+    "deploy": "swarmctl.cli.deploy.command:deploy",
     "detach": "swarmctl.cli.networking.endpoint:detach",
     "docker-socket": "swarmctl.cli.admin.daemon:docker_socket",
     "doctor": "swarmctl.cli.tools.diagnose:doctor",
@@ -57,7 +58,7 @@ _COMMANDS: Final = {
 }
 
 _HEADINGS: Final = {
-    "Common commands": "stack service migrate init join doctor",
+    "Common commands": "deploy stack service migrate init join doctor",
     "Management commands": "node network image secret config policy",
     "Troubleshooting commands": "info ui trace connectivity flows endpoints gossip",
     "Swarm commands": "join-token leave update backup restore unlock* ca client-cert rotate-keys",

@@ -61,7 +61,7 @@ def logs(
     id_length = None if no_trunc else ID_LENGTH
     prefixes = _Prefixes(api, id_length)
     with api.stream(path(kind, source["ID"], "logs", **query)) as response:
-        for stream, line in _lines(response, tty=tty):
+        for stream, line in log_lines(response, tty=tty):
             if stream == ERROR_STREAM:
                 sys.stdout.flush()
                 text = line.removeprefix(b"Error grabbing logs: ").removeprefix(b"warning: ")
@@ -88,7 +88,7 @@ def _selected(api: Api, name: str) -> tuple[str, Any]:
     raise NotFoundError(f"no such task or service: {name}")
 
 
-def _lines(answer: BinaryIO, *, tty: bool) -> Iterator[tuple[int, bytes]]:
+def log_lines(answer: BinaryIO, *, tty: bool) -> Iterator[tuple[int, bytes]]:
     """Yield (stream number, text) for each log line. With a TTY, all lines count as stdout."""
     if tty:
         yield from ((1, line) for line in answer)

@@ -1,0 +1,96 @@
+"""The phases of a deployment, from checking the project to removing what it no longer needs."""
+
+from __future__ import annotations
+
+import click
+
+from swarm.client import Client
+from swarm.errors import PreconditionError, SwarmError
+from swarmctl.cli.api import Api, path
+from swarmctl.cli.deploy.compose import Compose
+from swarmctl.cli.deploy.images import Images
+from swarmctl.cli.deploy.rollout import Rollout, create_prerequisites
+from swarmctl.cli.deploy.state import read_state
+from swarmctl.cli.printing.output import print_error, print_warning
+from swarmctl.deploy.files import obsolete_files
+from swarmctl.deploy.model import ClusterState
+from swarmctl.deploy.plan import Step, describe, orphans, plan
+from swarmctl.deploy.translate import translate
+from swarmctl.text import printable
+
+
+class Deployment:
+    """One run of ``swarm deploy``. Call the public methods in their order.
+
+    Raises:
+        PreconditionError: the project cannot be deployed; the reasons have been printed.
+    """
+
+    def __init__(self, api: Api, client: Client, compose: Compose) -> None:
+        self._api = api
+        self._client = client
+        self._compose = compose
+        self._project = compose.read()
+        self._warned: set[str] = set()
+        self.name = self._project.name
+        self._translate()
+
+    def prepare_images(self, *, build: bool, pull: bool, dry_run: bool) -> None:
+        images = Images(
+            api=self._api,
+            client=self._client,
+            project=self._project,
+            cluster=self._cluster,
+            dry_run=dry_run,
+            pull=pull,
+        )
+        if build:
+            images.build(self._compose)
+        images.pin()
+        self._translate()  # the cluster may have changed during a long build
+        for service in self._stack.services.values():
+            images.apply(service)
+
+    def show_plan(self, *, prune: bool) -> list[Step]:
+        steps = plan(self._stack, self._cluster)
+        for line in describe(self._stack, self._cluster, steps, prune=prune):
+            click.echo(printable(line))
+        return steps
+
+    def roll_out(self, steps: list[Step], timeout: float, *, with_registry_auth: bool) -> None:
+        create_prerequisites(self._api, self._stack, self._cluster)
+        rollout = Rollout(
+            api=self._api,
+            stack=self._stack,
+            cluster=self._read_state(),
+            steps=steps,
+            with_registry_auth=with_registry_auth,
+        )
+        rollout.run(timeout)
+
+    def clean_up(self, *, prune: bool) -> None:
+        if prune:
+            for name in orphans(self._stack, self._cluster):
+                self._api.call("DELETE", path("services", self._cluster.services[name]["ID"]))
+        try:
+            cluster = self._read_state()
+            for file in obsolete_files(self._stack, cluster):
+                self._api.call("DELETE", path(f"{file.kind}s", cluster.files[file]["ID"]))
+        except SwarmError as error:
+            print_warning(f"old secrets and configs remain until the next deployment: {error}")
+
+    def _read_state(self) -> ClusterState:
+        return read_state(self._api, self._client, self.name)
+
+    def _translate(self) -> None:
+        self._cluster = self._read_state()
+        self._stack = translate(self._project, self._cluster)
+        report = self._stack.report
+        for warning in report.warnings:
+            if warning not in self._warned:
+                self._warned.add(warning)
+                print_warning(warning)
+        for error in dict.fromkeys(report.errors):
+            print_error(error)
+        if report.errors:
+            raise PreconditionError(f"{self.name} cannot be deployed; no service was changed")

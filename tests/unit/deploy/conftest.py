@@ -1,0 +1,63 @@
+"""Resolves Compose files with the real program, for a cluster that is described by hand."""
+
+import copy
+import dataclasses
+import textwrap
+
+import pytest
+
+from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
+from swarm.docker.convert import from_json, to_json
+from swarm.model import Node, NodeDescription, NodeState, NodeStatus
+from swarmctl.cli.deploy.compose import Compose, Selection
+from swarmctl.deploy.model import ClusterState
+
+
+@pytest.fixture(scope="session")
+def directory(tmp_path_factory):
+    return tmp_path_factory.mktemp("project")
+
+
+@pytest.fixture(scope="session")
+def resolve(directory):
+    """Return a function that turns the text of a Compose file into the project ``shop``."""
+    file = directory / "compose.yaml"
+    selection = Selection(files=[str(file)], project_name="shop")
+    compose = Compose(selection, f"unix://{directory}/no-engine.sock")
+
+    def read(text):
+        file.write_text(textwrap.dedent(text))
+        return compose.read()
+
+    return read
+
+
+@pytest.fixture
+def cluster():
+    """Return an empty cluster, as seen from m1."""
+    nodes = {}
+    for name in ("m1", "m2"):
+        status = NodeStatus(state=NodeState.READY)
+        nodes[name] = Node(id=name, description=NodeDescription(hostname=name), status=status)
+    return ClusterState(id="cluster", node_id="m1", nodes=nodes)
+
+
+@pytest.fixture
+def deployed(cluster):
+    """Return a function that describes the cluster once a stack runs on one of its nodes."""
+
+    def describe(stack, node="m1"):
+        services, homes, tasks = {}, {}, []
+        for name, service in stack.services.items():
+            services[name] = {
+                "ID": name,
+                "Spec": copy.deepcopy(to_json(from_json(ServiceSpec, service.spec))),
+                "ServiceStatus": {"RunningTasks": 1, "DesiredTasks": 1, "CompletedTasks": 1},
+            }
+            state = {"Status": {"State": "running"}, "DesiredState": "running"}
+            tasks.append({"ServiceID": name, "NodeID": node, **state})
+            if service.spec["Labels"].get("overswarm.sticky") == "true":
+                homes[name] = {node}
+        return dataclasses.replace(cluster, services=services, homes=homes, tasks=tasks)
+
+    return describe

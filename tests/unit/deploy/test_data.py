@@ -1,0 +1,102 @@
+"""Services stay with their data, and never become a second writer."""
+
+from dataclasses import replace
+
+import pytest
+
+from swarmctl.deploy.placement import pinned_node
+from swarmctl.deploy.translate import translate
+
+pytestmark = pytest.mark.long
+
+DATABASE = "{services: {db: {image: db, volumes: ['data:/data']}}, volumes: {data: {}}}"
+
+
+@pytest.fixture(scope="module")
+def database(resolve):
+    return resolve(DATABASE)
+
+
+def placements(stack):
+    """Return each service's pinned node, and whether it is sticky."""
+    assert stack.report.errors == []
+    return {
+        service.key: (pinned_node(service.spec), "overswarm.sticky" in service.spec["Labels"])
+        for service in stack.services.values()
+    }
+
+
+def test_only_what_needs_this_host_is_pinned(resolve, cluster, deployed):
+    project = resolve("""
+        services:
+          free: {image: a, volumes: ["/etc/localtime:/etc/localtime:ro", "remote:/data"]}
+          named: {image: a, volumes: ["own:/data"]}
+          anonymous: {image: a, volumes: [/data], scale: 2}
+          project: {image: a, volumes: ["./site:/site:ro"]}
+          host: {image: a, volumes: ["/srv/data:/data"]}
+          everywhere: {image: a, volumes: ["/var/log:/log"], deploy: {mode: global}}
+          writer: {image: a, volumes: ["shared:/data"]}
+          reader: {image: a, volumes: ["shared:/data:ro"]}
+          replicas: {image: a, volumes: ["uploads:/data"], scale: 2}
+        volumes:
+          own:
+          shared:
+          uploads:
+          remote: {driver_opts: {type: nfs, device: ":/export"}}
+    """)
+    stack = translate(project, cluster)
+    expected = {
+        "free": ("", False),
+        "named": ("", True),
+        "anonymous": ("", True),
+        "project": ("m1", False),
+        "host": ("m1", True),
+        "everywhere": ("", False),
+        "writer": ("m1", True),
+        "reader": ("m1", False),
+        "replicas": ("m1", True),
+    }
+    assert placements(stack) == expected
+    on_other_manager = translate(project, replace(deployed(stack), node_id="m2"))
+    assert placements(on_other_manager) == expected | {"project": ("m2", False)}
+
+
+def test_a_volume_from_compose_is_reused(database, cluster, deployed):
+    stack = translate(database, replace(cluster, volumes={"shop_data": {"Labels": None}}))
+    assert placements(stack) == {"db": ("m1", True)}
+    on_other_manager = translate(database, replace(deployed(stack), node_id="m2"))
+    assert placements(on_other_manager) == {"db": ("m1", True)}
+
+
+def test_a_new_bind_mount_does_not_move_a_database(database, resolve, cluster, deployed):
+    running = deployed(translate(database, cluster), "m2")
+    project = resolve(DATABASE.replace("'data:/data'", "'data:/data', './init:/init:ro'"))
+    (error,) = translate(project, running).report.errors
+    assert "split between m1, m2" in error
+
+
+def test_a_renamed_service_waits_for_the_old_one(database, resolve, cluster, deployed):
+    running = deployed(translate(database, cluster), "m2")
+    project = resolve(DATABASE.replace("{db:", "{store:"))
+    (error,) = translate(project, running).report.errors
+    assert "swarm service scale shop_db=0" in error
+    assert placements(translate(project, replace(running, tasks=[]))) == {"store": ("m2", True)}
+
+
+@pytest.mark.parametrize(
+    ("project", "state", "advice"),
+    [
+        ("shop", "running", "docker compose -p shop down"),
+        ("shop", "exited", "docker compose -p shop down"),
+        ("other", "running", "docker stop old"),
+    ],
+)
+def test_a_container_on_the_volume_is_an_error(database, cluster, project, state, advice):
+    container = {
+        "Names": ["/old"],
+        "State": state,
+        "Labels": {"com.docker.compose.project": project, "com.docker.compose.config-hash": "1"},
+        "Mounts": [{"Name": "shop_data", "RW": True}],
+    }
+    (error,) = translate(database, replace(cluster, containers=[container])).report.errors
+    assert advice in error

@@ -1,0 +1,198 @@
+"""The specs that Compose's real output is translated to."""
+
+import base64
+
+import pytest
+
+from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
+from swarm.docker.convert import from_json, unknown_keys
+from swarm.docker.task_templates import expand_sample
+from swarm.errors import InvalidArgumentError
+from swarm.model import Annotations
+from swarmctl.deploy.model import container_of
+from swarmctl.deploy.ports import describe_ports
+from swarmctl.deploy.translate import translate
+
+pytestmark = pytest.mark.long
+
+
+def web_spec(stack):
+    assert stack.report.errors == []
+    spec = stack.services["shop_web"].spec
+    assert unknown_keys(ServiceSpec, spec) == []
+    return spec
+
+
+def test_dollars_and_braces_reach_the_container_as_under_compose(resolve, directory, cluster):
+    (directory / ".env").write_text("TOKEN='a$$b\nc=$d'\n")
+    project = resolve("""
+        services:
+          web:
+            image: web
+            command: [sh, -c, "echo $$HOME $$$$ {{x}}"]
+            environment:
+              FORMAT: "{{.Name}} {{{x}}} {{"
+              SLOT: "{{.Task.Slot}}"
+              TOKEN: $TOKEN
+            secrets: [token]
+            configs: [inline, variable]
+        secrets:
+          token: {environment: TOKEN}
+        configs:
+          inline: {content: "$$host {{x}}"}
+          variable: {environment: TOKEN}
+    """)
+    stack = translate(project, cluster)
+    stored = from_json(ServiceSpec, web_spec(stack)).task.container
+    container = expand_sample(stored, Annotations(name="shop_web"))
+    assert container.args == ["sh", "-c", "echo $HOME $$ {{x}}"]
+    assert container.env == ["FORMAT={{.Name}} {{{x}}} {{", "SLOT=1", "TOKEN=a$$b\nc=$d"]
+    contents = {file.name: base64.b64decode(spec["Data"]) for file, spec in stack.files.items()}
+    assert contents == {"token": b"a$$b\nc=$d", "variable": b"a$$b\nc=$d", "inline": b"$host {{x}}"}
+
+
+def test_ports_keep_their_host_addresses(resolve, cluster):
+    project = resolve("""
+        services:
+          web:
+            image: web
+            ports:
+              - 127.0.0.1:5432:5432
+              - "[::1]:5432:5432"
+              - 127.0.0.1:53-54:53-54/udp
+              - "53:53"
+              - 127.0.0.1::70
+              - 127.0.0.1:8000-8010:80
+            deploy:
+              labels: {overswarm.publish: 10.0.0.0/8}
+          hidden: {image: web, ports: ["81:81"], networks: [inner]}
+        networks:
+          inner: {internal: true}
+    """)
+    stack = translate(project, cluster)
+    assert describe_ports(web_spec(stack)) == [
+        "publishes 53/tcp as 53 on 10.0.0.0/8",
+        "publishes 53/udp as 53 on 127.0.0.1",
+        "publishes 54/udp as 54 on 127.0.0.1",
+        "publishes 5432/tcp as 5432 on 127.0.0.1, ::1",
+        "publishes 70/tcp as a free port on 127.0.0.1",
+        "publishes 80/tcp as 8000 on 127.0.0.1",
+    ]
+    assert describe_ports(stack.services["shop_hidden"].spec) == []
+
+
+def test_single_host_keys_are_mapped(resolve, directory, cluster):
+    (directory / "profile.json").write_text("{}")
+    project = resolve("""
+        services:
+          client: {image: web, links: ["web:linked"]}
+          web:
+            image: web
+            entrypoint: ""
+            command: serve
+            container_name: site
+            restart: on-failure:5
+            tmpfs: /run:size=1m,mode=755
+            shm_size: 1g
+            mem_limit: 100m
+            memswap_limit: 150m
+            cpus: 0.5
+            pids_limit: 10
+            ulimits: {core: 0}
+            stop_grace_period: 1m0.5s
+            extra_hosts: ["six:::1"]
+            devices: ["/dev/dri:/dev/gpu:r"]
+            security_opt: ["no-new-privileges:true", seccomp=profile.json, "label:level:s0:c1"]
+            networks:
+              default: {ipv4_address: 172.20.0.2}
+        networks:
+          default:
+            ipam: {config: [{subnet: 172.20.0.0/24}]}
+    """)
+    stack = translate(project, cluster)
+    spec = web_spec(stack)
+    task = spec["TaskTemplate"]
+    assert task["RestartPolicy"] == {"Condition": "on-failure", "MaxAttempts": 5}
+    assert task["Networks"] == [{"Target": "shop_default", "Aliases": ["linked", "site", "web"]}]
+    assert task["Resources"] == {
+        "Limits": {"NanoCPUs": 500_000_000, "MemoryBytes": 100 << 20, "Pids": 10},
+        "SwapBytes": 50 << 20,
+    }
+    container = container_of(spec)
+    assert (container["Command"], container.get("Args")) == (["serve"], None)
+    assert container["StopGracePeriod"] == 60_500_000_000
+    assert container["Hosts"] == ["::1 six"]
+    assert container["Ulimits"] == [{"Name": "core", "Soft": 0, "Hard": 0}]
+    assert {mount["Target"]: mount["TmpfsOptions"] for mount in container["Mounts"]} == {
+        "/dev/shm": {"SizeBytes": 1 << 30},
+        "/run": {"SizeBytes": 1 << 20, "Mode": 0o755},
+    }
+    assert container["Privileges"] == {
+        "NoNewPrivileges": True,
+        "Seccomp": {"Mode": "custom", "Profile": "e30="},
+        "SELinuxContext": {"Level": "s0:c1"},
+    }
+    assert spec["Labels"]["overswarm.devices"] == "/dev/dri:/dev/gpu:r"
+    assert spec["Labels"]["overswarm.address.1"] == "172.20.0.2"
+    assert stack.networks["shop_default"]["IPAM"]["Config"][0]["IPRange"] == "172.20.0.128/25"
+
+
+def test_all_problems_are_reported_together(resolve, directory, cluster):
+    (directory / "empty").write_text("")
+    project = resolve("""
+        services:
+          harmless: {image: web, cpu_shares: 5, runtime: runc, x-note: 1}
+          sandboxed: {image: web, runtime: runsc}
+          confined: {image: web, security_opt: [apparmor=strict]}
+          offline: {image: web, network_mode: none}
+          tunnelled: {image: web, network_mode: "service:harmless"}
+          borrower: {image: web, volumes_from: [harmless]}
+          twice: {image: web, ports: ["127.0.0.1:80:81", "80:82"]}
+          lacking: {image: web, secrets: [empty, absent], volumes: ["old:/data"]}
+          mistyped: {image: web, restart: sometimes}
+          balanced: {image: web, ports: ["91:91"], deploy: {endpoint_mode: dnsrr}}
+          fixed:
+            image: web
+            networks: {default: {ipv4_address: 10.0.0.9}}
+            deploy: {mode: global, update_config: {order: start-first}}
+          widened:
+            image: web
+            ports: ["127.0.0.1:90:90"]
+            deploy: {labels: {overswarm.publish.90/tcp: 0.0.0.0}}
+        networks:
+          default:
+            driver_opts: {com.docker.network.bridge.host_binding_ipv4: 127.0.0.1}
+        volumes:
+          old: {external: true}
+        secrets:
+          empty: {file: empty}
+          absent: {external: true}
+    """)
+    report = translate(project, cluster).report
+    expected = [
+        "sandboxed.runtime",
+        "apparmor=strict",
+        "network_mode none",
+        "network_mode service:harmless",
+        "borrower.volumes_from",
+        "two different entries for 80/tcp",
+        "dnsrr",
+        "cannot have a fixed address",
+        "cannot share a fixed address",
+        "secret empty",
+        "external secret absent",
+        "external volume old",
+        "'sometimes'",
+        "overswarm.publish.90/tcp contradicts",
+        "host_binding_ipv4",
+    ]
+    assert [text for text in expected if text not in "\n".join(report.errors)] == []
+    assert len(report.errors) == len(expected)
+    assert report.warnings == [
+        "services.harmless.cpu_shares is ignored: use cpus or deploy.resources"
+    ]
+
+
+def test_a_missing_file_is_named(resolve):
+    with pytest.raises(InvalidArgumentError, match=r"cannot read the file .*/missing"):
+        resolve("{services: {web: {image: web, secrets: [key]}}, secrets: {key: {file: missing}}}")
