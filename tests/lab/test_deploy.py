@@ -1,0 +1,125 @@
+"""``swarm deploy`` with real engines and the real Compose."""
+
+from __future__ import annotations
+
+import pytest
+from support.docker.docker_clients import docker_lab
+
+pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
+
+SHOP = """
+services:
+  migrate:
+    image: busybox
+    pull_policy: never
+    command: sh -c "echo run >> /data/runs; echo migrating; exit ${STATUS:-0}"
+    volumes: ["data:/data"]
+  web:
+    build: .
+    init: true
+    command: sh -c 'echo "$$TEXT" > /srv/text; exec httpd -f -h /srv'
+    environment: {TEXT: "$$1 {{.Name}}"}
+    ports: ["127.0.0.1:8088:80"]
+    volumes: ["data:/srv/data:ro"]
+    secrets: [{source: key, target: /srv/key}]
+    security_opt: [no-new-privileges]
+    shm_size: 8m
+    depends_on: {migrate: {condition: service_completed_successfully}}
+    deploy:
+      update_config: {monitor: 1s}
+volumes: {data: {}}
+secrets: {key: {file: key}}
+"""
+FAILING = """
+services:
+  app:
+    image: busybox
+    pull_policy: never
+    init: true
+    command: [sh, -c, "${COMMAND}"]
+    deploy:
+      restart_policy: {delay: 100ms}
+      update_config: {failure_action: "${ACTION:-pause}"}
+      placement: {constraints: ["node.role==${ROLE:-worker}"]}
+"""
+
+
+@pytest.fixture(scope="module")
+def hosts():
+    with docker_lab("deploy", "m1", "w1") as hosts:
+        hosts.form("m1", "w1")
+        yield hosts
+
+
+def run(hosts, directory, command, status=0):
+    """Run a shell command in a project's directory on the manager, and return all its output."""
+    script = f"cd {directory} && exec 2>&1 && {command}"
+    result = hosts.lab.run("m1", "bash", "-o", "pipefail", "-c", script, timeout=240)
+    print(f"$ {command}\n{result.stdout}")  # noqa: T201
+    assert result.returncode == status, result.stdout
+    return " ".join(result.stdout.split())
+
+
+def test_a_project_moves_from_compose_and_is_updated(hosts, tmp_path):
+    (tmp_path / "compose.yaml").write_text(SHOP)
+    (tmp_path / "Dockerfile").write_text("FROM busybox\nWORKDIR /srv\n")
+    (tmp_path / ".env").write_text("COMPOSE_PROJECT_NAME=shop\n")
+    (tmp_path / "key").write_text("hush-1")
+
+    def expect_page(page, content):
+        hosts.until_served("m1", f"http://127.0.0.1:8088/{page}", content)
+
+    def tasks():
+        return sorted(hosts.docker("m1", "stack", "ps", "-q", "shop").split())
+
+    run(hosts, tmp_path, "docker-compose up migrate")
+    assert "docker compose -p shop down" in run(hosts, tmp_path, "swarm deploy", status=1)
+    run(hosts, tmp_path, "docker-compose -p shop down")
+
+    assert "shop is deployed" in run(hosts, tmp_path, "swarm deploy")
+    expect_page("text", "$1 {{.Name}}\n")
+    expect_page("data/runs", "run\n" * 2)
+    public = f"http://{hosts.lab.state.require('m1').address}:8088/text"
+    assert hosts.lab.run("w1", "wget", "-T2", "-t1", "-qO-", public).returncode != 0
+
+    before = tasks()
+    assert "keep job shop_migrate keep service shop_web" in run(hosts, tmp_path, "swarm deploy")
+    (tmp_path / "key").write_text("hush-2")
+    plan = run(hosts, tmp_path, "swarm deploy --dry-run --no-build")
+    assert "restart service shop_web changes secrets" in plan
+    assert tasks() == before
+    assert len(hosts.docker("m1", "secret", "ls", "-q").split()) == 1
+
+    failure = run(hosts, tmp_path, "STATUS=3 swarm deploy --no-build", status=1)
+    assert "non-zero exit (3) Its last log lines: migrating Not changed: shop_web" in failure
+    expect_page("key", "hush-1")
+
+    (tmp_path / "key").write_text("hush-3")
+    run(hosts, tmp_path, "swarm deploy --no-build")
+    expect_page("key", "hush-3")
+    assert len(hosts.docker("m1", "secret", "ls", "-q").split()) == 2
+    hosts.docker("m1", "service", "rollback", "--detach", "shop_web")
+    expect_page("key", "hush-1")
+
+
+@pytest.mark.release
+def test_the_exit_status_tells_whether_the_new_version_runs(hosts, tmp_path):
+    (tmp_path / "compose.yaml").write_text(FAILING)
+    good = "COMMAND='sleep 1000' swarm deploy -p status"
+    bad = "COMMAND='echo broken; exit 1' swarm deploy -p status"
+    assert "output was closed" in run(hosts, tmp_path, f"{good} | true", status=1)
+    assert "no suitable node" in run(hosts, tmp_path, f"ROLE=none {good} --timeout 5s", status=1)
+    hosts.docker("m1", "service", "rm", "status_app")
+    assert "log lines: broken" in run(hosts, tmp_path, bad, status=1)
+    run(hosts, tmp_path, good)
+    rollback = run(hosts, tmp_path, f"ACTION=rollback {bad}", status=1)
+    assert "rolled back" in rollback
+    assert "log lines: broken" in rollback
+    assert "keep service status_app" in run(hosts, tmp_path, good)
+    for _ in range(2):
+        assert "log lines: broken" in run(hosts, tmp_path, bad, status=1)
+
+    (tmp_path / "compose.yaml").write_text(FAILING.replace("app:", "renamed:"))
+    run(hosts, tmp_path, f"{good} --prune")
+    names = hosts.docker("m1", "stack", "services", "status", "--format", "{{.Name}}")
+    assert names == "status_renamed"
