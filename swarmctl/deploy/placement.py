@@ -249,3 +249,5 @@ def _place_group(
                 constraints.append(_PIN + node.id)
             service.spec["TaskTemplate"]["Placement"]["Constraints"] = constraints
             service.notes.append(f"runs only on {hostnames}: {reason}")
+            if not _is_available(node):
+                report.warn(f"it can start only on {hostnames}, which is down, paused or drained")

@@ -10,12 +10,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final
 
-from swarm.images.reference import CONSTRAINT_PREFIX
-
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.contract import SCHEDULE_LABEL
 from swarm.docker.convert import Json, from_json, to_json
 from swarm.docker.json_fields import snake_case
+from swarm.images.reference import CONSTRAINT_PREFIX
 from swarm.settings import labels
 from swarmctl.deploy.files import used_files
 from swarmctl.deploy.model import (

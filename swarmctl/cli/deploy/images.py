@@ -7,11 +7,10 @@ from pathlib import PurePosixPath
 from typing import NamedTuple
 from urllib.parse import quote
 
-from swarm.images.reference import is_swarm_image
-
 from swarm.client import Client
 from swarm.docker.convert import Json
 from swarm.errors import NotFoundError, SwarmError
+from swarm.images.reference import is_swarm_image
 from swarmctl.cli.api import Api
 from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.printing.output import print_warning
@@ -57,6 +56,12 @@ class Images:
         keys = [key for key in self._buildable() if self.project.image_of(key) in needed]
         if keys:
             compose.build(keys, pull=self.pull)
+        for image in map(self.project.image_of, keys):
+            if self._inspect(image) is None:
+                raise NotFoundError(
+                    f"the build has left no image {image} in this node's engine: name it with the"
+                    " service's image key, and use a builder that loads its results"
+                )
 
     def pin(self) -> None:
         """Push the images that only this node has, and look up the digests of the others."""

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Final
 
 import click
-from swarm.images.reference import is_swarm_image
 
 from swarm.docker.convert import Json
 from swarm.errors import PreconditionError, StaleError, SwarmError, UnavailableError
+from swarm.images.reference import is_swarm_image
 from swarm.process.daemon_socket import DaemonUnreachableError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.deploy.failure import describe_task
