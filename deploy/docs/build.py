@@ -21,7 +21,7 @@ from deploy.packaging.manual import commands
 from swarmctl.cli.tree import swarm
 
 ROOT: Final = Path(__file__).parents[2]
-FOLDERS: Final = ("docs", "deploy/ansible", "deploy/examples", "deploy/monitoring")
+FOLDERS: Final = ("docs", "proto", "deploy/ansible", "deploy/examples", "deploy/monitoring")
 
 
 def copy_pages(source: Path) -> None:
