@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from swarm.settings.labels import LABELS, SETTINGS, Place
+from swarm.settings.policy import OUTBOUND
 
 PAGE = Path(__file__).parents[2] / "docs/reference/labels.md"
 MARK = "<!-- The rest is written by: python -m tests.support.label_manual -->\n"
@@ -15,6 +16,8 @@ HEADINGS = {
     Place.NODE: "Labels of nodes",
     Place.CONTAINER: "Labels of standalone containers",
 }
+RESTRICTIONS = {OUTBOUND: " (`swarm run` only)"}
+"""Restrictions on the last of a label's places."""
 
 
 def page():
@@ -24,6 +27,7 @@ def page():
         lines += ["| Key | Values | Meaning | A change |", "|---|---|---|---|"]
         for label in (label for label in SETTINGS if label.places[0] is place):
             meaning = "; also ".join((label.meaning, *(other.noun for other in label.places[1:])))
+            meaning += RESTRICTIONS.get(label.key, "")
             meaning += f" (modes: {', '.join(label.modes)})" if label.modes else ""
             cells = (f"`{label.key}{label.suffix}`", label.values, meaning, label.change.value)
             lines.append(f"| {' | '.join(cells)} |")
