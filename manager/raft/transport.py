@@ -39,6 +39,12 @@ MAX_ADDRESSES = 64
 WRITE_SECONDS = 5.0
 """Timeout for connecting or writing to a peer, in seconds."""
 
+MIN_BYTES_PER_SECOND = 32 * 1024
+"""A write's timeout is extended by the time that its data takes at this rate.
+
+Otherwise a large message would time out on every attempt over a slow link.
+"""
+
 STABLE_SECONDS = 1.0
 """Seconds after which a stream counts as stable. A stable stream is reopened without backoff."""
 
@@ -290,7 +296,8 @@ class RaftTransport:
 
             async def write(message: RaftMessage) -> None:
                 nonlocal reply_to
-                async with asyncio.timeout(WRITE_SECONDS):
+                transfer_seconds = _data_size(message.body) / MIN_BYTES_PER_SECOND
+                async with asyncio.timeout(WRITE_SECONDS + transfer_seconds):
                     await send(to_wire(message, reply_to=reply_to))
                 reply_to = ""
 

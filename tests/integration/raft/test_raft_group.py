@@ -17,7 +17,8 @@ from manager.raft import transport as transport_module
 from manager.raft.codec import to_wire
 from manager.raft.config import RaftNodeConfig
 from manager.raft.events import RaftRole
-from manager.raft.messages import Heartbeat, RaftMessage, Removed
+from manager.raft.membership import RaftMembership
+from manager.raft.messages import Heartbeat, RaftMessage, Removed, SnapshotChunk
 from manager.raft.node import RaftNode
 from manager.raft.storage import RaftStorage
 from manager.raft.streams import MAX_MESSAGE_BYTES, frame, read_untrusted
@@ -428,3 +429,26 @@ async def test_malformed_streams_are_rejected(tmp_path: Path, data: bytes) -> No
         assert await reader.read() == b""
         writer.close()
         await managers[0].node.propose(b"still here")
+
+
+async def test_a_large_message_gets_more_time(monkeypatch):
+    @asynccontextmanager
+    async def slow_link(_addr):
+        yield lambda _message: asyncio.sleep(0.01)
+
+    chunk = SnapshotChunk(
+        index=1,
+        snapshot_term=1,
+        membership=RaftMembership(),
+        digest=bytes(32),
+        total=1 << 20,
+        offset=0,
+        data=bytes(1 << 20),
+    )
+    large = RaftMessage(cluster="c1", sender=1, to=2, term=1, incarnation=1, body=chunk)
+    transport = RaftTransport(raft_id=1, addr="unix:none", connect=slow_link)
+    async with transport._open_stream("unix:m2") as write:
+        monkeypatch.setattr(transport_module, "WRITE_SECONDS", 0)
+        await write(large)
+        with pytest.raises(TimeoutError):
+            await write(replace(large, body=Heartbeat(commit=0)))
