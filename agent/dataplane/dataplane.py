@@ -303,13 +303,7 @@ class Dataplane:
         self, method: Callable[Concatenate[TableKeeper, P], T], *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Call a :class:`TableKeeper` method in the worker thread."""
-
-        def call(reconciler: Reconciler) -> T:
-            # Look the method up by name, because the keeper's class may override it.
-            bound: Callable[P, T] = getattr(reconciler.tables, method.__name__)
-            return bound(*args, **kwargs)
-
-        return await self._call(call)
+        return await self._call(lambda reconciler: method(reconciler.tables, *args, **kwargs))
 
     def keep_table(self, place: Place, table: Table) -> None:
         """Register an already written table for automatic repair, without waiting."""

@@ -21,7 +21,7 @@ from agent.dataplane.host.outbound import OutboundAccess
 from agent.dataplane.host.routes import HostRoutes
 from agent.dataplane.host.senders import Senders
 from agent.dataplane.host.underlay import Underlay
-from agent.dataplane.kernel.half_closed import TrackingTableKeeper
+from agent.dataplane.kernel.half_closed import timeouts_table
 from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.model import (
@@ -34,6 +34,7 @@ from agent.dataplane.model import (
 from agent.dataplane.plan import examination, multicast
 from agent.dataplane.plan.objects import ContainerInterface, ScopeState, keyed
 from agent.dataplane.plan.wanted import WantedNetwork, WantedNetworks, vip_routes
+from agent.nft.keeper import TableKeeper
 from agent.places import HOST, ContainerNetns, Place
 from swarm.errors import (
     ConflictError,
@@ -69,7 +70,7 @@ class Reconciler:
         self.underlay = Underlay(settings, kernel, networks)
         self.senders = Senders(settings, runner, networks)
         self.mesh = MeshConnection(runner, networks, self.forwarding)
-        self.tables = TrackingTableKeeper(self.run_in, settings.state_dir)
+        self.tables = TableKeeper(self.run_in, settings.state_dir, companion=timeouts_table)
 
     # --- questions ---------------------------------------------------------------------------
 

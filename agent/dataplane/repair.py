@@ -143,7 +143,7 @@ class Repairs:
             return result
 
         def correct_half_closed(reconciler: Reconciler) -> None:
-            if reconciler.tables.has_timeouts_table(place):
+            if reconciler.tables.has_companion(place):  # the timeouts table
                 with contextlib.suppress(NotFoundError):  # the network is gone
                     reconciler.run_in(place, half_closed.correct)
 

@@ -34,6 +34,7 @@ class _Kept:
     table: Table
     elements: dict[str, dict[str, str]]
     verified: int | None = None
+    is_companion: bool = False
 
 
 class TableKeeper:
@@ -43,6 +44,7 @@ class TableKeeper:
         run: calls a function inside a namespace, with its nftables context. Raises NotFoundError if
             the namespace is gone.
         state_dir: where the rules that users add to a table are saved.
+        companion: returns the table, if any, that a namespace needs as long as it has other tables.
 
     Attributes:
         repairs: the number of table repairs, keyed by the component that owns the table.
@@ -53,7 +55,9 @@ class TableKeeper:
         self,
         run: Callable[[Place, Callable[[Nftables], object]], object],
         state_dir: Path | None = None,
+        companion: Callable[[Place], Table | None] = lambda _: None,
     ) -> None:
+        self._companion = companion
         self._user_rules = UserRules(state_dir)
         self._run = run
         self._places: dict[Place, dict[str, _Kept]] = {}
@@ -71,6 +75,20 @@ class TableKeeper:
             elements: all wanted elements, or only the new ones if ``replaced`` is given.
             replaced: the elements to remove. This makes a small change to a large table cheap.
         """
+        self._write(place, table, elements, replaced)
+        if self.has_companion(place):
+            return
+        companion = self._companion(place)
+        if companion is not None:
+            self._write(place, companion, {}, None)
+            self._places[place][companion.name].is_companion = True
+
+    def has_companion(self, place: Place) -> bool:
+        return any(kept.is_companion for kept in self._places.get(place, {}).values())
+
+    def _write(
+        self, place: Place, table: Table, elements: Elements, replaced: Elements | None
+    ) -> None:
         kept = self._places.get(place, {}).get(table.name)
         if kept is None:
             self._run(place, lambda nft: self._replace(nft, place, table, elements))
@@ -131,6 +149,9 @@ class TableKeeper:
         self._run(place, delete)
         self._places.get(place, {}).pop(name, None)
         self.problems.pop((place, name), None)
+        remaining = list(self._places.get(place, {}).values())
+        if len(remaining) == 1 and remaining[0].is_companion:
+            self.remove(place, remaining[0].table.name)
 
     def forget(self, place: Place | None = None) -> None:
         """Stop managing the tables of one namespace, or of all. They stay in the kernel."""

@@ -13,36 +13,21 @@ from ipaddress import ip_address
 from agent.dataplane.kernel import features
 from agent.dataplane.plan import timeouts
 from agent.linux import conntrack
-from agent.nft.keeper import TableKeeper
-from agent.nft.table import Elements, Table
+from agent.nft.table import Table
 from agent.places import HOST, ContainerNetns, Place
 from swarm.linux.nftables import Nftables
 
 
-class TrackingTableKeeper(TableKeeper):
-    """A table keeper that adds the timeouts table to the host and routers with other tables.
+def timeouts_table(place: Place) -> Table | None:
+    """Return the timeouts table of the host or a router. Containers have none.
 
-    A router without services or policies does not track connections, and the table would make it.
+    The table turns connection tracking on, so a router only gets it with services or policies.
     """
-
-    def put(
-        self, place: Place, table: Table, elements: Elements, replaced: Elements | None = None
-    ) -> None:
-        super().put(place, table, elements, replaced)
-        if isinstance(place, ContainerNetns) or self.has_timeouts_table(place):
-            return
-        if place is HOST:
-            super().put(place, timeouts.host_table(udp_policy=features.has_timeout_policies()), {})
-        else:
-            super().put(place, timeouts.router_table(), {})
-
-    def remove(self, place: Place, name: str) -> None:
-        super().remove(place, name)
-        if self._places.get(place, {}).keys() == {timeouts.NAME}:
-            super().remove(place, timeouts.NAME)
-
-    def has_timeouts_table(self, place: Place) -> bool:
-        return timeouts.NAME in self._places.get(place, ())
+    if isinstance(place, ContainerNetns):
+        return None
+    if place is HOST:
+        return timeouts.host_table(udp_policy=features.has_timeout_policies())
+    return timeouts.router_table()
 
 
 def correct(nft: Nftables) -> None:
@@ -60,6 +45,8 @@ def _recorded(nft: Nftables) -> set[conntrack.TcpTuple]:
     connections = set()
     for item in nft.list_table(*timeouts.NAME.split()) or ():
         for element in item.get("set", {}).get("elem", ()):
+            if "elem" not in element:  # nft omits this wrapper if the element has no time left.
+                continue
             source, source_port, target, port = element["elem"]["val"]["concat"]
             connections.add((ip_address(source), source_port, ip_address(target), port))
     return connections

@@ -114,3 +114,12 @@ def test_our_timers_agree_with_the_kernels_defaults():
         assert default("close") == conntrack.RESET_TIMEOUT
         assert default("unacknowledged") == default("max_retrans") == tracking.UNANSWERED_TIMEOUT
         assert default("unacknowledged") >= timeouts.FIRST_FIN_TIMEOUT > 2 * default("time_wait")
+
+
+def test_an_element_without_remaining_time_is_skipped():
+    """An element that expires during the listing looks like one in a set without timeouts."""
+    end = "ipv4_addr . inet_service"
+    with in_new_netns(), Nftables() as nft:
+        nft.run(f"table {timeouts.NAME} {{ set s {{ type {end} . {end}; }}; }}")
+        nft.run(f"add element {timeouts.NAME} s {{ 10.0.0.1 . 1 . 10.0.0.2 . 2 }}")
+        assert not half_closed._recorded(nft)

@@ -127,3 +127,15 @@ def test_the_number_of_remembered_tables_is_limited(keeper, monkeypatch):
         keeper.put(HOST, Table(name="ip t", chains={"c": Chain(rules=(f"tcp dport {port}",))}), {})
         assert keeper.check(HOST) == (0, [])
         assert len(compare._remembered) <= 2
+
+
+def test_a_companion_lasts_as_long_as_any_other_table(nft):
+    companion = replace(TABLE, name="inet companion")
+    keeper = TableKeeper(lambda _, step: step(nft), companion=lambda _: companion)
+    names = ("inet one", "inet two")
+    for name in names:
+        keeper.put(HOST, replace(TABLE, name=name), {})
+    for name in names:
+        assert nft.list_table("inet", "companion")
+        keeper.remove(HOST, name)
+    assert nft.query("list tables") == []
