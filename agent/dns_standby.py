@@ -76,4 +76,5 @@ def _servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[Held], Server
 
 if __name__ == "__main__":
     _queue, _control = (socket.socket(fileno=int(number)) for number in sys.argv[3:5])
-    asyncio.run(stand_by(Path(sys.argv[1]), int(sys.argv[2]), handover.receive(_queue), _control))
+    _entries = handover.receive_parked(_queue)
+    asyncio.run(stand_by(Path(sys.argv[1]), int(sys.argv[2]), _entries, _control))

@@ -24,6 +24,8 @@ PORT: Final = "port"
 GUARD: Final = "guard"
 ESP: Final = "esp"
 KINDS: Final = (DNS, API, ESP, PORT, GUARD)
+QUEUE: Final = "queue"
+"""The kind of a socket that has more entries to read. Only keeper processes receive one."""
 
 CONTROL_SOCKET: Final = "dns.sock"  # Compatibility with 0.3 and earlier: 0.3.0 expects this name.
 TIMEOUT: Final = 10.0
@@ -107,6 +109,18 @@ def receive(channel: socket.socket) -> list[Held]:
                     entries[kind, key].close()
                 entries[kind, key] = Held(kind, key, path, settings, group)
     return list(entries.values())
+
+
+def receive_parked(queue: socket.socket) -> list[Held]:
+    """Receive the sockets that a daemon has left in ``queue``, and in the queues within it."""
+    entries = []
+    for held in receive(queue):
+        if held.kind == QUEUE:
+            entries += receive(held.sockets[0])
+            held.close()
+        else:
+            entries.append(held)
+    return entries
 
 
 def adopt(descriptor: int) -> socket.socket:

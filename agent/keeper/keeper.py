@@ -7,20 +7,42 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
 import structlog
 
 from agent.keeper import handover, legacy
-from agent.keeper.handover import API, Held
+from agent.keeper.handover import API, PORT, QUEUE, Held
 from agent.processes import start_keeper
 from agent.watched import next_poll
 
 POLL_SECONDS: Final = 1.0
 
 log = structlog.get_logger(component="keeper")
+
+
+class _Queue:
+    """A socket pair in which sockets wait until the keeper process reads them."""
+
+    def __init__(self) -> None:
+        flags = socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK
+        self._writer, self.reader = socket.socketpair(type=flags)
+        self._messages = 0
+
+    def replace(self, entries: Collection[Held]) -> None:
+        outdated = self._messages
+        self._messages = handover.send(self._writer, entries)
+        for _ in range(outdated):
+            self.reader.recv(1)  # without room for descriptors, the kernel closes them
+
+    def extend(self, entries: Collection[Held]) -> None:
+        self._messages += handover.send(self._writer, entries)
+
+    def close(self) -> None:
+        self._writer.close()
+        self.reader.close()
 
 
 class SocketKeeper:
@@ -38,8 +60,7 @@ class SocketKeeper:
         self._held: dict[str, list[Held]] = {kind: [] for kind in handover.KINDS}
         self._previous: dict[socket.socket, set[str]] = {}  # the kinds that a keeper still serves
         self._process: subprocess.Popen[bytes] | None = None
-        self._queue: tuple[socket.socket, ...] = ()
-        self._messages = 0
+        self._queues: tuple[_Queue, ...] = ()
         self._has_left = False
 
     def take_over(self) -> None:
@@ -89,7 +110,7 @@ class SocketKeeper:
             _, unclaimed = self.inherited[kind].popitem()
             unclaimed.close()
         self._held[kind] = list(entries)
-        self._park()
+        self._park(kind)
         for previous, kinds in tuple(self._previous.items()):
             kinds.discard(kind)
             if not kinds:
@@ -108,6 +129,12 @@ class SocketKeeper:
     def leave(self) -> None:
         """Let the keeper process take over serving the sockets, because the daemon is exiting."""
         self._has_left = True
+        if self._queues:
+            # Compatibility with 0.4: after a downgrade, the keeper reads only the main queue.
+            main, ports = self._queues
+            with contextlib.suppress(OSError):  # then the ports are free until the next daemon runs
+                ports.replace(())
+                main.extend(list(self._open_entries([PORT])))
         for held in self._held.pop(API, ()):
             legacy.leave_if_downgraded(held)
         for previous in self._previous:
@@ -125,39 +152,42 @@ class SocketKeeper:
             path.unlink(missing_ok=True)
 
     def _disconnect(self) -> None:
-        for end in self._queue:
-            end.close()
+        for queue in self._queues:
+            queue.close()
+        self._queues = ()
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.close()
 
-    def _park(self) -> None:
-        """Replace the sockets in the keeper's queue, starting or stopping the keeper as needed."""
-        entries = []
-        for of_kind in self._held.values():
-            # The owner of another kind may have closed sockets since its last call.
-            entries += [held for held in of_kind if held.is_open]
-        if not entries:
+    def _open_entries(self, kinds: Iterable[str]) -> Iterator[Held]:
+        # The owner of another kind may have closed sockets since its last call.
+        for kind in kinds:
+            yield from (held for held in self._held.get(kind, ()) if held.is_open)
+
+    def _park(self, changed_kind: str | None = None) -> None:
+        """Replace the sockets in the keeper's queues, starting or stopping the keeper as needed."""
+        if not any(self._open_entries(self._held)):
             self.stop()
             return
         try:
-            if self._process is None or self._process.poll() is not None:
+            needs_keeper = self._process is None or self._process.poll() is not None
+            if needs_keeper:
                 self._start()
-            writer, reader = self._queue
-            outdated = self._messages
-            self._messages = handover.send(writer, entries)
-            for _ in range(outdated):
-                reader.recv(1)  # without room for descriptors, the kernel closes them
+            # There can be thousands of ports, so they are not sent again for every new container.
+            main, ports = self._queues
+            if needs_keeper or changed_kind == PORT:
+                ports.replace(list(self._open_entries([PORT])))
+            others = self._open_entries(kind for kind in self._held if kind != PORT)
+            main.replace([*others, Held(QUEUE, PORT, "", (), (ports.reader,))])
         except OSError as error:
             log.warning("keeper.unavailable", reason=str(error))
             self.stop()
 
     def _start(self) -> None:
         self._disconnect()
-        self._queue = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+        main = _Queue()
+        self._queues = (main, _Queue())
         with handover.listen(self._path, socket.SOCK_SEQPACKET) as control:
-            _, reader = self._queue
-            descriptors = (reader.fileno(), control.fileno())
+            descriptors = (main.reader.fileno(), control.fileno())
             arguments = map(str, (self._path.parent, os.getpid(), *descriptors))
             command = (sys.executable, "-P", "-m", "agent.dns_standby", *arguments)
             self._process = start_keeper(command, descriptors)
-            self._messages = 0

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from enum import Enum, auto
 from functools import lru_cache
 from ipaddress import ip_network
 from typing import Final, NamedTuple, TypeAlias
@@ -16,11 +15,6 @@ from swarm.reports.mesh import MESH_ADDRESSES
 from swarm.settings.allowlists import ANY, parse_lenient
 from swarm.util.ip import IPNetwork
 
-MAX_KEPT: Final = 128
-"""Maximum number of a service's ports that stay reserved while no daemon runs.
-
-Their sockets are sent to the keeper process again whenever any container starts or stops.
-"""
 MAX_HELD: Final = 1024
 """Maximum number of a service's ports that have sockets. Each usually takes three descriptors."""
 
@@ -32,14 +26,6 @@ class Port(NamedTuple):
 
     protocol: str
     number: int
-
-
-class Reservation(Enum):
-    """How long sockets keep other programs from binding a port."""
-
-    ALWAYS = auto()
-    WHILE_RUNNING = auto()
-    NONE = auto()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,6 +70,7 @@ class Claim:
     Attributes:
         prefixes: the ranges of host addresses on which it wants the port, or empty for all.
         is_current: false if only tasks of an earlier spec have the port.
+        has_sockets: whether sockets keep other programs from binding the port.
         backends: its tasks, as backends of the ingress router.
     """
 
@@ -91,7 +78,7 @@ class Claim:
     prefixes: Prefixes = ()
     is_current: bool = True
     has_allowlist: bool = False
-    reservation: Reservation = Reservation.ALWAYS
+    has_sockets: bool = True
     backends: list[Backend] = field(default_factory=list)
 
     @property
@@ -188,13 +175,12 @@ def _limit_reservations(claims: Mapping[Port, Claim]) -> None:
     total = 0
     for ports in sorted(consecutive(claims), key=len):
         total += len(ports)
+        if total <= MAX_HELD:
+            continue
         for port in ports:
             claim = claims[port]
-            if total > MAX_HELD:
-                claim.reservation = Reservation.NONE
-                claim.backends = list(map(_with_one_slot, claim.backends))
-            elif total > MAX_KEPT:
-                claim.reservation = Reservation.WHILE_RUNNING
+            claim.has_sockets = False
+            claim.backends = list(map(_with_one_slot, claim.backends))
 
 
 def _with_one_slot(backend: Backend) -> Backend:

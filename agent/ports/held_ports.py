@@ -39,7 +39,6 @@ class HeldPorts:
         earlier = keeper.take(PORT) if keeper else ()
         self._unclaimed = {held.key: held.sockets[0] for held in earlier}
         self._keys = {sock: key for key, sock in self._unclaimed.items()}
-        self._kept = set(self._keys)
         self._is_parked = False
 
     @property
@@ -80,23 +79,17 @@ class HeldPorts:
             on_failure.pop_all()
         bound_port = sock.getsockname()[1]
         self._keys[sock] = f"{protocol} {address} {bound_port}"
-        self.set_kept(sock, is_kept=True)
+        self._is_parked = False
         return sock
 
     def is_inherited(self, protocol: str, address: IPAddress, number: int) -> bool:
         """Return whether a socket of the previous agent is waiting for :meth:`bind`."""
         return bool(self._unclaimed) and f"{protocol} {address} {number}" in self._unclaimed
 
-    def set_kept(self, sock: socket.socket, *, is_kept: bool) -> None:
-        """Choose whether the keeper process holds a socket too, as it does by default."""
-        if is_kept != (sock in self._kept):
-            self._kept ^= {sock}
-            self._is_parked = False
-
     def release(self, sock: socket.socket) -> None:
         """Close a socket. Its port is free after the next :meth:`park`."""
         self._keys.pop(sock, None)
-        self.set_kept(sock, is_kept=False)
+        self._is_parked = False
         sock.close()
 
     def park(self) -> None:
@@ -104,7 +97,7 @@ class HeldPorts:
         if self._keeper is not None and not self._is_parked:
             with contextlib.suppress(OSError):  # then they are held only while a daemon runs
                 Path(self._path).touch()
-            entries = (Held(PORT, self._keys[sock], self._path, (), (sock,)) for sock in self._kept)
+            entries = (Held(PORT, key, self._path, (), (sock,)) for sock, key in self._keys.items())
             self._keeper.hold(PORT, entries)
         self._is_parked = True
 
@@ -116,9 +109,9 @@ class HeldPorts:
         self.park()
 
     def close(self) -> None:
-        """Close the sockets that no keeper process holds."""
-        for sock in list(self._keys):
-            if self._keeper is None or sock not in self._kept:
+        """Close the sockets, unless a keeper process holds them."""
+        if self._keeper is None:
+            for sock in list(self._keys):
                 self.release(sock)
 
 

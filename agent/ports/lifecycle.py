@@ -27,7 +27,7 @@ from ipaddress import ip_address, ip_network
 from typing import Final, NamedTuple
 
 from agent.balancer.backends import Backend, PortTarget, PublishedPort
-from agent.ports.claims import Claim, Port, Prefixes, Reservation
+from agent.ports.claims import Claim, Port, Prefixes
 from agent.ports.mesh_rules import LOOPBACK, RELAY_TARGET
 from swarm.reports.mesh import MESH_ADDRESSES
 from swarm.util.ip import IPAddress, IPNetwork
@@ -111,7 +111,7 @@ class Status:
 
     def sockets(self) -> Sequence[IPAddress]:
         """Return the addresses on which a socket must hold the port."""
-        if self.owner is None or self.owner.reservation is Reservation.NONE:
+        if self.owner is None or not self.owner.has_sockets:
             return ()
         return self.addresses
 

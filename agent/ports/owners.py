@@ -22,7 +22,7 @@ from agent.linux.sockets import listeners
 from agent.places import HOST
 from agent.ports import lifecycle
 from agent.ports.allowlist_filter import ClientFilter
-from agent.ports.claims import Claim, Port, Reservation
+from agent.ports.claims import Claim, Port
 from agent.ports.held_ports import HeldPorts
 from agent.ports.host_listeners import HostListeners
 from agent.ports.ipv6_relay import Ipv6Relay
@@ -290,8 +290,6 @@ class PortOwners:
                 )
             except OSError as error:  # for example, an outgoing connection has the port for now
                 log.debug("mesh.port.not_held", port=number, reason=str(error))
-        for sock in filter(None, entry.sockets.values()):
-            self._held.set_kept(sock, is_kept=status.owner.reservation is Reservation.ALWAYS)
         if not status.is_bound and len(entry.sockets) == len(status.sockets()):
             entry.status = replace(status, is_bound=True)
 
@@ -301,5 +299,5 @@ class PortOwners:
 
 def _was_never_open(status: Status) -> bool:
     """Return whether a program has a port that the previous agent would have held if it could."""
-    is_kept = all(claim.reservation is Reservation.ALWAYS for claim in status.claims)
+    is_kept = all(claim.has_sockets for claim in status.claims)
     return status.state is State.PROGRAM and status.is_contested and is_kept

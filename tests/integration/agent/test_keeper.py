@@ -7,12 +7,13 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from support.waiting import eventually
 
 from agent.keeper import handover, standby
-from agent.keeper.handover import API, DNS, Held
+from agent.keeper.handover import API, DNS, PORT, Held
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
 
@@ -87,6 +88,27 @@ def test_the_next_daemon_gets_the_last_sockets_even_after_failed_starts(
     keeper.hold(DNS, [])
     eventually(second.poll, 0)
     assert list(tmp_path.iterdir()) == [netns]
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_ports_are_kept_without_being_sent_again_for_each_container(tmp_path, netns, crashes):
+    keeper = SocketKeeper(tmp_path)
+    ports = [Held(PORT, str(number), str(netns), [], [udp_socket()]) for number in range(200)]
+    servers = [server("box", netns)]
+    keeper.hold(PORT, ports)
+    with mock.patch.object(socket, "send_fds", wraps=socket.send_fds) as send:
+        keeper.hold(DNS, servers)
+    assert send.call_count == 2  # the server, and the queue of ports
+    if crashes:
+        keeper._disconnect()
+    wanted = described(servers + ports)
+    process = leave(keeper, servers + ports)
+
+    keeper, inherited = start(tmp_path)
+    assert described(inherited) == wanted
+    keeper.release(PORT)
+    keeper.release(DNS)
+    eventually(process.poll, 0)
 
 
 def test_a_socket_that_is_no_longer_held_is_closed(tmp_path, netns):

@@ -269,10 +269,11 @@ def test_a_range_costs_other_services_nothing(site, count):
     assert site.ask("udp", 10001) == "guarded"
     site.host.stop()
     assert not site.host.listen("program", "udp", NODE, 5060)
-    assert site.host.listen("program", "udp", NODE, 10002)
+    assert site.host.listen("program", "udp", NODE, 10002) != is_held
     site.host.start()
     site.host.settle()
-    assert site.ask("udp", 10002, STRANGER) == "program"
+    if not is_held:
+        assert site.ask("udp", 10002, STRANGER) == "program"
     for number in (numbers[0], numbers[-1]):
         assert site.ask("udp", number) == "guarded"
         assert site.ask("udp", number, STRANGER, SILENT) == SILENT
