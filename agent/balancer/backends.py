@@ -57,6 +57,10 @@ class PublishedPort:
     number: int
     address: IPAddress | None = None
 
+    def __hash__(self) -> int:
+        # Hashing an address object is slow, and a range has thousands of ports.
+        return hash((self.version, self.protocol, self.number, int(self.address or 0)))
+
     def __str__(self) -> str:
         prefix = "" if self.address is None else f"{self.address} . "
         return f"{prefix}{self.protocol} . {self.number}"
@@ -251,6 +255,11 @@ class BackendTable:
             return None
         if backends and all(backend.released for backend in backends.values()):
             return None
+        if len(backends) == 1:  # a shortcut for the host's ports, of which there can be thousands
+            (only,) = backends.values()
+            if only.weight == 1 and not only.sticky:
+                slots = self._slots[frontend] = [only.target] if only.serving else []
+                return Slots(tuple(slots))
         tiers: dict[Target, int] = {}
         weights: Counter[Target] = Counter()
         for backend in backends.values():

@@ -111,17 +111,18 @@ class ServiceTable:
             if slots is None:
                 continue
             suffix = _suffix(frontend)
-            elements[f"known{suffix}"][f"{frontend}"] = ""
+            key = str(frontend)
+            elements[f"known{suffix}"][key] = ""
             if not self._layout.balances:
                 if slots.targets:
-                    elements[f"published{suffix}"][f"{frontend}"] = f"{slots.targets[0]}"
+                    elements[f"published{suffix}"][key] = f"{slots.targets[0]}"
                 continue
             if slots.targets:
                 chain = _chain_name(frontend, slots)
-                elements[f"vips{suffix}"][f"{frontend}"] = f"goto {chain}"
+                elements[f"vips{suffix}"][key] = f"goto {chain}"
             targets = elements[f"slots{suffix}"]
             for mark, target in enumerate(slots.targets):
-                targets[f"{frontend} . {mark}"] = f"{target}"
+                targets[f"{key} . {mark}"] = f"{target}"
         for target, gateway in self._gateways.items():
             elements[f"self{gateway.version}"][f"{target} . {target}"] = f"{gateway}"
         return elements

@@ -13,7 +13,8 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import ipaddress
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from typing import Final
 
 from agent.dataplane.names import outbound_name
@@ -123,10 +124,11 @@ def endpoint_records(attachment: Attachment) -> dict[str, EndpointRecord]:
             service_id=service.service_id,
             virtual_ip=vips[0] if vips else "",
             endpoint_ip=str(ip),
-            ingress_ports=tuple(ports.pop((), ())),
+            ingress_ports=ports.get((), ()),
             restricted_ports=tuple(
-                RestrictedPorts(prefixes=prefixes, ports=tuple(configs))
+                RestrictedPorts(prefixes=prefixes, ports=configs)
                 for prefixes, configs in ports.items()
+                if prefixes
             ),
             named_ports=tuple(map(_named_port, service.named_ports)),
             aliases=service.aliases,
@@ -138,12 +140,14 @@ def endpoint_records(attachment: Attachment) -> dict[str, EndpointRecord]:
     return records
 
 
-def _by_prefixes(ports: Iterable[str]) -> dict[tuple[IPNetwork, ...], list[PortConfig]]:
+@lru_cache(maxsize=16)
+def _by_prefixes(ports: tuple[str, ...]) -> Mapping[tuple[IPNetwork, ...], tuple[PortConfig, ...]]:
+    """Parse and group ports. The cache avoids parsing a large range at each stage of each task."""
     grouped: dict[tuple[IPNetwork, ...], list[PortConfig]] = {}
     for text in ports:
         port = port_config(text, PublishMode.INGRESS)
         grouped.setdefault(HostPort.parse(text).prefixes, []).append(port)
-    return grouped
+    return {prefixes: tuple(configs) for prefixes, configs in grouped.items()}
 
 
 def _named_port(text: str) -> PortConfig:

@@ -11,10 +11,10 @@ from collections.abc import Iterable, Iterator
 from enum import Enum, auto
 from ipaddress import collapse_addresses
 from itertools import groupby
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from agent.nft.table import Chain, Table
-from agent.ports.claims import Port, consecutive
 from swarm.util.ip import IPNetwork
 
 TABLE: Final = "inet overswarm-clients"
@@ -41,9 +41,11 @@ def table(filters: Iterable[Filter]) -> Table | None:
     """Return the nftables table for these allowlists, or None if there are none."""
     # Ports that differ only in their number share their rules.
     groups: dict[Filter, set[int]] = {}
-    ordered = sorted(filters, key=lambda port: (port.protocol, port.number))
+    ordered = sorted(filters, key=attrgetter("protocol", "number"))
+    shared = attrgetter("protocol", "addresses", "clients")
     # Hashing a long allowlist is slow, so do it once for all neighbours that share it.
-    for group, ports in groupby(ordered, key=lambda port: port._replace(number=0)):
+    for (protocol, addresses, clients), ports in groupby(ordered, key=shared):
+        group = Filter(protocol, 0, addresses, clients)
         groups.setdefault(group, set()).update(port.number for port in ports)
     if not groups:
         return None
@@ -89,7 +91,7 @@ def _match_unlisted_clients(
         host_port = "sport"
         host_address = "saddr"
         client_address = "daddr"
-    ports = f"meta l4proto {group.protocol} th {host_port} {_set(_ranges(group.protocol, numbers))}"
+    ports = f"meta l4proto {group.protocol} th {host_port} {_set(_ranges(numbers))}"
     for version, ip in ((4, "ip"), (6, "ip6")):
         addresses = _merged(group.addresses, version)
         clients = _merged(group.clients, version)
@@ -104,9 +106,11 @@ def _match_unlisted_clients(
         yield match
 
 
-def _ranges(protocol: str, numbers: Iterable[int]) -> Iterator[str]:
-    for first, *others in consecutive(Port(protocol, number) for number in numbers):
-        yield f"{first.number}-{others[-1].number}" if others else f"{first.number}"
+def _ranges(numbers: set[int]) -> Iterator[str]:
+    firsts = sorted(number for number in numbers if number - 1 not in numbers)
+    lasts = sorted(number for number in numbers if number + 1 not in numbers)
+    for first, last in zip(firsts, lasts, strict=True):
+        yield f"{first}" if first == last else f"{first}-{last}"
 
 
 def _covers_everything(prefixes: Iterable[IPNetwork]) -> bool:

@@ -31,7 +31,7 @@ from agent.ports.mesh_rules import LOOPBACK
 from agent.watched import Watched
 from swarm.util.ip import IPAddress
 
-_BATCH: Final = 1024
+_BATCH: Final = 512
 """Maximum number of ports that change in one step, which blocks the event loop."""
 
 log = structlog.get_logger(component="mesh")
@@ -79,7 +79,7 @@ class PortOwners:
         self._unconfirmed: set[Port] = set()  # the kernel may still have their earlier rules
         self._waiting: set[Port] = set()
         self._needs_scan = False
-        self._has_applied = False
+        self._is_restoring = bool(clients.mesh_ports)
         self.relay = Ipv6Relay(relay_address, self._socket_at)
         self.is_waiting = Watched(value=False)
         for port in clients.mesh_ports:  # the previous agent may have left rules for these
@@ -123,7 +123,7 @@ class PortOwners:
         while self._outdated:
             batch = sorted(self._outdated)
             # The first step replaces the previous agent's allowlists, so it must cover all ports.
-            if self._has_applied:
+            if not self._is_restoring:
                 del batch[_BATCH:]
             self._outdated.difference_update(batch)
             try:
@@ -131,7 +131,7 @@ class PortOwners:
             except BaseException:
                 self._outdated.update(batch)
                 raise
-            self._has_applied = True
+            self._is_restoring = False
             await self._confirm()
             await asyncio.sleep(0)
         if poll:
