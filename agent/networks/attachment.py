@@ -230,7 +230,7 @@ def new_attachment(
     """Build the endpoint for a request. ``others`` are the container's existing endpoints.
 
     Raises:
-        ConflictError: one of them is on the same network.
+        ConflictError: one of them is on the same network, or no interface name is free.
     """
     if any(other.network_id == network.id for other in others):
         raise ConflictError(
@@ -239,6 +239,12 @@ def new_attachment(
     interfaces = {other.interface for other in others}
     names = (f"eth{index}" for index in range(MAX_INTERFACES))
     free = (name for name in names if name not in interfaces)
+    interface = request.interface or next(free, "")
+    if not interface:
+        raise ConflictError(
+            f"container {request.container_name} already has {MAX_INTERFACES} interfaces: "
+            "detach it from a network first"
+        )
     has_route = not request.outbound or any(other.default_route for other in others)
     return Attachment(
         endpoint_id=request.endpoint_id or secrets.token_hex(32),
@@ -248,7 +254,7 @@ def new_attachment(
         container_id=request.container_id,
         container_name=request.container_name,
         netns=request.netns,
-        interface=request.interface or next(free),
+        interface=interface,
         mac=request.mac or mac_of(addresses[0]),
         addresses=addresses,
         aliases=request.aliases,
