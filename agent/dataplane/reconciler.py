@@ -404,6 +404,7 @@ class Reconciler:
     def destroy(self) -> None:
         self.tables.forget()
         self.mesh.disconnect()
+        self.kernel.remove_mesh_rules()
         for router in self.kernel.routers():
             self.remove_router(router)
         self.kernel.remove_outbound_access()

@@ -335,11 +335,16 @@ class Kernel:
             return firewalld.is_used(self._nft(HOST_SCOPE))
 
     def remove_outbound_access(self) -> None:
-        """Remove all outbound interfaces with their rules, and the rules of the routing mesh."""
+        """Remove all outbound interfaces with their rules."""
         with self._inside(HOST_SCOPE), RouteSocket() as netlink:
             netlink.request(delete_link_group(DEVICE_GROUP))
-            for table in (TABLE, f"{TABLE}-outbound", MESH_MARK_TABLE):
+            for table in (TABLE, f"{TABLE}-outbound"):
                 self._nft(HOST_SCOPE).run("\n".join(delete_commands(f"inet {table}")))
+
+    def remove_mesh_rules(self) -> None:
+        """Remove the routing mesh's table from the host, if it exists."""
+        with self._inside(HOST_SCOPE):
+            self._nft(HOST_SCOPE).run("\n".join(delete_commands(f"inet {MESH_MARK_TABLE}")))
 
     def forget_untranslated(self, sources: Collection[IPAddress]) -> None:
         """Delete unanswered conntrack entries from ``sources`` that were not masqueraded.

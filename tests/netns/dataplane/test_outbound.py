@@ -380,3 +380,15 @@ def test_udev_may_relax_the_reverse_path_filter(world, network):
     container.call(packets.send_udp, "192.0.2.77", OUTSIDE)
     assert container.call(packets.ping_until, OUTSIDE, packets.PATIENCE)
     assert site.outside.call(packets.finish, "count") == []
+
+
+def test_the_routing_mesh_keeps_its_rules_when_the_last_container_leaves(world, network) -> None:
+    site = Site(world, network)
+    site.start()
+    site.attach(2)
+    # Nothing repairs this table, so even a brief deletion shows.
+    site.host.sh("nft add table inet overswarm-mesh")
+    site.detach_all()
+    assert "overswarm-mesh" in site.host.sh("nft list tables")
+    site.host.plane.destroy()
+    assert "overswarm-mesh" not in site.host.sh("nft list tables")

@@ -109,6 +109,9 @@ class FakeKernel:
         self._delete_ports(self.outbound)
         self.outbound.clear()
 
+    def remove_mesh_rules(self) -> None:
+        """Do nothing, because this kernel holds none of the load balancer's tables."""
+
     def forwards(self, version: int) -> bool:
         return (HostForwarding, version) in self.scopes[FORWARDING]
 
