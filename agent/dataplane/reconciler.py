@@ -71,6 +71,16 @@ class Reconciler:
         self.senders = Senders(settings, runner, networks)
         self.mesh = MeshConnection(runner, networks, self.forwarding)
         self.tables = TableKeeper(self.run_in, settings.state_dir, companion=timeouts_table)
+        kernel.on_transaction = self._note_transaction
+
+    def _note_transaction(self, scope: str) -> None:
+        """Tell the table keeper that a change was ours, so that it need not list its tables."""
+        namespace = scope.partition("/")[0]
+        if namespace == names.HOST_SCOPE:
+            self.tables.note_own_transaction(HOST)
+        for network_id in self.networks:
+            if names.router_name(network_id) == namespace:
+                self.tables.note_own_transaction(network_id)
 
     # --- questions ---------------------------------------------------------------------------
 

@@ -104,7 +104,7 @@ class TableKeeper:
         def change(nft: Nftables) -> None:
             try:
                 nft.run(commands)
-                self._note_own_transaction(place)
+                self.note_own_transaction(place)
             except NftablesError:
                 if replaced is None:
                     self._replace(nft, place, table, elements)
@@ -125,9 +125,13 @@ class TableKeeper:
             if not present:
                 del kept.elements[name]
 
-    def _note_own_transaction(self, place: Place) -> None:
-        """Keep tables verified if ours was the only transaction, as listing large ones is slow."""
-        verified = [kept for kept in self._places[place].values() if kept.verified is not None]
+    def note_own_transaction(self, place: Place) -> None:
+        """Keep tables verified if ours was the only transaction, as listing large ones is slow.
+
+        Call this inside the namespace, right after the transaction.
+        """
+        tables = self._places.get(place, {}).values()
+        verified = [kept for kept in tables if kept.verified is not None]
         if not verified:
             return
         generation = _generation()

@@ -49,11 +49,17 @@ _ROUTE_KINDS: Final = {
 
 
 def execute(
-    operations: Sequence[Operation], *, settings: DataplaneSettings, host: int, nft: Nftables
+    operations: Sequence[Operation],
+    *,
+    settings: DataplaneSettings,
+    host: int,
+    nft: Nftables,
+    on_transaction: Callable[[], None] = lambda: None,
 ) -> None:
     """Execute operations in order, stopping at the first failure.
 
-    ``host`` is a file descriptor of the host's network namespace.
+    ``host`` is a file descriptor of the host's network namespace. ``on_transaction`` is called
+    after each nftables transaction.
 
     Raises:
         ConflictError: another program's object is in the way.
@@ -76,6 +82,7 @@ def execute(
                     if isinstance(operation.object, objects.PlannedTable | objects.SetElement)
                 ]
                 nft.run("\n".join(commands))
+                on_transaction()
             elif kind == "ipsec":
                 ipsec.apply(settings, batch)
             elif kind == "netlink":

@@ -102,6 +102,8 @@ class Kernel:
         self._probe_devices: dict[int, ProbeDevice] = {}
         self.legacy_iptables: tuple[bytes, ...] = ()
         """The state of the host's iptables-legacy tables, if any. They must be polled."""
+        self.on_transaction: Callable[[str], None] = lambda _: None
+        """Called with a scope, in its namespace, after :meth:`apply` has changed nftables."""
         with self._inside(HOST_SCOPE):
             self.monitor: Monitor = Monitor()
             self.monitor.watch(HOST_SCOPE)
@@ -161,8 +163,13 @@ class Kernel:
     def apply(self, scope: str, operations: Sequence[Operation]) -> None:
         """Execute operations in a scope; see :func:`agent.dataplane.kernel.executor.execute`."""
         with self._inside(scope):
-            nft = self._nft(scope)
-            executor.execute(operations, settings=self._settings, host=self._host, nft=nft)
+            executor.execute(
+                operations,
+                settings=self._settings,
+                host=self._host,
+                nft=self._nft(scope),
+                on_transaction=lambda: self.on_transaction(scope),
+            )
         self.monitor.follow(scope, operations)
         ports = []
         for operation in operations:

@@ -27,6 +27,7 @@ class Site:
     """One node with a container for each service, and a machine for outside clients."""
 
     def __init__(self, world):
+        self.world = world
         self.network = network_of(1, "10.0.1.0/24")
         self.node, self.client = world.pair(self.network, planes=1)
         self.node.sh("ip link set lo up; sysctl -qw net.ipv4.icmp_ratemask=0")
@@ -246,6 +247,13 @@ def test_a_connection_through_the_mesh_survives_the_change_to_host_mode(site):
     assert site.client.call(service_traffic.hold, NODE, NUMBER) == "open"
     history.run([("deploy", "open", "host"), ("stop_task", "open"), ("start_task",)])
     assert site.client.call(service_traffic.held)
+
+
+def test_a_new_container_does_not_make_the_agent_list_the_ports(site):
+    site.serve("open", "tcp", [NUMBER])
+    site.host.listed_tables()
+    site.world.attach(site.node, site.network, "10.0.1.99/24", out=True, mesh=("tcp",))
+    assert "inet overswarm-ports" not in site.host.listed_tables()
 
 
 @pytest.mark.parametrize("count", [200, 2001, pytest.param(10001, marks=pytest.mark.release)])

@@ -6,10 +6,12 @@ import itertools
 import socket
 import sys
 from ipaddress import ip_interface
+from unittest import mock
 
 from agent.balancer import Balancer
 from agent.endpoints import EndpointTable
 from agent.keeper.keeper import SocketKeeper
+from agent.nft import compare
 from agent.ports import host_listeners
 from agent.ports.allowlist_filter import ClientFilter
 from agent.ports.held_ports import HeldPorts
@@ -132,6 +134,12 @@ class PortHost:
         finally:
             sys.setprofile(None)
         return events.count("call") + events.count("c_call")
+
+    async def listed_tables(self):
+        """Run the periodic check, and return the names of the tables that it had to list."""
+        with mock.patch.object(compare, "read", wraps=compare.read) as read:
+            await planes[-1].plane.check()
+        return {call.args[1].name for call in read.call_args_list}
 
     async def start_engine_task(self, task, protocol, number):
         """Start a task in host mode, whose port an engine binds at once."""
