@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from swarm.api.docker.swarmkit.specs_pb2 import Mount, NetworkSpec, ServiceSpec
+from swarm.contract import STICKY_LABEL
 from swarm.docker.convert import Json, from_json
 from swarm.settings import devices
+from swarm.settings.label_values import boolean_of
 from swarm.settings.local_data import is_data
 from swarm.settings.policy import STACK_LABEL
 from swarmctl.deploy.files import KINDS
@@ -24,7 +26,7 @@ from swarmctl.deploy.model import (
     stack_of,
 )
 from swarmctl.deploy.networks import PREDEFINED
-from swarmctl.deploy.placement import local_data, may_run_on
+from swarmctl.deploy.placement import constraints_of, local_data, may_run_on
 from swarmctl.deploy.ports import port_key
 from swarmctl.policy.findings import Fault, Specs
 from swarmctl.text import listed
@@ -41,6 +43,7 @@ def check_conflicts(project: Project, stack: Stack, cluster: ClusterState) -> No
     _check_policy(stack, cluster)
     for service in stack.services.values():
         report = stack.report.about(f"service {service.key}")
+        _check_constraints(service, cluster, report)
         _check_devices(service, cluster, report)
         if service.name in cluster.services:
             _check_replacement(service.spec, cluster.services[service.name]["Spec"], report)
@@ -214,6 +217,24 @@ def _check_policy(stack: Stack, cluster: ClusterState) -> None:
             stack.report.refuse(str(finding))
         else:
             stack.report.warn(str(finding))
+
+
+def _check_constraints(service: StackService, cluster: ClusterState, report: Report) -> None:
+    """Report constraints that leave a service no node. It is an error if that stops its tasks."""
+    allowed = {node.id for node in cluster.nodes.values() if may_run_on(service.spec, node)}
+    evicted_from = cluster.running_on(service.name) - allowed
+    excluded_homes = evicted_from & cluster.homes.get(service.name, set())
+    if not allowed:
+        problem = f"no node meets its constraints ({listed(constraints_of(service.spec))})"
+        if evicted_from:
+            report.refuse(f"{problem}, so it would stop: change them")
+        else:
+            report.warn(f"it cannot start yet, because {problem}")
+    elif excluded_homes and boolean_of(service.spec["Labels"], STICKY_LABEL):
+        report.refuse(
+            f"its data is on {listed(map(cluster.hostname, excluded_homes))}, which its constraints"
+            " exclude: change them, or move the data and run 'swarm service release --to'"
+        )
 
 
 def _check_devices(service: StackService, cluster: ClusterState, report: Report) -> None:

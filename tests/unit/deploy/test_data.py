@@ -1,5 +1,6 @@
 """Services stay with their data, and never become a second writer."""
 
+import copy
 from dataclasses import replace
 
 import pytest
@@ -73,6 +74,30 @@ def test_a_new_bind_mount_does_not_move_a_database(database, resolve, cluster, d
     project = resolve(DATABASE.replace("'data:/data'", "'data:/data', './init:/init:ro'"))
     (error,) = translate(project, running).report.errors
     assert "split between m1, m2" in error
+
+
+def constrained_to(hostname, database):
+    project = copy.deepcopy(database)
+    placement = {"constraints": [f"node.hostname=={hostname}"]}
+    project.services["db"]["deploy"] = {"placement": placement}
+    return project
+
+
+def test_a_new_constraint_must_follow_the_data(database, cluster, deployed):
+    running = deployed(translate(database, cluster), "m2")
+    project = constrained_to("m1", database)
+    (error,) = translate(project, running).report.errors
+    assert "its data is on m2" in error
+    released = replace(running, homes={"shop_db": {"m1"}})
+    assert translate(project, released).report.errors == []
+
+
+def test_a_mistyped_constraint_stops_no_service(database, cluster, deployed):
+    project = constrained_to("typo", database)
+    (warning,) = translate(project, cluster).report.warnings
+    assert "no node meets its constraints (node.hostname==typo)" in warning
+    (error,) = translate(project, deployed(translate(database, cluster))).report.errors
+    assert "would stop" in error
 
 
 def test_a_renamed_service_waits_for_the_old_one(database, resolve, cluster, deployed):
