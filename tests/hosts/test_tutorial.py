@@ -1,6 +1,7 @@
 """The tutorial's commands, taken from the page, print what the page shows.
 
 The hosts cannot reach the internet, so the example uses the equivalents of its public images.
+The lab's registry stands for Docker Hub, and nothing is pushed to it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from support.application import images
-from support.application.registry import ADDRESS, PASSWORD, USER, Registry
+from support.application.registry import ADDRESS, Registry
 from support.docker.readme import comparable, console_steps
 from support.hosts.systemd_hosts import booted_hosts
 from support.lab.releases import PROJECT
@@ -22,10 +23,11 @@ PAGE = (PROJECT / "docs/start/tutorial.md").read_text()
 STEPS = console_steps(PAGE)
 """Host, command and output. Where the page shows no output, the command only has to succeed."""
 
+COMPOSE_PLUGIN = "/usr/local/lib/docker/cli-plugins/docker-compose"
 REPEATABLE = ("docker node ls", "docker stack services", "curl", "swarm flows")
 USE_LAB_IMAGES = rf"""
 sed -Ei 's,image: (traefik|postgres),image: {ADDRESS}/public/\1,' stack.yml
-sed -i 's,^FROM ,FROM {ADDRESS}/public/,; /^RUN pip/d' web/Dockerfile
+sed -i 's,^FROM ,FROM {ADDRESS}/public/,' web/Dockerfile
 """
 
 
@@ -35,21 +37,18 @@ class Reader:
     def __init__(self, hosts):
         self.hosts = {host.name: host for host in hosts}
         self.shell_state = dict.fromkeys(self.hosts, "")
-        self.placeholders = {"192.0.2.10": hosts[0].address, "registry.example.com": ADDRESS}
+        self.placeholders = {"192.0.2.10": hosts[0].address}
 
     def type(self, host, command):
         for placeholder, value in self.placeholders.items():
             command = command.replace(placeholder, value)
-        if command.startswith("docker login"):
-            command = f"echo {PASSWORD} | {command} --username {USER} --password-stdin"
-        output = self.hosts[host].run(self.shell_state[host] + command)
-        if command.startswith(("cd ", "export ")):
+        output = self.hosts[host].run(self.shell_state[host] + command, seconds=700)
+        if command.startswith("cd "):
             self.shell_state[host] += f"{command}\n"
         if command == "cd shop":
             self.type(host, USE_LAB_IMAGES)
         if token := re.search(r"SWMTKN-1-\S+", output):
             self.placeholders["SWMTKN-1-..."] = token[0]
-        output = output.replace(f"{ADDRESS}/public/", "")
         for placeholder, value in self.placeholders.items():
             output = output.replace(value, placeholder)
         return output
@@ -70,16 +69,17 @@ class Reader:
 def reader(package, host_image, tmp_path):
     with (
         booted_hosts("tut", ("m1", "w1", "w2"), host_image, tmp_path) as hosts,
-        Registry(hosts[0]._lab) as registry,
+        Registry(hosts[0]._lab, public=True) as registry,
     ):
         registry.publish("public/traefik:v3.7", images.traefik())
         registry.publish("public/postgres:17-alpine", images.postgres())
-        registry.publish("public/python:3.13-alpine", images.web("1"))
+        registry.publish("public/python:3.13-alpine", images.python())
         settings = json.dumps({"insecure-registries": [ADDRESS]}).encode()
         for host in hosts:
             host.run("cat > /etc/docker/daemon.json; systemctl reload docker", settings)
             host.run(f"cat > {package.name}", package.read_bytes())
-        hosts[0].run("cat > /usr/bin/docker", Path(shutil.which("docker")).read_bytes())
+        compose = Path(shutil.which("docker-compose")).read_bytes()
+        hosts[0].run(f"cat > compose; install -D compose {COMPOSE_PLUGIN}", compose)
         yield Reader(hosts)
 
 
