@@ -11,7 +11,7 @@ from support.docker.readme import README, connect_two_hosts
 from support.lab.cluster import Cluster
 from support.waiting import eventually
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.distribution]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(600)]
 
 
 def example(language):
@@ -32,15 +32,20 @@ def running_nodes(cluster, *services):
     return sorted(re.findall(r"(\w+) Running", rows))
 
 
-def test_the_stack_deploys_without_findings(cluster, tmp_path):
-    local_image = "image: busybox\n    command: httpd -f -p 8000"
-    file = tmp_path / "stack.yml"
-    file.write_text(re.sub(r"image: .*", local_image, example("yaml")))
-    cluster.swarm("m1", "stack", "deploy", "--resolve-image=never", "-c", str(file), "shop")
-    eventually(lambda: len(running_nodes(cluster, "shop_web", "shop_cache")), 4, seconds=120)
+def test_the_project_deploys_from_its_source_without_findings(cluster, tmp_path):
+    local_image = "image: busybox\n    pull_policy: never\n    command: httpd -f -p 6379"
+    (tmp_path / "compose.yaml").write_text(re.sub(r"image: .*", local_image, example("yaml")))
+    (tmp_path / "Dockerfile").write_text('FROM busybox\nCMD ["httpd", "-f", "-p", "8000"]\n')
+    (commands,) = re.findall(r"(?s)```sh\n(swarm deploy.*?)```", README)
+    result = cluster.lab.run("m1", "sh", "-ec", f"cd {tmp_path}\n{commands}", timeout=300)
+    assert result.returncode == 0, result.stderr
+    assert len(running_nodes(cluster, "shop_web", "shop_cache")) == 4
+    assert set(running_nodes(cluster, "shop_web")) == {"m1", "w1"}
+    assert "shop_cache" in cluster.swarm("m1", "service", "homes")
     assert "shop_" not in cluster.swarm("m1", "policy", "check")
 
 
+@pytest.mark.distribution
 def test_the_scheduler_starts_a_task_on_each_node(cluster):
     cluster.swarm("m1", "service", "create", "--name=probe", "--replicas=0", "--", "sleep", "600")
     program = example("python").replace("/run/swarm", str(cluster.lab.state.run_dir("m1")))
