@@ -9,6 +9,7 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
 - ``keys``: which Compose keys take effect, are ignored, or are refused.
 - ``container``, ``lifecycle``, ``resources``, ``mounts``, ``networks``, ``ports``, ``files``: the
   parts of a service's spec.
+- ``image_volumes``: adds the volumes that only an image declares.
 - ``placement``: keeps services on the nodes that have their data.
 - ``conflicts``: checks the stack against what already exists.
 - ``plan``: compares the stack with the running services.

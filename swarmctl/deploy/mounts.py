@@ -29,10 +29,14 @@ def mounts(project: Project, key: str, report: Report) -> list[Json]:
     translated.extend(_mount(project, key, entry, report) for entry in service.get("volumes", ()))
     by_target = {}
     for mount in translated:
-        # Two spellings of one path must not become two mounts.
-        target = posixpath.normpath(posixpath.join("/", mount["Target"]))
+        target = normal_target(mount["Target"])
         by_target[target] = mount | {"Target": escape_template(target)}
     return [by_target[target] for target in sorted(by_target)]
+
+
+def normal_target(path: str) -> str:
+    """Normalise a path in a container, so that two spellings do not become two mounts."""
+    return posixpath.normpath(posixpath.join("/", path))
 
 
 def _mount(project: Project, key: str, entry: Json, report: Report) -> Json:
@@ -73,7 +77,7 @@ def _volume(project: Project, key: str, entry: Json) -> Json:
         definition = project.config["volumes"][entry["source"]]
     else:
         # Compose hands an anonymous volume on to the next container. Tasks need a name for that.
-        digest = hashlib.sha256(entry["target"].encode()).hexdigest()[:8]
+        digest = hashlib.sha256(normal_target(entry["target"]).encode()).hexdigest()[:8]
         definition = {"name": f"{project.service_name(key)}_{digest}_" + "{{.Task.Slot}}"}
     options = present(NoCopy=settings.get("nocopy"), Subpath=settings.get("subpath"))
     if not definition.get("external"):

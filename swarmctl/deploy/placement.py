@@ -71,6 +71,13 @@ def pinned_node(spec: Json) -> str:
     return ""
 
 
+def has_traefik_labels(service: Json) -> bool:
+    """Return whether a Compose service expects Traefik to find its containers in the engine."""
+    labels = service.get("labels", {})
+    is_disabled = labels.get("traefik.enable") == "false"
+    return not is_disabled and any(label.startswith("traefik.") for label in labels)
+
+
 def _is_local_data(mount: Json) -> bool:
     return is_local_data(from_json(specs_pb2.Mount, mount))
 
@@ -123,6 +130,8 @@ def _host_need(project: Project, service: StackService) -> str:
         return ""
     if project.services[service.key].get("network_mode") == "host":
         return "the host's network"
+    if has_traefik_labels(project.services[service.key]):
+        return "container labels for Traefik"
     paths = _host_paths(spec)
     paths += [device.source for device in devices.parse_lenient(spec["Labels"]).devices]
     return next((path for path in paths if path not in _ON_EVERY_NODE), "")
@@ -214,12 +223,12 @@ def _common_node(cluster: ClusterState, group: list[StackService]) -> str:
     """Return an available node that suits a whole group, preferring this one."""
     for node_id in (cluster.node_id, *sorted(cluster.nodes)):
         node = cluster.nodes[node_id]
-        if _is_available(node) and all(may_run_on(service.spec, node) for service in group):
+        if is_available(node) and all(may_run_on(service.spec, node) for service in group):
             return node_id
     return cluster.node_id
 
 
-def _is_available(node: Node) -> bool:
+def is_available(node: Node) -> bool:
     is_active = node.spec.availability is NodeAvailability.ACTIVE
     return is_active and node.status.state is NodeState.READY
 
@@ -249,5 +258,5 @@ def _place_group(
                 constraints.append(_PIN + node.id)
             service.spec["TaskTemplate"]["Placement"]["Constraints"] = constraints
             service.notes.append(f"runs only on {hostnames}: {reason}")
-            if not _is_available(node):
+            if not is_available(node):
                 report.warn(f"it can start only on {hostnames}, which is down, paused or drained")

@@ -30,7 +30,7 @@ from swarmctl.deploy.model import (
 )
 from swarmctl.deploy.mounts import mounts
 from swarmctl.deploy.networks import address_labels, attachments, network_request
-from swarmctl.deploy.placement import place
+from swarmctl.deploy.placement import has_traefik_labels, place
 from swarmctl.deploy.ports import published_ports
 from swarmctl.deploy.resources import resources
 from swarmctl.deploy.values import present
@@ -151,7 +151,7 @@ def _check_spec(project: Project, key: str, spec: Json, report: Report) -> None:
     service = project.services[key]
     if service.get("pull_policy", "missing") not in _PULL_POLICIES:
         report.warn(f"pull_policy {service['pull_policy']} is ignored: use --pull")
-    if any(label.startswith("traefik.") for label in service.get("labels", ())):
+    if has_traefik_labels(service):
         report.warn(
             "Traefik sees container labels only on its own node: with several nodes, use"
             " deploy.labels and Traefik's swarm provider"

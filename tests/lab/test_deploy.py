@@ -17,7 +17,7 @@ services:
   web:
     build: .
     init: true
-    command: sh -c 'echo "$$TEXT" > /srv/text; exec httpd -f -h /srv'
+    command: sh -c 'echo "$$TEXT" > text; cat key >> own/keys; exec httpd -f -h /srv'
     environment: {TEXT: "$$1 {{.Name}}"}
     ports: ["127.0.0.1:8088:80"]
     volumes: ["data:/srv/data:ro"]
@@ -62,7 +62,7 @@ def run(hosts, directory, command, status=0):
 
 def test_a_project_moves_from_compose_and_is_updated(hosts, tmp_path):
     (tmp_path / "compose.yaml").write_text(SHOP)
-    (tmp_path / "Dockerfile").write_text("FROM busybox\nWORKDIR /srv\n")
+    (tmp_path / "Dockerfile").write_text("FROM busybox\nWORKDIR /srv\nVOLUME /srv/own\n")
     (tmp_path / ".env").write_text("COMPOSE_PROJECT_NAME=shop\n")
     (tmp_path / "key").write_text("hush-1")
 
@@ -97,6 +97,7 @@ def test_a_project_moves_from_compose_and_is_updated(hosts, tmp_path):
     (tmp_path / "key").write_text("hush-3")
     run(hosts, tmp_path, "swarm deploy --no-build")
     expect_page("key", "hush-3")
+    expect_page("own/keys", "hush-1hush-3")  # both tasks have written to the image's volume
     assert len(hosts.docker("m1", "secret", "ls", "-q").split()) == 2
     hosts.docker("m1", "service", "rollback", "--detach", "shop_web")
     expect_page("key", "hush-1")

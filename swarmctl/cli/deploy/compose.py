@@ -92,18 +92,23 @@ class Compose:
 
     def build(self, keys: Sequence[str], *, pull: bool) -> None:
         """Build the images of some services, with Compose's output on stderr."""
-        command = [*self._program, *self._selection.arguments(), "build"]
-        if pull:
-            command.append("--pull")
+        options = ["--pull"] if pull else []
+        if self._run("build", *options, "--", *keys):
+            raise HostError("the build failed, so nothing was deployed: see Compose's output above")
+
+    def pull(self, key: str) -> None:
+        """Try to pull a service's image to this node. Compose reports a failure on stderr."""
+        self._run("pull", "--policy=always", "--", key)
+
+    def _run(self, *words: str) -> int:
         done = subprocess.run(
-            [*command, "--", *keys],
+            [*self._program, *self._selection.arguments(), *words],
             env=self._environment,
             input=self._stdin,
             stdout=sys.stderr,
             check=False,
         )
-        if done.returncode:
-            raise HostError("the build failed, so nothing was deployed: see Compose's output above")
+        return done.returncode
 
     def _find(self) -> list[str]:
         too_old = ""

@@ -13,6 +13,7 @@ from swarmctl.cli.deploy.rollout import Rollout, create_prerequisites
 from swarmctl.cli.deploy.state import read_state
 from swarmctl.cli.printing.output import print_error, print_warning
 from swarmctl.deploy.files import obsolete_files
+from swarmctl.deploy.image_volumes import with_volumes
 from swarmctl.deploy.model import ClusterState
 from swarmctl.deploy.plan import Step, describe, orphans, plan
 from swarmctl.deploy.translate import translate
@@ -47,6 +48,7 @@ class Deployment:
         if build:
             images.build(self._compose)
         images.pin()
+        self._project = with_volumes(self._project, images.volumes(self._stack, self._compose))
         self._translate()  # the cluster may have changed during a long build
         for service in self._stack.services.values():
             images.apply(service)

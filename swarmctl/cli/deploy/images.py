@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from pathlib import PurePosixPath
 from typing import NamedTuple
 from urllib.parse import quote
 
@@ -16,14 +15,16 @@ from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.printing.output import print_warning
 from swarmctl.cli.services.images import push_with_progress
 from swarmctl.cli.services.registry import registry_auth
+from swarmctl.deploy.image_volumes import can_gain_volumes, choose_volumes, is_disposable
 from swarmctl.deploy.model import (
     IMAGE_LABEL,
     ClusterState,
     Project,
+    Stack,
     StackService,
     container_of,
-    is_job,
 )
+from swarmctl.deploy.placement import is_available, local_data, may_run_on
 from swarmctl.images import reference_of
 
 
@@ -68,6 +69,14 @@ class Images:
         for key in self._needed():
             self._pinned[key] = self._choose(key)
 
+    def volumes(self, stack: Stack, compose: Compose) -> dict[str, set[str]]:
+        """Return the volumes of the pinned images that must be added, by the service's key."""
+        targets = {}
+        for service in stack.services.values():
+            if not is_disposable(service.spec):
+                targets[service.key] = self._volumes_of(service, compose)
+        return targets
+
     def apply(self, service: StackService) -> None:
         """Put the pinned image into a service's spec."""
         if service.key in self._buildable():
@@ -76,7 +85,6 @@ class Images:
             container_of(service.spec)["Image"] = image.reference
             if image.platforms:
                 service.spec["TaskTemplate"]["Placement"].setdefault("Platforms", image.platforms)
-        self._warn_about_volumes(service)
 
     def _buildable(self) -> list[str]:
         return [key for key, service in self.project.services.items() if "build" in service]
@@ -166,14 +174,28 @@ class Images:
                 self._pushed[image] = push_with_progress(self.client, image)
         return PinnedImage(self._pushed[image])
 
-    def _warn_about_volumes(self, service: StackService) -> None:
-        """Warn about the image's own volumes, which Compose keeps across updates and tasks lose."""
-        details = self._inspect(self.project.image_of(service.key)) or {}
-        mounts = container_of(service.spec).get("Mounts", ())
-        targets = {PurePosixPath(mount["Target"]) for mount in mounts}
-        for volume in (details.get("Config") or {}).get("Volumes") or ():
-            if PurePosixPath(volume) not in targets and not is_job(service.spec):
+    def _volumes_of(self, service: StackService, compose: Compose) -> set[str]:
+        name = self.project.image_of(service.key)
+        reference = self._pinned.get(service.key, PinnedImage(name)).reference
+        can_gain = can_gain_volumes(service, reference, self.cluster)
+        is_in_registry = "@" in reference and not is_swarm_image(reference)
+        local_name = reference if is_in_registry else name
+        image = self._inspect(local_name)
+        if image is None and can_gain and not self.dry_run:
+            # The engine tells an image's volumes only once it has the image.
+            node = self.cluster.nodes[self.cluster.node_id]
+            if is_in_registry and is_available(node) and may_run_on(service.spec, node):
+                compose.pull(service.key)
+                image = self._inspect(local_name)
+            if image is None and not local_data(service.spec):
                 print_warning(
-                    f"service {service.key}: its image has a volume at {volume}, which is empty in"
-                    " each new task: list it under volumes to keep its data"
+                    f"service {service.key}: this node lacks its image, and cannot tell whether"
+                    " that has volumes: list any under volumes to keep their data"
                 )
+        volumes = choose_volumes(service, image, self.cluster, can_gain=can_gain)
+        for target in sorted(volumes.lost):
+            print_warning(
+                f"service {service.key}: its image has a volume at {target}, which is empty in"
+                " each new task: list it under volumes to keep its data"
+            )
+        return volumes.kept

@@ -35,6 +35,7 @@ def test_only_what_needs_this_host_is_pinned(resolve, cluster, deployed):
           anonymous: {image: a, volumes: [/data], scale: 2}
           project: {image: a, volumes: ["./site:/site:ro"]}
           host: {image: a, volumes: ["/srv/data:/data"]}
+          routed: {image: a, labels: [traefik.enable=true]}
           everywhere: {image: a, volumes: ["/var/log:/log"], deploy: {mode: global}}
           writer: {image: a, volumes: ["shared:/data"]}
           reader: {image: a, volumes: ["shared:/data:ro"]}
@@ -52,6 +53,7 @@ def test_only_what_needs_this_host_is_pinned(resolve, cluster, deployed):
         "anonymous": ("", True),
         "project": ("m1", False),
         "host": ("m1", True),
+        "routed": ("m1", False),
         "everywhere": ("", False),
         "writer": ("m1", True),
         "reader": ("m1", False),
