@@ -14,6 +14,7 @@ services:
     pull_policy: never
     command: sh -c "echo run >> /data/runs; echo migrating; exit ${STATUS:-0}"
     volumes: ["data:/data"]
+    network_mode: bridge
   web:
     build: .
     init: true

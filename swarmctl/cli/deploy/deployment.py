@@ -64,7 +64,7 @@ class Deployment:
         rollout = Rollout(
             api=self._api,
             stack=self._stack,
-            cluster=self._read_state(),
+            read_state=self._read_state,
             steps=steps,
             with_registry_auth=with_registry_auth,
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -59,15 +59,18 @@ def _create_bind_sources(spec: Json) -> None:
 
 @dataclass(kw_only=True)
 class Rollout:
-    """Submits services and waits for them. ``cluster`` must include their prerequisites."""
+    """Submits services and waits for them. Their prerequisites must exist."""
 
     api: Api
     stack: Stack
-    cluster: ClusterState
+    read_state: Callable[[], ClusterState]
     steps: list[Step]
     with_registry_auth: bool
     _watches: dict[str, Watch] = field(default_factory=dict)
     _shown: dict[str, str] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.cluster = self.read_state()
 
     def run(self, timeout: float) -> None:
         """Return once every service runs its new version. ``timeout`` is in seconds; 0 is none.
@@ -124,6 +127,10 @@ class Rollout:
                 return
         if must_submit:
             self._submit(step, deployed)
+        attachments = step.service.spec["TaskTemplate"].get("Networks", ())
+        if any(attachment["Target"] not in self.cluster.networks for attachment in attachments):
+            # The swarm gets the networks "host" and "bridge" only with their first service.
+            self.cluster = self.read_state()
         stored = self.api.get(path("services", name))
         self._watches[name] = Watch(stored, tasks, is_settled=_is_settled(stored, tasks))
         if changed_settings(step.service.spec, stored["Spec"], self.cluster):
