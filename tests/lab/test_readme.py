@@ -39,6 +39,7 @@ def test_the_project_deploys_from_its_source_without_findings(cluster, tmp_path)
     (commands,) = re.findall(r"(?s)```sh\n(swarm deploy.*?)```", README)
     result = cluster.lab.run("m1", "sh", "-ec", f"cd {tmp_path}\n{commands}", timeout=300)
     assert result.returncode == 0, result.stderr
+    assert "in the rules of" not in result.stderr  # although cache is created before its client
     assert len(running_nodes(cluster, "shop_web", "shop_cache")) == 4
     assert set(running_nodes(cluster, "shop_web")) == {"m1", "w1"}
     assert "shop_cache" in cluster.swarm("m1", "service", "homes")

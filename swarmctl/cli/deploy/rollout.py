@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import re
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -31,6 +32,7 @@ from swarmctl.text import printable
 
 _TRANSIENT: Final = (UnavailableError, DaemonUnreachableError, StaleError, ConnectionError)
 """Errors that a restart of the daemon or a change of leader can cause."""
+_UNMATCHED_CLIENT: Final = re.compile(r"'.*' in the rules of \S+ matches ")
 
 
 def create_prerequisites(api: Api, stack: Stack, cluster: ClusterState) -> None:
@@ -205,5 +207,8 @@ def _is_settled(service: Json, tasks: list[Json]) -> bool:
 
 def _print_warnings(warnings: Iterable[str], stack: Stack) -> None:
     for warning in warnings:
+        # The rules were checked for the whole stack, including services that do not exist yet.
+        if _UNMATCHED_CLIENT.match(warning):
+            continue
         if warning and warning not in stack.report.warnings:
             print_warning(warning)

@@ -76,8 +76,6 @@ class Watch:
         # The spec is the wanted one, even if an earlier rollback has restored it.
         status = progress(service, current if is_job(self._spec) else live, is_rollback=True)
         self.text = status.text
-        if waiting and waiting[0]["Status"]["State"] == "preparing":
-            self.text += f" ({waiting[0]['Status'].get('Message', 'preparing')})"
         for task_id in status.running:
             self._running_since.setdefault(task_id, now)
         self.is_ready = status.is_done
