@@ -19,7 +19,13 @@ SILENCE_SECONDS: Final = 1800.0
 """Read timeout. Some engines write the whole archive to disk before they send its first byte."""
 
 _IMAGE: Final = re.compile(r"[\w\[][\w.:/@\[\]-]{0,511}", re.ASCII)
-_BROKEN: Final = (ConnectionError, TimeoutError, http.client.HTTPException, tarfile.TarError)
+_BROKEN: Final = (
+    ConnectionError,
+    TimeoutError,
+    http.client.HTTPException,
+    json.JSONDecodeError,
+    tarfile.TarError,
+)
 
 
 class EngineExport:

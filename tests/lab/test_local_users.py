@@ -83,6 +83,7 @@ def test_only_its_group_can_use_swarm(lab) -> None:
         "service scale -d db=1": "db",
         "run --rm -- echo hello": "hello",
         "service exec db cat /run/secrets/key": "hush",
+        f"image push {IMAGE}": "overswarm.invalid/",
         "doctor": "connected to a manager",
     }.items():
         result = lab.run("m1", *as_member(SWARM_GROUP), *swarm, *command.split())
