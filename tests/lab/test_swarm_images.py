@@ -168,7 +168,8 @@ def test_podman_is_a_source_and_a_rollback_survives_a_prune(cluster):
 
 @pytest.mark.release
 def test_no_store_accepts_a_layer_that_the_config_does_not_name(cluster):
-    reference = push(cluster, "m2", "mixed")
+    # No other image may have this layer, or Podman would use its own intact copy.
+    reference = push(cluster, "m2", "mixed", version="mixed")
     docker(cluster.lab, "m2", "rmi", "mixed")
     wrong = Blob.of(gzip.compress(layer("version", b"wrong").content))
     for host in ("m1", "m2"):
