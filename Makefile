@@ -121,7 +121,7 @@ test-all: test-tools
 MACHINE_TESTS = tests/hosts/test_machines.py
 
 test-release: test-tools
-	@bash deploy/packages.sh acme
+	@bash deploy/packages.sh acme go
 	$(WITH_ENGINES) $(PYTEST) --numprocesses 2 -m release --ignore $(MACHINE_TESTS) --costs 60 $(ARGS)
 	$(if $(ARGS),,$(MAKE) test-machines)
 

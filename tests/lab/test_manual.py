@@ -1,0 +1,218 @@
+"""The scheduler tutorial and the recipes of the manual work as written.
+
+The tutorial downloads Python packages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import shutil
+import subprocess
+import tarfile
+from pathlib import Path
+
+import pytest
+from support.docker.docker_clients import docker_lab
+from support.lab import asking, discovery
+from support.lab.cluster import Cluster
+from support.lab.releases import PROJECT
+from support.waiting import eventually
+
+pytestmark = [pytest.mark.lab, pytest.mark.release, pytest.mark.timeout(900)]
+
+NODES = ["m1", "w1"]
+CLOSE_PORT = """nft 'table inet fault { chain output {
+    type filter hook output priority -400; ip daddr 127.0.0.1 tcp dport 80 drop;
+}; }'"""
+
+
+def blocks(page):
+    """Return the code blocks of a page. Tests unpack all of them, so a new one needs a test."""
+    return re.findall(r"(?s)```\w+\n(.*?)```", (PROJECT / "docs" / page).read_text())
+
+
+def run_on(hosts, host, script, folder="/"):
+    result = hosts.lab.run(host, "env", "-C", str(folder), "bash", "-ec", script, timeout=180)
+    assert result.returncode == 0, f"{script}: {result.stderr}"
+    return result.stdout
+
+
+def run_outside_lab(script, folder):
+    subprocess.run(["bash", "-ec", script], cwd=folder, check=True, timeout=600)
+
+
+def require_go_packages(apt_command):
+    """Check that the command names the same packages as the group that the test runs with."""
+    script = (PROJECT / "deploy/packages.sh").read_text()
+    group = re.search(r"(?s)\n +go\)(.*?);;", script)[1]
+    arguments = apt_command.removeprefix("apt-get install")
+    assert re.findall(r" (\w\S+)", arguments) == re.findall(r"need (\S+)", group)
+    assert shutil.which("protoc-gen-go-grpc"), "install Go: deploy/packages.sh go"
+
+
+def nodes_with(hosts, service, state="Running"):
+    rows = hosts.docker("m1", "service", "ps", "--format={{.Node}} {{.CurrentState}}", service)
+    return sorted(re.findall(rf"(\w+) {state}", rows))
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with docker_lab("man", *NODES) as hosts:
+        hosts.form(*NODES)
+        hosts.lab.add_bare("client")
+        yield hosts
+
+
+@pytest.fixture
+def hosts(cluster):
+    """The cluster, with the image ``busybox`` and without the services of other tests."""
+    cluster.lab.await_ready("m1", len(NODES))
+    for engine in cluster.engines.values():
+        engine.docker("create", "busybox", "sh")  # protects the image from pruning
+    yield cluster
+    for service in cluster.docker("m1", "service", "ls", "-q").split():
+        cluster.docker("m1", "service", "rm", service)
+
+
+def test_the_scheduler_tutorial(hosts, tmp_path):
+    steps = blocks("start/scheduler.md")
+    install, certify, create, python_source, schedule, label = steps[:6]
+    install_go, generate, go_source, build, place, clean_up = steps[6:]
+    require_go_packages(install_go)
+    run_outside_lab(f"git clone --quiet {PROJECT} overswarm\n{install}", tmp_path)
+    run_on(hosts, "m1", certify + create, tmp_path)
+    assert nodes_with(hosts, "probe") == []
+
+    (tmp_path / "scheduler.py").write_text(python_source)
+    swarm = Cluster(hosts.lab)
+    command = ("env", "-C", str(tmp_path), "-u", "PYTHONPATH", *schedule.split())
+    with asking.running(swarm, "client", *command) as scheduler:
+
+        def scheduled_nodes():
+            assert scheduler.poll() is None, scheduler.stdout.read()
+            return nodes_with(hosts, "probe")
+
+        eventually(scheduled_nodes, NODES)
+        (first,) = swarm.swarm("m1", "ps", "-q").split()
+        swarm.swarm("m1", "stop", first)
+        eventually(lambda: set(swarm.swarm("m1", "ps", "-q").split()) - {first}, bool)
+        run_on(hosts, "m1", label)
+        eventually(scheduled_nodes, ["m1"])
+
+    run_outside_lab(generate, tmp_path)
+    (tmp_path / "src/place/main.go").write_text(go_source)
+    run_outside_lab(build, tmp_path)
+    placed = run_on(hosts, "client", place, tmp_path)
+    assert re.fullmatch(r"\w{25} [\d.]+/24\n", placed)
+    assert run_on(hosts, "client", place, tmp_path) == placed
+    eventually(lambda: nodes_with(hosts, "probe"), NODES)
+    run_on(hosts, "m1", clean_up)
+
+
+def test_the_public_address_survives_a_closed_port_and_a_lost_node(hosts, tmp_path):
+    discovery.require_programs()
+    create, configuration, fetch = blocks("operations/public-address.md")
+    run_on(hosts, "m1", create.replace("nginx", "--no-resolve-image busybox httpd -f -h /www"))
+
+    def keepalived(node):
+        folder = tmp_path / node
+        folder.mkdir()
+        (folder / "conf").write_text(configuration)
+        command = f"{discovery.KEEPALIVED} --dont-fork --log-console --vrrp -f /run/conf"
+        return discovery.running(hosts.lab.state.netns(node), folder, command)
+
+    def holders():
+        return [node for node in NODES if "192.0.2.100/" in run_on(hosts, node, "ip address")]
+
+    def await_page():
+        eventually(lambda: hosts.lab.run("client", *fetch.split()).stdout, "hello from docker\n")
+
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(keepalived("m1"))
+        await_page()
+        stack.enter_context(keepalived("w1"))
+        with fault(hosts, "m1", CLOSE_PORT, "nft delete table inet fault"):
+            eventually(holders, ["w1"])
+            await_page()
+        with fault(hosts, "w1", "ip link set eth0 down", "ip link set eth0 up"):
+            eventually(holders, lambda nodes: "m1" in nodes)
+            await_page()
+        eventually(lambda: len(holders()), 1)
+        await_page()
+
+
+@contextlib.contextmanager
+def fault(hosts, node, cause, repair):
+    run_on(hosts, node, cause)
+    try:
+        yield
+    finally:
+        run_on(hosts, node, repair)
+
+
+def test_logs_are_rotated_and_old_tasks_are_removed(hosts, tmp_path):
+    settings, limit_service, _, _, limit_history = blocks("operations/disk-space.md")
+    engine = hosts.engines["w1"]
+    (tmp_path / "daemon.json").write_text(settings)
+    engine.stop()
+    engine.start("--config-file", str(tmp_path / "daemon.json"))
+    write_4_mb = "busybox yes $(printf %01000d 0) | head -n 3500; echo end; sleep 900"
+    hosts.docker(
+        *("m1", "service", "create", "--name=web", "--constraint=node.hostname==w1"),
+        *("--stop-grace-period=1s", "--no-resolve-image", "busybox", "sh", "-c", write_4_mb),
+    )
+    service_id = hosts.docker("m1", "service", "inspect", "--format={{.ID}}", "web")
+
+    def containers(*flags):
+        label = f"--filter=label=com.docker.swarm.service.id={service_id}"
+        return engine.docker("ps", "-q", label, *flags).split()
+
+    (first,) = json.loads(engine.docker("inspect", *containers()))
+    assert first["HostConfig"]["LogConfig"]["Config"] == json.loads(settings)["log-opts"]
+
+    run_on(hosts, "m1", limit_history + limit_service)
+    (second,) = json.loads(engine.docker("inspect", *containers()))
+    task = second["Config"]["Labels"]["com.docker.swarm.task.id"]
+    eventually(lambda: engine.docker("logs", "--tail=1", second["Id"]), "end\n")
+    sizes = [file.stat().st_size for file in Path(second["LogPath"]).parent.glob("*.log*")]
+    assert len(sizes) == 2
+    assert max(sizes) < 1_100_000
+    assert len(hosts.docker("m1", "service", "logs", "--raw", task)) > max(sizes)
+
+    hosts.docker("m1", "service", "update", "--force", "web")
+    eventually(lambda: len(containers("--all")), 2)
+
+
+def test_the_nightly_job_removes_only_unused_images(hosts, tmp_path):
+    _, _, create, run_now, _ = blocks("operations/disk-space.md")
+    client_image = tmp_path / "docker.tar"
+    pack_docker_command(client_image)
+    empty_image = tmp_path / "empty.tar"
+    tarfile.open(empty_image, "w").close()
+    for engine in hosts.engines.values():
+        engine.docker("import", str(client_image), "docker:28-cli")
+        engine.docker("import", str(empty_image), "unused")
+        engine.docker("volume", "create", "data")
+
+    # The images of this test are not a week old.
+    create = create.replace("168h", "0s").replace("--detach", "--detach --no-resolve-image")
+    run_on(hosts, "m1", create + run_now)
+    eventually(lambda: set(nodes_with(hosts, "prune", "Complete")), set(NODES))
+    assert "Total reclaimed space" in hosts.docker("m1", "service", "logs", "prune")
+    for engine in hosts.engines.values():
+        images = engine.docker("images", "--format={{.Repository}}").split()
+        assert "unused" not in images
+        assert "busybox" in images
+        assert "data" in engine.docker("volume", "ls", "-q").split()
+
+
+def pack_docker_command(path):
+    """Write a root file system with this machine's ``docker`` and its libraries."""
+    program = shutil.which("docker")
+    libraries = subprocess.run(["ldd", program], capture_output=True, text=True, check=False)
+    with tarfile.open(path, "w", dereference=True) as archive:
+        archive.add(program, "bin/docker")
+        for library in re.findall(r"/\S+", libraries.stdout):
+            archive.add(library)
