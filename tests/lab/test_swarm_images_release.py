@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
 
@@ -87,4 +88,6 @@ def test_a_leader_with_the_last_release_avoids_the_nodes_with_that_release(tmp_p
             eventually(lambda: tasks(cluster, "web"), lambda text: text.count("Running") == 2)
             eventually(lambda: cluster.swarm("m1", "image", "ls"), lambda text: "2/2" in text)
             cluster.swarm("m2", "service", "update", "--label-add=a=b", "web")
-            assert "overswarm.images" not in cluster.swarm("m2", "service", "inspect", "web")
+            (service,) = json.loads(cluster.swarm("m2", "service", "inspect", "web"))
+            assert "overswarm.images" in str(service["PreviousSpec"])
+            assert "overswarm.images" not in str(service["Spec"])
