@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from swarm.contract import STICKY_LABEL
 from swarm.docker.convert import Json
 from swarm.settings.label_values import boolean_of
-from swarmctl.deploy.model import ClusterState, Project, StackService, container_of, is_job
+from swarmctl.deploy.model import ClusterState, Project, Stack, StackService, container_of, is_job
 from swarmctl.deploy.mounts import normal_target
 
 _MARK: Final = "overswarm-image-volume"
@@ -60,6 +60,15 @@ def choose_volumes(
     if can_gain:
         return ImageVolumes(declared, set())
     return ImageVolumes(earlier, declared - earlier)
+
+
+def deployed_volumes(stack: Stack, cluster: ClusterState) -> dict[str, set[str]]:
+    """Return the volumes that services keep if their images stay, by the service's key."""
+    targets = {}
+    for service in stack.services.values():
+        if not is_disposable(service.spec):
+            targets[service.key] = choose_volumes(service, None, cluster, can_gain=False).kept
+    return targets
 
 
 def with_volumes(project: Project, targets: Mapping[str, set[str]]) -> Project:

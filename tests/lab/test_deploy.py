@@ -88,6 +88,7 @@ def test_a_project_moves_from_compose_and_is_updated(hosts, tmp_path):
     (tmp_path / "key").write_text("hush-2")
     plan = run(hosts, tmp_path, "swarm deploy --dry-run --no-build")
     assert "restart service shop_web changes secrets" in plan
+    assert "loses the label" not in plan
     assert tasks() == before
     assert len(hosts.docker("m1", "secret", "ls", "-q").split()) == 1
 

@@ -13,7 +13,7 @@ from swarmctl.cli.deploy.rollout import Rollout, create_prerequisites
 from swarmctl.cli.deploy.state import read_state
 from swarmctl.cli.printing.output import print_error, print_warning
 from swarmctl.deploy.files import obsolete_files
-from swarmctl.deploy.image_volumes import with_volumes
+from swarmctl.deploy.image_volumes import deployed_volumes, with_volumes
 from swarmctl.deploy.model import ClusterState
 from swarmctl.deploy.plan import Step, describe, orphans, plan
 from swarmctl.deploy.translate import translate
@@ -34,7 +34,9 @@ class Deployment:
         self._project = compose.read()
         self._warned: set[str] = set()
         self.name = self._project.name
-        self._translate()
+        self._cluster = self._read_state()
+        self._without_image_volumes = translate(self._project, self._cluster)
+        self._translate(deployed_volumes(self._without_image_volumes, self._cluster))
 
     def prepare_images(self, *, build: bool, pull: bool, dry_run: bool) -> None:
         images = Images(
@@ -48,8 +50,9 @@ class Deployment:
         if build:
             images.build(self._compose)
         images.pin()
-        self._project = with_volumes(self._project, images.volumes(self._stack, self._compose))
-        self._translate()  # the cluster may have changed during a long build
+        volumes = images.volumes(self._without_image_volumes, self._compose)
+        self._cluster = self._read_state()  # it may have changed during a long build
+        self._translate(volumes)
         for service in self._stack.services.values():
             images.apply(service)
 
@@ -84,9 +87,8 @@ class Deployment:
     def _read_state(self) -> ClusterState:
         return read_state(self._api, self._client, self.name)
 
-    def _translate(self) -> None:
-        self._cluster = self._read_state()
-        self._stack = translate(self._project, self._cluster)
+    def _translate(self, image_volumes: dict[str, set[str]]) -> None:
+        self._stack = translate(with_volumes(self._project, image_volumes), self._cluster)
         report = self._stack.report
         for warning in report.warnings:
             if warning not in self._warned:
