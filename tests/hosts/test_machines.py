@@ -35,6 +35,8 @@ echo "page of $(uname -m)" > image/www/index.html
 tar -cC image . | docker import - {IMAGE}
 """
 PAGES = {"page of x86_64", "page of aarch64"}
+# The machines' Docker 26 does not know mseal(2). tests/lab/test_confinement.py compares with 28.
+ALLOWED_BY_DOCKER_28 = {"call 462"}
 ECHO_CLIENT = """
 import socket, sys
 address, message, count = sys.argv[1], sys.argv[2].encode(), int(sys.argv[3])
@@ -217,7 +219,7 @@ def test_swarm_run_on_arm64_permits_no_more_than_docker_run(machines):
     ours = json.loads(worker.run(f"swarm run --rm -- {probe}"))
     dockers = json.loads(worker.run(f"docker run --rm --network none {programs} {IMAGE} {probe}"))
     assert f"socket {socket.AF_INET}" in ours["permitted"]
-    assert set(ours["permitted"]) - set(dockers["permitted"]) == set()
+    assert set(ours["permitted"]) - set(dockers["permitted"]) <= ALLOWED_BY_DOCKER_28
 
 
 def test_a_task_that_uses_all_memory_is_the_only_victim(machines):
