@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
+from pathlib import Path
 from typing import Any
 
 import structlog
@@ -13,18 +15,26 @@ from agent.engines.host import HostEngine
 from agent.images import archive
 from swarm.api.overswarm.v1.images_pb2 import ImageRecord
 from swarm.docker.client import EngineError
+from swarm.errors import HostError
 from swarm.images.blobs import BlobDirectory
 from swarm.images.reference import PREFIX, Reference, is_local_tag, parse
+from swarm.util.files import load, write_json
 
 log = structlog.get_logger(component="images")
 
 
 class EngineImages:
-    """The images in this node's engine. Methods raise UnavailableError while it is down."""
+    """The images in this node's engine. Methods raise UnavailableError while it is down.
 
-    def __init__(self, engine: HostEngine) -> None:
+    containerd's store lists no layers for an image that was loaded without its shared ones, so
+    ``layers_file`` remembers them. Losing that file only makes the next download larger.
+    """
+
+    def __init__(self, engine: HostEngine, layers_file: Path) -> None:
         self._engine = engine
-        self._layers: dict[str, list[str]] = {}  # uncompressed digests by image ID
+        self._layers_file = layers_file
+        self._layers = _read_layers(layers_file)  # uncompressed digests by image ID
+        self._layers_lock = asyncio.Lock()
 
     async def find(self, reference: Reference) -> str | None:
         """Return the name by which the engine can run an image, or None if it lacks the image."""
@@ -43,12 +53,13 @@ class EngineImages:
     async def count_shared(self, diff_ids: Sequence[str]) -> int:
         """Return how many of an image's lowest layers the engine has in another image."""
         current = {}
-        for image in await self._list():
-            layers = self._layers.get(image["Id"])
-            if not layers:
-                layers = await self._layers_of(image["Id"])
-            current[image["Id"]] = layers
-        self._layers = current
+        async with self._layers_lock:
+            for image in await self._list():
+                layers = self._layers.get(image["Id"])
+                if not layers:
+                    layers = await self._layers_of(image["Id"])
+                current[image["Id"]] = layers
+            self._layers = current
         return max((_common_length(diff_ids, layers) for layers in current.values()), default=0)
 
     async def load(self, record: ImageRecord, blobs: BlobDirectory, *, skip: int) -> None:
@@ -61,7 +72,8 @@ class EngineImages:
             problem = await self._send_archive(record, blobs, skip)
         except EngineError as error:
             problem = str(error)
-        if not problem and await self._inspect(reference.local_tag):
+        if not problem and (loaded := await self._inspect(reference.local_tag)):
+            await self._remember_layers(loaded["Id"], record)
             return
         await self.untag(reference.local_tag)  # containerd's store also tags a broken image
         raise archive.LoadError(
@@ -83,6 +95,14 @@ class EngineImages:
             log.debug("image.not_removed", image=tag, reason=str(error))
         else:
             log.info("image.removed", image=tag)
+
+    async def _remember_layers(self, image_id: str, record: ImageRecord) -> None:
+        async with self._layers_lock:
+            self._layers[image_id] = [layer.diff_id for layer in record.layers]
+            try:
+                await asyncio.to_thread(write_json, self._layers_file, self._layers)
+            except (HostError, OSError) as error:
+                log.warning("image.layers_not_saved", reason=str(error))
 
     async def _send_archive(self, record: ImageRecord, blobs: BlobDirectory, skip: int) -> str:
         """Return the error in the engine's output, or an empty string."""
@@ -115,6 +135,15 @@ class EngineImages:
         except EngineError as error:
             if error.code != HTTPStatus.NOT_FOUND:
                 raise
+        return {}
+
+
+def _read_layers(path: Path) -> dict[str, Sequence[str]]:
+    kind: Any = Mapping[str, tuple[str, ...]]
+    try:
+        return dict(load(kind, path) or {})
+    except HostError as error:
+        log.warning("image.layers_not_read", reason=str(error))
         return {}
 
 

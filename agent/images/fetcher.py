@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 DOWNLOADS: Final = "downloads"
 """Directory in the state directory for the blobs that the engine has not loaded yet."""
 
+LAYERS_FILE: Final = "image-layers.json"
+
 CLEANUP_SECONDS: Final = 600.0
 RESUME_SECONDS: Final = 3600
 """How long an interrupted download is kept for the next attempt."""
@@ -59,7 +61,7 @@ class ImageFetcher:
         # Imported lazily, so that hosts without an engine never load the HTTP library.
         from agent.images.engine import EngineImages
 
-        return EngineImages(self._engine)
+        return EngineImages(self._engine, self._state_dir / LAYERS_FILE)
 
     async def fetch(self, reference: Reference, progress: Progress) -> str:
         """Make sure that the engine has an image, and return its name there."""

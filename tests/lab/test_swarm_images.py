@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import json
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 from support.application.images import Blob
@@ -80,6 +81,12 @@ def tags(cluster, host):
     return set(docker(cluster.lab, host, "images", "--format={{.Repository}}:{{.Tag}}").split())
 
 
+def fetched_layers(cluster, host, reference):
+    log = cluster.lab.state.log(host).read_text().splitlines()
+    (loaded,) = (line for line in log if "image.loaded" in line and reference in line)
+    return json.loads(loaded)["fetched_layers"]
+
+
 def restart(cluster, host):
     stop(cluster.lab, host)
     cluster.lab.start(host)
@@ -96,13 +103,24 @@ def test_every_store_runs_an_image_and_fetches_only_the_new_layer_of_an_update(c
     cluster.swarm("m1", "service", "update", "-d", f"--image={second}", "web")
     await_version(cluster, "web", second, "2")
     for host in STORES:
-        log = cluster.lab.state.log(host).read_text().splitlines()
-        (loaded,) = (line for line in log if "image.loaded" in line and second in line)
-        assert json.loads(loaded)["fetched_layers"] == 1, host
+        assert fetched_layers(cluster, host, second) == 1, host
         assert not (cluster.lab.state.state_dir(host) / "downloads" / parse(second).digest).exists()
 
     assert listed(cluster)[first]["Copies"] == "2/2 (m1, m2)"
     assert "needed for a rollback" in cluster.attempt("m2", "image", "rm", first).stderr
+
+
+def test_layers_of_an_image_that_was_loaded_in_part_are_not_fetched_again(cluster):
+    layers = layers_of("growing")
+    for release in ("1", "2", "3"):
+        layers.append(layer(f"release{release}", b""))
+        load(cluster.lab, "m2", "growing:latest", layers)
+        reference = cluster.swarm("m2", "image", "push", "growing").strip()
+        if release == "3":
+            restart(cluster, "m1")
+        create(cluster, f"growing{release}", reference, "--constraint=node.hostname==m1")
+        eventually(partial(tasks, cluster, f"growing{release}"), lambda text: "Running" in text)
+    assert fetched_layers(cluster, "m1", reference) == 1
 
 
 def test_the_reference_depends_only_on_the_content(cluster):
