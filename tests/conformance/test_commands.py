@@ -108,6 +108,7 @@ CHANGES = (
 NOT_COMPARED = {
     "service create": "takes the image as an option; prints only an id",
     "stack": "runs docker",
+    **dict.fromkeys(("image ls", "image push", "image rm"), "work on the managers' images"),
     "info": "describes our daemon, not an engine",
     **dict.fromkeys(("init", "join", "leave", "unlock"), "print only advice for the same program"),
     **dict.fromkeys(
@@ -252,6 +253,11 @@ def is_plain(value):
 @pytest.mark.parametrize("name", OBJECTS)
 def test_objects(both, name):
     theirs, ours = map(json.loads, both.outputs(f"{name} {OBJECTS[name]}"))
+    if name == "network inspect":
+        # The default output stays as in 0.4, so the address usage needs --verbose.
+        verbose = json.loads(both.one(f"swarm {name} --verbose {OBJECTS[name]}"))
+        for network, details in zip(ours, verbose, strict=True):
+            network["Status"] = details["Status"]
     assert part(ours, theirs) == theirs
     # A field that one object has is also asked of those whose JSON omits it.
     found = [dict(paths(each)) for each in theirs]

@@ -288,7 +288,7 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
                 output = swarm.migrate("m1")
             assert "on m2: swarm migrate" in output
             assert "on m1: swarm node promote m3" in output
-            assert replaced() == ["m1"]
+            assert replaced() == ["m1"], set(containers.values()) - set(swarm.containers().values())
             paths = Journal(swarm["m1"].folder / "data").load_plan().before.open_paths
             assert {path.node for path in paths} == {swarm[host].address for host in hosts[1:]}
             site.client.await_service()
