@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 from support.docker.docker_clients import docker_lab
+from support.lab.releases import stop
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
 
@@ -42,6 +46,25 @@ services:
       restart_policy: {delay: 100ms}
       update_config: {failure_action: "${ACTION:-pause}"}
       placement: {constraints: ["node.role==${ROLE:-worker}"]}
+"""
+ONE_HOST = """
+name: mapped
+x-busybox: &busybox {image: busybox, pull_policy: never, init: true}
+services:
+  prepare:
+    <<: *busybox
+    command: sh -c 'echo run >> /shared/runs; until [ -e /shared/finish ]; do sleep 0.2; done'
+    volumes: ["./shared:/shared"]
+  app:
+    <<: *busybox
+    command: httpd -f -h /etc
+    hostname: mapped-app
+    container_name: legacy
+    tmpfs: ["/scratch:size=1m"]
+    shm_size: 8m
+    networks: {default: {ipv4_address: 172.29.0.2}}
+    depends_on: {prepare: {condition: service_completed_successfully}}
+networks: {default: {ipam: {config: [{subnet: 172.29.0.0/24}]}}}
 """
 
 
@@ -126,3 +149,29 @@ def test_the_exit_status_tells_whether_the_new_version_runs(hosts, tmp_path):
     run(hosts, tmp_path, f"{good} --prune")
     names = hosts.docker("m1", "stack", "services", "status", "--format", "{{.Name}}")
     assert names == "status_renamed"
+
+
+@pytest.mark.release
+def test_a_deployment_survives_interruptions_and_keeps_the_files_meaning(hosts, tmp_path):
+    (tmp_path / "compose.yaml").write_text(ONE_HOST)
+    assert "Not changed: mapped_app" in run(hosts, tmp_path, "swarm deploy --timeout 1s", status=1)
+    eventually((tmp_path / "shared/runs").exists, True)
+
+    progress = tmp_path / "progress"
+    progress.touch()
+    with ThreadPoolExecutor() as pool:
+        repeated = pool.submit(run, hosts, tmp_path, "swarm deploy 2>&1 | tee progress")
+        eventually(progress.read_text, lambda text: "mapped_prepare: " in text)
+        stop(hosts.lab, "m1")
+        hosts.lab.start("m1")
+        (tmp_path / "shared/finish").touch()
+        assert "mapped is deployed" in repeated.result()
+    assert (tmp_path / "shared/runs").read_text() == "run\n"
+
+    def inside(command):
+        return run(hosts, tmp_path, f"swarm service exec mapped_app {command}")
+
+    assert "172.29.0.2/24" in inside("ip address")
+    assert inside("wget -qO- http://legacy/hostname") == "mapped-app"
+    assert "size=1024k" in inside("grep /scratch /proc/mounts")
+    assert "size=8192k" in inside("grep /dev/shm /proc/mounts")
