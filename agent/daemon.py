@@ -33,9 +33,9 @@ from agent.diagnostics.listener import listen
 from agent.dns.names import NameTable
 from agent.dns.service import DnsService
 from agent.engines.detect import DOCKER, PODMAN
-from agent.keeper.handover import ESP
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
+from agent.keeper.protocol import ESP
 from agent.linux.descriptors import allow_many
 from agent.member.addressing import follow_host
 from agent.member.member import Member

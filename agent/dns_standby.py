@@ -18,8 +18,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.keeper import guard, handover, legacy
-from agent.keeper.handover import API, DNS, GUARD, Held
+from agent.keeper import guard, legacy, protocol
+from agent.keeper.protocol import API, DNS, GUARD, Held
 from agent.keeper.standby import Standby
 from agent.processes import readable
 from agent.supervision import first_of
@@ -76,5 +76,5 @@ def _servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[Held], Server
 
 if __name__ == "__main__":
     _queue, _control = (socket.socket(fileno=int(number)) for number in sys.argv[3:5])
-    _entries = handover.receive_parked(_queue)
+    _entries = protocol.receive_parked(_queue)
     asyncio.run(stand_by(Path(sys.argv[1]), int(sys.argv[2]), _entries, _control))

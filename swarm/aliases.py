@@ -1,6 +1,6 @@
 """Keeps deprecated import paths, names and keyword arguments working.
 
-Compatibility with 0.4 and earlier: using an old name issues a :class:`DeprecationWarning` and
+Compatibility with 0.5 and earlier: using an old name issues a :class:`DeprecationWarning` and
 resolves to its replacement. ``python -m`` also works with old paths. Every process loads this
 module, so it imports as little as possible.
 """
@@ -31,13 +31,18 @@ MOVED = {
     "agent.balancer.mesh_upgrade": "agent.ports.compat_connections",
     "agent.balancer.port_claims": "agent.ports.claims",
     "agent.balancer.port_directory": "agent.ports.directory",
+    "agent.dataplane.plan.reachability": "agent.dataplane.plan.liveness_detector",
     "agent.dataplane.plan.roll_call": "agent.dataplane.plan.liveness_probe",
+    "agent.keeper.handover": "agent.keeper.protocol",
+    "agent.networks.route_keeper": "agent.networks.route_updater",
+    "agent.nft.keeper": "agent.nft.writer",
     "agent.runtime.shims": "agent.runtime.compat_shims",
     "manager.cluster.client_lists": "manager.cluster.allowlists",
     "manager.process.garbage": "manager.process.gc_tuning",
     "manager.process.moving": "manager.process.log_migration",
     "manager.process.restored": "manager.process.from_backup",
     "manager.rpc.raft": "manager.rpc.membership",
+    "manager.rpc.reachability": "manager.rpc.nat_probe",
     "manager.store.moving": "manager.store.next_log",
     "swarm.addressing": "swarm.settings.addressing",
     "swarm.backoff": "swarm.util.backoff",
@@ -87,7 +92,7 @@ MOVED = {
     "swarm.policy": "swarm.settings.policy",
     "swarm.resident": "swarm.process.footprint",
     "swarm.routes": "swarm.settings.routes",
-    "swarm.scheduler.keeper": "swarmctl.compat.keeper",
+    "swarm.scheduler.keeper": "swarmctl.compat.external_scheduler",
     "swarm.scheduler.mirror": "swarmctl.compat.mirror",
     "swarm.scheduler.spread": "swarmctl.compat.spread",
     "swarm.scheduler.wire": "swarmctl.compat.wire",
@@ -149,6 +154,7 @@ MOVED = {
     "swarmctl.cli.stream": "swarmctl.cli.containers.stream",
     "swarmctl.cli.tasks": "swarmctl.cli.printing.tasks",
     "swarmctl.cli.ui": "swarmctl.cli.tools.ui",
+    "swarmctl.compat.keeper": "swarmctl.compat.external_scheduler",
     "swarmctl.diagnose.client_lists": "swarmctl.diagnose.allowlists",
     "swarmctl.diagnose.facts": "swarm.reports.facts",
     "swarmctl.engineapi.client": "swarm.docker.client",
@@ -156,6 +162,7 @@ MOVED = {
     "swarmctl.engineapi.files": "swarmctl.engineapi.secrets_configs",
     "swarmctl.engineapi.forms": "swarm.docker.json_fields",
     "swarmctl.engineapi.frames": "swarm.docker.frames",
+    "swarmctl.engineapi.handover": "swarmctl.engineapi.carrier",
 }
 """Maps deprecated import paths to their replacements.
 
@@ -163,6 +170,9 @@ A package's entry also applies to its modules, whose new paths are then looked u
 """
 
 RENAMED = {
+    "agent.networks.route_updater": {"RouteKeeper": "RouteUpdater"},
+    "agent.nft.writer": {"TableKeeper": "TableWriter"},
+    "manager.rpc.nat_probe": {"Reachability": "NatProbe"},
     "swarm.net.limiter": {"Places": "ConnectionLimiter", "PlaceLimits": "ConnectionLimits"},
     "swarm.net.pacer": {"Turns": "Pacer"},
 }

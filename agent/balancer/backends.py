@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
-from agent.dataplane import Reachability
+from agent.dataplane import PathState
 from agent.gossip.records import EndpointRecord
 from swarm.settings.balancing import MAX_WEIGHT, Balancing
 from swarm.util.ip import IPAddress
@@ -123,7 +123,7 @@ def backend_of_record(
     *,
     local: bool,
     silent: bool = False,
-    reachability: Reachability = Reachability.REACHABLE,
+    path_state: PathState = PathState.REACHABLE,
     gateway: IPAddress | None = None,
 ) -> Backend:
     """Build a backend from an endpoint's gossip record.
@@ -132,7 +132,7 @@ def backend_of_record(
     node's agent.
     """
     balancing = record.balancing or Balancing()
-    if reachability is not Reachability.REACHABLE:
+    if path_state is not PathState.REACHABLE:
         tier = UNREACHABLE
     elif silent:
         tier = SILENT
@@ -145,7 +145,7 @@ def backend_of_record(
         target=target,
         serving=not record.service_disabled,
         tier=tier,
-        lost=reachability is Reachability.LOST,
+        lost=path_state is PathState.LOST,
         weight=balancing.weight,
         sticky=balancing.sticky,
         gateway=gateway,

@@ -27,7 +27,7 @@ from agent.balancer.rules import MESH_PORTS, PUBLISHED_PORTS, VIRTUAL_ADDRESSES
 from agent.dataplane import Dataplane
 from agent.endpoints import Endpoint, EndpointTable
 from agent.linux import conntrack
-from agent.nft.keeper import TableKeeper
+from agent.nft.writer import TableWriter
 from agent.places import HOST, Place, RouterOrHost
 from agent.supervision import RetryLoop
 from swarm.errors import HostError, NotFoundError, SwarmError
@@ -112,7 +112,7 @@ class Balancer:
                 endpoint.ip,
                 local=endpoint.local,
                 silent=endpoint.silent,
-                reachability=endpoint.reachability,
+                path_state=endpoint.path_state,
                 gateway=None if subnet is None else subnet.gateway,
             )
             self.put_backend(network.id, key, backend)
@@ -280,10 +280,10 @@ class Balancer:
         update = network.table.update(services, network.backends.gateways)
         try:
             if update is not None and update.table is None:
-                await self._dataplane.tables(TableKeeper.remove, place, network.table.name)
+                await self._dataplane.tables(TableWriter.remove, place, network.table.name)
             elif update is not None and update.table is not None:
                 await self._dataplane.tables(
-                    TableKeeper.put, place, update.table, update.elements, update.replaced
+                    TableWriter.put, place, update.table, update.elements, update.replaced
                 )
         except NftablesError as error:
             network.table.undo()

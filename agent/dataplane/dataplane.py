@@ -28,7 +28,7 @@ from agent.dataplane.repair import Events, Repairs
 from agent.dataplane.worker import Worker
 from agent.keeper.kept_socket import KeptSocket
 from agent.nft import Table
-from agent.nft.keeper import TableKeeper
+from agent.nft.writer import TableWriter
 from agent.places import HOST, ContainerNetns, Place
 from swarm.errors import NotFoundError
 from swarm.reports.problems import Problem
@@ -300,9 +300,9 @@ class Dataplane:
         log.info("ipsec.rekeyed", lamport=sorted(key.lamport for key in wanted))
 
     async def tables(
-        self, method: Callable[Concatenate[TableKeeper, P], T], *args: P.args, **kwargs: P.kwargs
+        self, method: Callable[Concatenate[TableWriter, P], T], *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Call a :class:`TableKeeper` method in the worker thread."""
+        """Call a :class:`TableWriter` method in the worker thread."""
         return await self._call(lambda reconciler: method(reconciler.tables, *args, **kwargs))
 
     def keep_table(self, place: Place, table: Table) -> None:
@@ -335,8 +335,8 @@ class Dataplane:
         self._repairs.watchers.clear()  # they would restore what is removed
         async with self._paths.paused():
             await self._call(Reconciler.destroy)
-        await self.tables(TableKeeper.remove, HOST, liveness_rules.NAME)
-        await self.tables(TableKeeper.remove, HOST, timeouts.NAME)
+        await self.tables(TableWriter.remove, HOST, liveness_rules.NAME)
+        await self.tables(TableWriter.remove, HOST, timeouts.NAME)
         self.liveness.outdated.set()
         await self.key_exchange.follow_socket()
         log.info("dataplane.destroyed")

@@ -1,6 +1,6 @@
 """Sends liveness probes, and tells the rest of the agent which peers this node can reach.
 
-:mod:`agent.dataplane.plan.reachability` makes the decisions. Probes and answers are handled in the
+:mod:`agent.dataplane.plan.liveness_detector` makes the decisions. Probes and answers are handled in the
 event loop, so a long operation in the worker thread does not delay them.
 """
 
@@ -15,11 +15,11 @@ from typing import Final
 import structlog
 
 from agent.dataplane.kernel.path_probe import send_vxlan
-from agent.dataplane.model import DataplaneSettings, Reachability
+from agent.dataplane.model import DataplaneSettings, PathState
 from agent.dataplane.names import LIVENESS_LOG_GROUP
 from agent.dataplane.plan import liveness_probe, liveness_rules
+from agent.dataplane.plan.liveness_detector import Detector, Path, Probe
 from agent.dataplane.plan.liveness_probe import Origins
-from agent.dataplane.plan.reachability import Detector, Path, Probe
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.worker import Worker
 from agent.linux.nflog import PacketLog
@@ -71,7 +71,7 @@ class Liveness:
         """Call ``changed`` whenever the result of :meth:`unreachable` has changed."""
         self._watchers.append(changed)
 
-    def unreachable(self, *, encrypted: bool) -> dict[IPAddress, Reachability]:
+    def unreachable(self, *, encrypted: bool) -> dict[IPAddress, PathState]:
         """Return the state of each unreachable peer, for either plain or encrypted paths."""
         failed = self._detector.failed.items()
         return {path.vtep: state for path, state in failed if path.encrypted == encrypted}

@@ -66,7 +66,7 @@ def _check_mac(mac: str) -> None:
     _require(not is_multicast and mac != "00:00:00:00:00:00", message)
 
 
-class Reachability(Enum):
+class PathState(Enum):
     """Whether a peer answers this node's liveness probes."""
 
     REACHABLE = auto()

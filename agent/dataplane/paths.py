@@ -233,7 +233,7 @@ class Paths:
         return tuple(probes)
 
     async def peers(self) -> tuple[PeerFacts, ...]:
-        """Return each peer's reachability, received bytes and encryption format."""
+        """Return each peer's path state, received bytes and encryption format."""
         vteps = await self._worker.call(lambda node: node.networks.vteps())
         received = await self._received(vteps)
         encrypted = await self._worker.call(_encrypted_paths, self._settings)

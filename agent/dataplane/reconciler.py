@@ -34,7 +34,7 @@ from agent.dataplane.model import (
 from agent.dataplane.plan import examination, multicast
 from agent.dataplane.plan.objects import ContainerInterface, ScopeState, keyed
 from agent.dataplane.plan.wanted import WantedNetwork, WantedNetworks, vip_routes
-from agent.nft.keeper import TableKeeper
+from agent.nft.writer import TableWriter
 from agent.places import HOST, ContainerNetns, Place
 from swarm.errors import (
     ConflictError,
@@ -70,11 +70,11 @@ class Reconciler:
         self.underlay = Underlay(settings, kernel, networks)
         self.senders = Senders(settings, runner, networks)
         self.mesh = MeshConnection(runner, networks, self.forwarding)
-        self.tables = TableKeeper(self.run_in, settings.state_dir, companion=timeouts_table)
+        self.tables = TableWriter(self.run_in, settings.state_dir, companion=timeouts_table)
         kernel.on_transaction = self._note_transaction
 
     def _note_transaction(self, scope: str) -> None:
-        """Tell the table keeper that a change was ours, so that it need not list its tables."""
+        """Tell the table writer that a change was ours, so that it need not list its tables."""
         namespace = scope.partition("/")[0]
         if namespace == names.HOST_SCOPE:
             self.tables.note_own_transaction(HOST)

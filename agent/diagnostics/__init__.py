@@ -5,7 +5,7 @@ documents them.
 
 - ``answers`` handles the queries. Start reading there.
 - ``listener`` receives queries from a manager.
-- ``connections`` tests reachability with real packets.
+- ``connections`` tests connectivity with real packets.
 - ``listeners`` lists a container's listening sockets.
 - ``disks`` measures the container engine's file systems.
 - ``outdated_rules`` finds firewall rules that were written for an earlier release.

@@ -1,4 +1,4 @@
-"""Tests reachability from a container or from the host, with real packets."""
+"""Tests connectivity from a container or from the host, with real packets."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from ipaddress import ip_address
 
-from agent.dataplane import Reachability
+from agent.dataplane import PathState
 from agent.dns.names import NameRecord, NameTable
 from agent.endpoints import Endpoint, EndpointTable
 from agent.gossip.records import EndpointRecord
@@ -55,7 +55,7 @@ def follow(names: NameTable, endpoints: EndpointTable) -> None:
         if endpoint is None:
             names.remove(network_id, key)
         else:
-            unreachable = endpoint.reachability is not Reachability.REACHABLE
+            unreachable = endpoint.path_state is not PathState.REACHABLE
             record = name_record(
                 endpoint.record, endpoint.vip, silent=endpoint.silent, unreachable=unreachable
             )

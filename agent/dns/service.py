@@ -17,10 +17,10 @@ import structlog
 from agent.dns import redirect
 from agent.dns.bypass import Bypass, FindBypass
 from agent.dns.names import NameTable
-from agent.keeper.handover import DNS, Held
 from agent.keeper.keeper import SocketKeeper
+from agent.keeper.protocol import DNS, Held
 from agent.nft import Table
-from agent.nft.keeper import TableKeeper
+from agent.nft.writer import TableWriter
 from agent.places import ContainerNetns
 from agent.watched import Wakeup
 from swarm.errors import PreconditionError, SwarmError
@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     from agent.dns.server import Admit, Server
 
 PARK_DELAY: Final = 0.2
-"""Delay for batching socket handovers to the keeper process, in seconds.
+"""Delay for batching the sockets sent to the keeper process, in seconds.
 
-No attach has to wait for a handover.
+No attach has to wait for the keeper.
 """
 
 log = structlog.get_logger(component="dns")
@@ -212,7 +212,7 @@ class DnsService:
         return self._group
 
     def _keep(self, served: _Served) -> None:
-        """Schedule the sockets' handover to the keeper, and register the table for repair."""
+        """Schedule sending the sockets to the keeper, and register the table for repair."""
         self._changed.set()
         if self.dataplane is not None and served.dataplane is not self.dataplane:
             served.dataplane = self.dataplane
@@ -227,7 +227,7 @@ class DnsService:
         self._changed.set()
         if served.dataplane is not None:
             with suppress(PreconditionError):  # it has stopped
-                await served.dataplane.tables(TableKeeper.forget, ContainerNetns(served.held.path))
+                await served.dataplane.tables(TableWriter.forget, ContainerNetns(served.held.path))
         return served.held.path
 
 

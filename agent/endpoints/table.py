@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 
-from agent.dataplane import OverlayNetwork, Reachability, RemoteEndpoint
+from agent.dataplane import OverlayNetwork, PathState, RemoteEndpoint
 from agent.endpoints.remote import RemoteEndpoints
 from agent.gossip.records import EndpointRecord, Owner, PeerRecord
 from swarm.errors import WireError
@@ -21,14 +21,14 @@ class Endpoint:
         record: its names, service and ports.
         local: whether the container runs on this node.
         silent: gossip has lost its node's agent.
-        reachability: whether this network's tunnel reaches its node.
+        path_state: whether this network's tunnel reaches its node.
         vip: the record's virtual IP, if it is valid for the network.
     """
 
     record: EndpointRecord
     local: bool
     silent: bool = False
-    reachability: Reachability = Reachability.REACHABLE
+    path_state: PathState = PathState.REACHABLE
     vip: IPAddress | None = None
 
     @property
@@ -70,7 +70,7 @@ class EndpointTable:
         self.remote = RemoteEndpoints(network, vtep)
         self.local: dict[IPAddress, NetworkMember] = {}
         self._holders: Mapping[IPAddress, IPAddress] = {}
-        self._unreachable: Mapping[IPAddress, Reachability] = {}
+        self._unreachable: Mapping[IPAddress, PathState] = {}
         self._member_watchers: list[Callable[[Collection[IPAddress]], None]] = []
         self._watchers: list[Callable[[str, Endpoint | None], None]] = []
         self._peer_watchers: list[Callable[[str], None]] = []
@@ -144,8 +144,8 @@ class EndpointTable:
         ):
             vip = None
         if local or not self._is_local(key):
-            state = Reachability.REACHABLE if local else self._reachability(key)
-            self._set(key, Endpoint(record=record, local=local, vip=vip, reachability=state))
+            state = PathState.REACHABLE if local else self._path_state(key)
+            self._set(key, Endpoint(record=record, local=local, vip=vip, path_state=state))
 
     def remove(self, key: str, *, local: bool = False) -> None:
         if local == self._is_local(key):
@@ -156,24 +156,24 @@ class EndpointTable:
         if key in self.rows and not self._is_local(key):
             self._set(key, replace(self.rows[key], silent=True))
 
-    def set_unreachable(self, peers: Mapping[IPAddress, Reachability]) -> None:
+    def set_unreachable(self, peers: Mapping[IPAddress, PathState]) -> None:
         """Set the state of each peer that this network does not reach, by tunnel address."""
         if peers != self._unreachable:
             self._unreachable = peers
             for key in tuple(self.rows):
-                self._update_reachability(key)
+                self._update_path_state(key)
 
-    def _reachability(self, key: str) -> Reachability:
+    def _path_state(self, key: str) -> PathState:
         location = self.remote.by_key.get(key)
         if location is None or not location.answers_probes:
-            return Reachability.REACHABLE
-        return self._unreachable.get(location.vtep, Reachability.REACHABLE)
+            return PathState.REACHABLE
+        return self._unreachable.get(location.vtep, PathState.REACHABLE)
 
-    def _update_reachability(self, key: str) -> None:
+    def _update_path_state(self, key: str) -> None:
         row = self.rows.get(key)
-        state = self._reachability(key)
-        if row is not None and not row.local and row.reachability is not state:
-            self._set(key, replace(row, reachability=state))
+        state = self._path_state(key)
+        if row is not None and not row.local and row.path_state is not state:
+            self._set(key, replace(row, path_state=state))
 
     def put_peer(self, key: str, record: PeerRecord | None) -> None:
         """Set the location of a remote endpoint, or remove it if ``record`` is None.
@@ -185,7 +185,7 @@ class EndpointTable:
             self.remote.remove(key)
         else:
             self.remote.put(key, record)
-            self._update_reachability(key)
+            self._update_path_state(key)
         self._moved(key, before)
 
     def mark_peer_stale(self, key: str) -> None:

@@ -257,7 +257,7 @@ static __always_inline bool reach_far_side(struct __sk_buff *skb, __u32 ticket, 
 }
 
 /* Send a packet across an uplink. The program at the other end forwards it to "interface". */
-static __always_inline long hand_over(struct __sk_buff *skb, __u32 uplink, __u32 interface,
+static __always_inline long cross_uplink(struct __sk_buff *skb, __u32 uplink, __u32 interface,
 				      __u32 how)
 {
 	skb->cb[0] = how;

@@ -170,5 +170,5 @@ int from_underlay(struct __sk_buff *skb)
 	if (bpf_skb_store_bytes(skb, 0, &frame.eth, ETH_HLEN, 0) ||
 	    forward(skb, ETH_HLEN, &packet.flow, &target))
 		return TC_ACT_SHOT;
-	return hand_over(skb, target.router, target.port, how);
+	return cross_uplink(skb, target.router, target.port, how);
 }

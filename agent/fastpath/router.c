@@ -40,7 +40,7 @@ static __always_inline long deliver(struct __sk_buff *skb, __u32 port, bool dire
 	return bpf_redirect(port, 0);
 }
 
-/* Forward a packet that hand_over() has sent across the uplink. Drop all other packets. */
+/* Forward a packet that cross_uplink() has sent across the uplink. Drop all other packets. */
 static __always_inline long relay(struct __sk_buff *skb, const struct uplink *inbound)
 {
 	struct traffic *counted = only_entry(&traffic);
@@ -222,7 +222,7 @@ static __always_inline long from_port(struct __sk_buff *skb, struct uplink *link
 		return verdict;
 	if (forward(skb, TUNNEL_SIZE, &packet.flow, &target))
 		return TC_ACT_SHOT;
-	return hand_over(skb, link->in_router, device, QUEUED);
+	return cross_uplink(skb, link->in_router, device, QUEUED);
 
 ordinary:
 	skb->tc_index = ticket;

@@ -11,7 +11,7 @@ import contextlib
 import socket
 from pathlib import Path
 
-from agent.keeper.handover import Held
+from agent.keeper.protocol import Held
 from agent.linux.subscription import receive
 from agent.processes import readable
 from swarm.linux.nftables import Nftables, NftablesError

@@ -13,8 +13,8 @@ from typing import Final
 
 import structlog
 
-from agent.keeper import handover, legacy
-from agent.keeper.handover import API, PORT, QUEUE, Held
+from agent.keeper import legacy, protocol
+from agent.keeper.protocol import API, PORT, QUEUE, Held
 from agent.processes import start_keeper
 from agent.watched import next_poll
 
@@ -33,12 +33,12 @@ class _Queue:
 
     def replace(self, entries: Collection[Held]) -> None:
         outdated = self._messages
-        self._messages = handover.send(self._writer, entries)
+        self._messages = protocol.send(self._writer, entries)
         for _ in range(outdated):
             self.reader.recv(1)  # without room for descriptors, the kernel closes them
 
     def extend(self, entries: Collection[Held]) -> None:
-        self._messages += handover.send(self._writer, entries)
+        self._messages += protocol.send(self._writer, entries)
 
     def close(self) -> None:
         self._writer.close()
@@ -55,9 +55,9 @@ class SocketKeeper:
     """
 
     def __init__(self, run_dir: Path) -> None:
-        self._path = run_dir / handover.CONTROL_SOCKET
-        self.inherited: dict[str, dict[str, Held]] = {kind: {} for kind in handover.KINDS}
-        self._held: dict[str, list[Held]] = {kind: [] for kind in handover.KINDS}
+        self._path = run_dir / protocol.CONTROL_SOCKET
+        self.inherited: dict[str, dict[str, Held]] = {kind: {} for kind in protocol.KINDS}
+        self._held: dict[str, list[Held]] = {kind: [] for kind in protocol.KINDS}
         self._previous: dict[socket.socket, set[str]] = {}  # the kinds that a keeper still serves
         self._process: subprocess.Popen[bytes] | None = None
         self._queues: tuple[_Queue, ...] = ()
@@ -65,7 +65,7 @@ class SocketKeeper:
 
     def take_over(self) -> None:
         """Receive the previous daemon's sockets from its keeper process. This call blocks."""
-        self._inherit(self._path, socket.SOCK_SEQPACKET, handover.receive)
+        self._inherit(self._path, socket.SOCK_SEQPACKET, protocol.receive)
         if not self.inherited[API]:
             self._inherit(self._path.with_name(legacy.CONTROL), socket.SOCK_STREAM, legacy.receive)
 
@@ -73,12 +73,12 @@ class SocketKeeper:
         self, path: Path, kind: socket.SocketKind, receive: Callable[[socket.socket], list[Held]]
     ) -> None:
         previous = socket.socket(socket.AF_UNIX, kind)
-        previous.settimeout(handover.TIMEOUT)
+        previous.settimeout(protocol.TIMEOUT)
         self._previous[previous] = set()
         with contextlib.suppress(OSError):  # there is no keeper
             previous.connect(str(path))
             for held in receive(previous):
-                if held.kind not in handover.KINDS or not held.is_needed:
+                if held.kind not in protocol.KINDS or not held.is_needed:
                     held.close()
                     continue
                 self.inherited[held.kind][held.key] = held
@@ -186,7 +186,7 @@ class SocketKeeper:
         self._disconnect()
         main = _Queue()
         self._queues = (main, _Queue())
-        with handover.listen(self._path, socket.SOCK_SEQPACKET) as control:
+        with protocol.listen(self._path, socket.SOCK_SEQPACKET) as control:
             descriptors = (main.reader.fileno(), control.fileno())
             arguments = map(str, (self._path.parent, os.getpid(), *descriptors))
             command = (sys.executable, "-P", "-m", "agent.dns_standby", *arguments)

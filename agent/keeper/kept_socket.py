@@ -7,8 +7,8 @@ from pathlib import Path
 
 import structlog
 
-from agent.keeper.handover import Held
 from agent.keeper.keeper import SocketKeeper
+from agent.keeper.protocol import Held
 
 log = structlog.get_logger(component="keeper")
 

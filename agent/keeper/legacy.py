@@ -17,8 +17,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from agent.keeper import handover
-from agent.keeper.handover import API, Held
+from agent.keeper import protocol
+from agent.keeper.protocol import API, Held
 from agent.keeper.standby import POLL_SECONDS, Standby
 from agent.processes import readable, start_keeper
 from agent.supervision import first_of
@@ -28,7 +28,7 @@ CONTROL: Final = "keeper.sock"
 
 def receive(channel: socket.socket) -> list[Held]:
     _, descriptors, _, _ = socket.recv_fds(channel, 1, 1)
-    listeners = map(handover.adopt, descriptors)
+    listeners = map(protocol.adopt, descriptors)
     return [Held(API, API, sock.getsockname(), (), (sock,)) for sock in listeners]
 
 
@@ -55,11 +55,11 @@ def leave_if_downgraded(held: Held) -> None:
 
 
 def _listen(held: Held) -> socket.socket:
-    return handover.listen(Path(held.path).with_name(CONTROL), socket.SOCK_STREAM)
+    return protocol.listen(Path(held.path).with_name(CONTROL), socket.SOCK_STREAM)
 
 
 if __name__ == "__main__":
     _listener, _control, _path, _, *_command = sys.argv[1:]
-    _held = Held(API, API, _path, (_command,), (handover.adopt(int(_listener)),))
+    _held = Held(API, API, _path, (_command,), (protocol.adopt(int(_listener)),))
     _offer = offer(_held, socket.socket(fileno=int(_control)))
     asyncio.run(first_of(_offer, Standby(Path(_path).parent).serve_api(_held)))

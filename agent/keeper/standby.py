@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from agent import processes
-from agent.keeper import handover
-from agent.keeper.handover import Held
+from agent.keeper import protocol
+from agent.keeper.protocol import Held
 from agent.processes import readable
 from agent.supervision import first_of
 from agent.watched import Watched
@@ -33,7 +33,7 @@ class Standby:
     """Holds sockets until the next daemon has them, or none is needed any more."""
 
     def __init__(self, run_dir: Path) -> None:
-        self._path = run_dir / handover.CONTROL_SOCKET
+        self._path = run_dir / protocol.CONTROL_SOCKET
         self._successor: Watched[socket.socket | None] = Watched(None)
 
     async def run(
@@ -64,7 +64,7 @@ class Standby:
                         task.cancel()  # a socket keeps its namespace alive
                         del tasks[task]
                 if is_ready and successor is None:
-                    self._hand_over(control.accept()[0], tasks.values())
+                    self._pass_sockets(control.accept()[0], tasks.values())
                 elif is_ready and successor is not None:
                     with successor, contextlib.suppress(OSError):
                         if successor.recv(1):
@@ -78,13 +78,13 @@ class Standby:
             return self._path.stat().st_ino
         return None
 
-    def _hand_over(self, successor: socket.socket, entries: Collection[Held]) -> None:
+    def _pass_sockets(self, successor: socket.socket, entries: Collection[Held]) -> None:
         self._successor.set(successor)
-        successor.settimeout(handover.TIMEOUT)
+        successor.settimeout(protocol.TIMEOUT)
         with contextlib.suppress(OSError):  # If the successor has died, the next read detects it.
-            handover.send(successor, entries)
+            protocol.send(successor, entries)
             for held in entries:
-                if held.kind == handover.PORT:  # the successor decides when a port is free
+                if held.kind == protocol.PORT:  # the successor decides when a port is free
                     held.close()
             successor.shutdown(socket.SHUT_WR)
 

@@ -16,9 +16,9 @@ from agent.dns.service import DnsService
 from agent.engines.cni.files import RuntimeFiles
 from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
-from agent.keeper.handover import GUARD, PORT
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
+from agent.keeper.protocol import GUARD, PORT
 from agent.member import backup
 from agent.member.address import Addresses
 from agent.member.certificate import is_manager, load_credentials

@@ -103,7 +103,7 @@ class NatCheck:
             self._due.set()
 
     async def run(self) -> None:
-        """Run reachability checks as they become due, until cancelled. Gossip must be listening."""
+        """Run NAT probes as they become due, until cancelled. Gossip must be listening."""
         while True:
             await wait_for(self._due, REPEAT_SECONDS if self.problem else None)
             self._due.clear()
@@ -130,7 +130,7 @@ class NatCheck:
             )
 
     async def _check(self) -> None:
-        """Request a reachability probe from each manager in turn, until one responds.
+        """Request a NAT probe from each manager in turn, until one responds.
 
         Managers of Docker and of Overswarm 0.1 do not support the request.
         """

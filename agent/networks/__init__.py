@@ -20,7 +20,7 @@ A detach does the same in reverse. A network is removed from the node with its l
 Records from other nodes arrive in ``exchange``, which passes them through ``network`` into the same
 table. ``ingress`` keeps the node on the ingress network. ``records`` converts an endpoint into
 gossip records, and ``operations`` shields changes from a client's disconnection. ``routes`` chooses
-the holders of floating addresses and gateway prefixes. ``route_keeper`` watches the containers'
+the holders of floating addresses and gateway prefixes. ``route_updater`` watches the containers'
 addresses and applies that choice.
 
 For container engines, ``gate`` provides the networks while they are running, ``leases`` holds

@@ -23,7 +23,7 @@ from agent.networks.exchange import EndpointExchange
 from agent.networks.files import NetworkFiles
 from agent.networks.ingress import Ingress
 from agent.networks.network import LocalNetwork, overlay_network
-from agent.networks.route_keeper import RouteKeeper
+from agent.networks.route_updater import RouteUpdater
 from agent.networks.service_names import ServiceNames
 from agent.policy import Policies
 from agent.ports.mesh import RoutingMesh
@@ -77,8 +77,8 @@ class LocalNetworks:
         self.service_names = ServiceNames(session, names, files.service_names)
         self.exchange = EndpointExchange(self.by_id, vtep, dataplane)
         self.ingress = Ingress(mesh, self.exchange, self.use, node)
-        self._routes = RouteKeeper(self.by_id, self.exchange, self._update_routes)
-        dataplane.liveness.watch(self._update_reachability)
+        self._routes = RouteUpdater(self.by_id, self.exchange, self._update_routes)
+        dataplane.liveness.watch(self._update_path_state)
 
     def errors(self) -> Iterator[str]:
         """Yield each component's current error message, which is empty if it is healthy."""
@@ -102,7 +102,7 @@ class LocalNetworks:
                 if self.by_id.get(network.id) is network:
                     await self.update_remote(network)
 
-    def _update_reachability(self) -> None:
+    def _update_path_state(self) -> None:
         """Mark the endpoints on unreachable nodes, so that load balancing and DNS avoid them."""
         for network in self.by_id.values():
             peers = self._dataplane.liveness.unreachable(encrypted=network.overlay.encrypted)
@@ -175,7 +175,7 @@ class LocalNetworks:
         self._names.set_network(local.id, local.name, ingress=network.spec.ingress)
         records.follow(self._names, local.endpoints)
         self.balancer.follow(local.endpoints)
-        self._update_reachability()
+        self._update_path_state()
 
         def members_changed(_: object) -> None:
             if local.remote.changed:

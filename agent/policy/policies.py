@@ -16,7 +16,7 @@ import structlog
 from agent.dataplane import Dataplane
 from agent.endpoints import EndpointTable, NetworkMember
 from agent.nft import Table
-from agent.nft.keeper import TableKeeper
+from agent.nft.writer import TableWriter
 from agent.places import HOST, RouterOrHost
 from agent.policy import ingress, outbound, rules
 from agent.policy.directory import Description, Directory, lenient
@@ -337,7 +337,7 @@ class Policies:
                 await self._announce(network_id)
             network.unknown = True  # until the kernel has answered
             await self._dataplane.tables(
-                TableKeeper.put, network_id, ingress.LAYOUT, wanted.elements()
+                TableWriter.put, network_id, ingress.LAYOUT, wanted.elements()
             )
             network.written = ingress.LAYOUT
             network.unknown = False
@@ -388,7 +388,7 @@ class Policies:
         layout, elements = outbound.table(_rules_by_interface(limited))
         self._limited = limited
         self._host.unknown = True
-        await self._dataplane.tables(TableKeeper.put, HOST, layout, elements)
+        await self._dataplane.tables(TableWriter.put, HOST, layout, elements)
         self._host.written = layout
         self._host.unknown = False
 
@@ -404,10 +404,10 @@ class Policies:
             before = by_set(change.before)
             after = by_set(change.after)
             with contextlib.suppress(NftablesError):
-                await self._dataplane.tables(TableKeeper.put, network_id, layout, after, before)
+                await self._dataplane.tables(TableWriter.put, network_id, layout, after, before)
                 network.unknown = False
         if network.unknown:
-            await self._dataplane.tables(TableKeeper.put, network_id, layout, table.elements())
+            await self._dataplane.tables(TableWriter.put, network_id, layout, table.elements())
         network.written = layout
         network.unknown = False
 
@@ -415,7 +415,7 @@ class Policies:
         if scope.written is not None:
             await self._announce(place)
         if scope.written is not None or scope.unknown:
-            await self._dataplane.tables(TableKeeper.remove, place, scope.name)
+            await self._dataplane.tables(TableWriter.remove, place, scope.name)
             scope.written = None
             scope.unknown = False
 

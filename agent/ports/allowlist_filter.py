@@ -19,12 +19,12 @@ import grpc
 from agent.balancer.balancer import RETRY_DELAY
 from agent.dataplane import Dataplane
 from agent.keeper.guard import table_changed
-from agent.keeper.handover import GUARD, Held
 from agent.keeper.keeper import SocketKeeper
+from agent.keeper.protocol import GUARD, Held
 from agent.linux.netlink import NETLINK_NETFILTER
 from agent.linux.subscription import NFTABLES_GROUP, subscribe
-from agent.nft.keeper import TableKeeper
 from agent.nft.table import Table, replace_commands
+from agent.nft.writer import TableWriter
 from agent.places import HOST
 from agent.ports import allowlist_rules
 from agent.ports.allowlist_rules import TABLE, Filter
@@ -244,9 +244,9 @@ class ClientFilter:
             self._is_written = True  # a change during the write resets this
             try:
                 if table is None:
-                    await self._dataplane.tables(TableKeeper.remove, HOST, TABLE)
+                    await self._dataplane.tables(TableWriter.remove, HOST, TABLE)
                 else:
-                    await self._dataplane.tables(TableKeeper.put, HOST, table, {})
+                    await self._dataplane.tables(TableWriter.put, HOST, table, {})
             except BaseException:
                 self._is_written = False
                 raise
@@ -275,7 +275,7 @@ class ClientFilter:
                 self._hold(Held(GUARD, TABLE, str(self._script), (), (subscription,)))
                 while self._has_table.value:
                     with contextlib.suppress(SwarmError):  # the regular repair reports it
-                        await self._dataplane.tables(TableKeeper.restore_guards, HOST)
+                        await self._dataplane.tables(TableWriter.restore_guards, HOST)
                     removed = self._has_table.until(lambda: not self._has_table.value)
                     await first_of(table_changed(subscription, TABLE), removed)
 

@@ -155,7 +155,7 @@ class MeshService(NamedTuple):
                     PortTarget(ip, target),
                     local=endpoint.local,
                     silent=endpoint.silent,
-                    reachability=endpoint.reachability,
+                    path_state=endpoint.path_state,
                 )
                 claim.backends.append(backend)
 

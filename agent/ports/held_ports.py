@@ -12,8 +12,8 @@ import socket
 from pathlib import Path
 from typing import Final
 
-from agent.keeper.handover import PORT, Held
 from agent.keeper.keeper import SocketKeeper
+from agent.keeper.protocol import PORT, Held
 from agent.linux.descriptors import lifted
 from swarm.util.ip import IPAddress
 

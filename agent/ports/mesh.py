@@ -25,7 +25,7 @@ from agent.endpoints import Endpoint, EndpointTable
 from agent.gossip.records import PeerRecord
 from agent.linux import conntrack
 from agent.nft import Elements
-from agent.nft.keeper import TableKeeper
+from agent.nft.writer import TableWriter
 from agent.places import HOST
 from agent.ports import compat_connections, mesh_links, mesh_rules
 from agent.ports.allowlist_filter import ClientFilter
@@ -332,7 +332,7 @@ class RoutingMesh:
         devices = ingress.devices.values() if snapshot.has_egress_hook else ()
         egress_table = mesh_rules.egress_table(devices)
         egress_elements = mesh_rules.egress_elements(snapshot.nodes)
-        await self._dataplane.tables(TableKeeper.put, network_id, egress_table, egress_elements)
+        await self._dataplane.tables(TableWriter.put, network_id, egress_table, egress_elements)
         addresses = [address.ip for address in ingress.addresses]
         table = mesh_rules.router_table(
             ingress.subnets, addresses, egress_hook=snapshot.has_egress_hook
@@ -347,7 +347,7 @@ class RoutingMesh:
             elements = after.elements(changed)
             replaced = before.elements(changed)
         ingress.written = None
-        await self._dataplane.tables(TableKeeper.put, network_id, table, elements, replaced)
+        await self._dataplane.tables(TableWriter.put, network_id, table, elements, replaced)
         ingress.written = after
 
     async def _update_link(self, ingress: _Ingress, snapshot: _Snapshot) -> bool:
@@ -378,7 +378,7 @@ class RoutingMesh:
                 table, elements = compat_connections.with_marks(table, subnets, addresses)
             else:
                 ingress.connected = None  # connect again, without their routes
-        await self._dataplane.tables(TableKeeper.put, HOST, table, elements)
+        await self._dataplane.tables(TableWriter.put, HOST, table, elements)
 
     async def _update_nodes(self, ingress: _Ingress, nodes: frozenset[MeshNode]) -> None:
         """Record the current nodes, and delete the connections that came through departed ones.
@@ -414,7 +414,7 @@ class RoutingMesh:
         await self._dataplane.disconnect_mesh()
         self._services = {}
         await self._ports.release()
-        await self._dataplane.tables(TableKeeper.remove, HOST, mesh_rules.TABLE)
+        await self._dataplane.tables(TableWriter.remove, HOST, mesh_rules.TABLE)
 
     async def destroy(self) -> None:
         """Remove the routing mesh from the host when this node leaves the cluster."""
@@ -422,7 +422,7 @@ class RoutingMesh:
             self._ingress = None
             self._balancer.stop_ports()
             await self._disconnect()
-            await self._dataplane.tables(TableKeeper.remove, HOST, PUBLISHED_PORTS.table.name)
+            await self._dataplane.tables(TableWriter.remove, HOST, PUBLISHED_PORTS.table.name)
             await self._clients.destroy()
             await self._dataplane.disable_forwarding()
 

@@ -7,7 +7,7 @@ Start reading in ``server``.
 - ``services`` lists all services. Their handlers are in ``attachments``, ``backups``, ``ca``,
   ``control``, ``diagnostics``, ``dispatcher``, ``events``, ``exec``, ``health``, ``log_access``,
   ``logs`` (with ``log_position``), ``membership``, ``networks``, ``node_move``, ``policies``,
-  ``ports``, ``reachability``, ``scheduler``, ``secrets``, ``service_names``, ``slots`` and
+  ``ports``, ``nat_probe``, ``scheduler``, ``secrets``, ``service_names``, ``slots`` and
   ``watch``;
 - ``passwords`` hides registry passwords from schedulers, ``quota`` rate-limits workers, and
   ``audit`` logs changes;

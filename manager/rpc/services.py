@@ -22,11 +22,11 @@ from manager.rpc.images import Images, ImageTransfer
 from manager.rpc.log_access import LogService, PrepareLog
 from manager.rpc.logs import LogBroker
 from manager.rpc.membership import RaftMembership
+from manager.rpc.nat_probe import NatProbe
 from manager.rpc.network_confirmations import NetworkConfirmations
 from manager.rpc.networks import AttachableNetworks, Networks
 from manager.rpc.node_move import NodeMove
 from manager.rpc.policies import Policies
-from manager.rpc.reachability import Reachability
 from manager.rpc.requests import StoreClient
 from manager.rpc.scheduler import Scheduler
 from manager.rpc.server import RpcService
@@ -110,7 +110,7 @@ def manager_services(
         (exec_pb2, "Exec", Exec(client)),
         (log_pb2, "Log", LogService(client, replication, prepare_log, log_changes)),
         (migration_pb2, "NodeMove", NodeMove(client, dispatcher)),
-        (reachability_pb2, "Reachability", Reachability()),
+        (reachability_pb2, "Reachability", NatProbe()),
         (events_pb2, "Events", Events(client)),
         (images_pb2, "Images", images),
         (images_pb2, "ImageTransfer", image_transfer),

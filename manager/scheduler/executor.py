@@ -151,7 +151,7 @@ def write_job_status(tx: Transaction, service: Service, status: JobStatus) -> bo
     return True
 
 
-def hand_over(tx: Transaction, task_id: str) -> None:
+def withdraw_unstarted(tx: Transaction, task_id: str) -> None:
     """Remove an unstarted task after its service has moved to an external scheduler."""
     task = tx.tasks.get(task_id)
     if task is not None and is_waiting(task):

@@ -16,8 +16,8 @@ from manager.cluster.services import has_external_scheduler
 from manager.cluster.tasks import is_active, is_live
 from manager.scheduler import clock_steps
 from manager.scheduler.executor import (
-    hand_over,
     is_waiting,
+    withdraw_unstarted,
     write_job_status,
     write_slots,
     write_status,
@@ -183,7 +183,7 @@ class Scheduler:
                     unstarted = [
                         task.id for task in view.tasks.by_service(service_id) if is_waiting(task)
                     ]
-                    await transact_in_batches(self._store, unstarted, hand_over)
+                    await transact_in_batches(self._store, unstarted, withdraw_unstarted)
                 return
             cache = self._caches.setdefault(service_id, _Cache())
             steady = cache.steady

@@ -3,7 +3,7 @@
 Current code never imports this package. :mod:`swarm.aliases` redirects old imports to it.
 
 - ``NAMES`` lists the names that were removed from modules.
-- ``mirror``, ``spread``, ``keeper`` and ``wire`` are the modules that were removed from
+- ``mirror``, ``spread``, ``external_scheduler`` and ``wire`` replace the modules removed from
   ``swarm.scheduler``.
 - ``wrappers`` has the old forms of classes and functions whose signatures have changed.
 - ``command`` is ``swarm scheduler run``.
@@ -62,7 +62,7 @@ NAMES: Final = {
     },
     "swarm.scheduler": {
         **_SCHEDULER_MODEL,
-        "Keeper": "swarmctl.compat.keeper:Keeper",
+        "Keeper": "swarmctl.compat.external_scheduler:Keeper",
         "Mirror": "swarmctl.compat.mirror:Mirror",
     },
     "swarm.scheduler.client": {

@@ -15,7 +15,7 @@ from swarm.errors import first_error
 from swarm.process.daemon_socket import socket_path
 from swarm.process.log import LEVELS, configure
 from swarm.scheduler import SchedulerClient, connect, connect_local, load_credentials, load_managers
-from swarmctl.compat.keeper import Keeper
+from swarmctl.compat.external_scheduler import Keeper
 
 
 @click.group(hidden=True)

@@ -5,7 +5,7 @@ handles requests about the swarm and proxies all others to the host's engine. St
 ``routes``, which lists the requests that are handled here.
 
 - ``server`` accepts connections, ``connection`` reads their requests one after another, and
-  ``handover`` passes them to the next process. They build on ``exchange``, ``head`` and
+  ``carrier`` passes them to the next process. They build on ``exchange``, ``head`` and
   ``streams``.
 - ``proxy`` forwards a request to the engine.
 - ``remote`` adds TLS, ``access`` restricts read-only clients, and ``page`` serves the web UI.

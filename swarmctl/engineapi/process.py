@@ -46,7 +46,7 @@ async def _until_signalled(server: ApiServer) -> None:
     loop = asyncio.get_running_loop()
 
     def stop() -> None:
-        if not task.cancelling():  # A second signal must not interrupt the handover.
+        if not task.cancelling():  # A second signal must not interrupt the shutdown.
             task.cancel()
 
     for number in (signal.SIGTERM, signal.SIGINT):

@@ -12,7 +12,7 @@ from typing import Final
 import structlog
 
 from swarm.net.sockets import ACCEPT_PAUSE, BACKLOG
-from swarmctl.engineapi import handover
+from swarmctl.engineapi import carrier
 from swarmctl.engineapi.connection import Connections
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.host import HostEngine
@@ -73,7 +73,7 @@ class ApiServer:
             try:
                 await race(self._accept(connections), _wait_until_unused(connections))
             finally:
-                await handover.send(path, await connections.stop())
+                await carrier.send(path, await connections.stop())
 
     async def _accept(self, connections: Connections) -> None:
         """Accept connections until cancelled. Each one is registered at once, so none is lost."""
@@ -89,7 +89,7 @@ class ApiServer:
                 log.warning("accept.failed", reason=str(error))
                 await asyncio.sleep(ACCEPT_PAUSE)
                 continue
-            clients = handover.receive(sock) if handover.is_carrier(address) else [sock]
+            clients = carrier.receive(sock) if carrier.is_carrier(address) else [sock]
             for client in clients:
                 connections.add(client)
 

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from agent.balancer.backends import Backend, BackendTable
 from agent.balancer.planner import ServiceTable
 from agent.balancer.rules import VIRTUAL_ADDRESSES
-from agent.nft.keeper import TableKeeper
+from agent.nft.writer import TableWriter
 from agent.places import HOST
 from bench.table import Row
 from swarm.linux.nftables import Nftables
@@ -97,7 +97,7 @@ def _floor() -> float:
 def _services(size: int) -> tuple[float, float]:
     """Return milliseconds for all rules anew, and for one change after that."""
     nft, backends, table = Nftables(), BackendTable(), ServiceTable(VIRTUAL_ADDRESSES)
-    keeper = TableKeeper(lambda _, step: step(nft))
+    keeper = TableWriter(lambda _, step: step(nft))
     for number in range(size):
         for slot in range(BACKENDS):
             backends.put(f"{number} {slot}", _backend(number, slot), 0.0)

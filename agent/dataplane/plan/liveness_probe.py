@@ -15,8 +15,8 @@ import struct
 from typing import Final, NamedTuple
 
 from agent.dataplane import names
+from agent.dataplane.plan.liveness_detector import Path
 from agent.dataplane.plan.probe_packet import VXLAN_FLAGS
-from agent.dataplane.plan.reachability import Path
 from agent.dataplane.plan.wanted import WantedNetwork, WantedNetworks
 from swarm.util.ip import IPAddress
 

@@ -10,10 +10,10 @@ from ipaddress import ip_address
 from typing import Final, NamedTuple
 
 from agent.dataplane.names import ENCRYPTED_SOURCE_PORTS, LIVENESS_LOG_GROUP, LIVENESS_TABLE
+from agent.dataplane.plan.liveness_detector import Path
 from agent.dataplane.plan.liveness_probe import Origins
 from agent.dataplane.plan.matches import IP, VNI
 from agent.dataplane.plan.probe_packet import OLD_PROBE_VNI, PROBE_VNI
-from agent.dataplane.plan.reachability import Path
 from agent.nft.table import Chain, Elements, Table
 
 NAME: Final = f"inet {LIVENESS_TABLE}"

@@ -22,8 +22,8 @@ from support.waiting import eventually
 from agent.api.docker import DockerSocket
 from agent.api.redirect import Redirect
 from agent.config import Options
-from agent.keeper.handover import CONTROL_SOCKET
 from agent.keeper.keeper import SocketKeeper
+from agent.keeper.protocol import CONTROL_SOCKET
 from swarm.contract import DOCKER_SOCKET
 from swarmctl.lab.processes import start_time, wait_until
 

@@ -12,10 +12,10 @@ from unittest import mock
 import pytest
 from support.waiting import eventually
 
-from agent.keeper import handover, standby
-from agent.keeper.handover import API, DNS, PORT, Held
+from agent.keeper import protocol, standby
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
+from agent.keeper.protocol import API, DNS, PORT, Held
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
@@ -65,7 +65,7 @@ def leave(keeper, entries):
 def test_the_next_daemon_gets_the_last_sockets_even_after_failed_starts(
     tmp_path, netns, monkeypatch
 ):
-    monkeypatch.setattr(handover, "KINDS", (*handover.KINDS, "future"))
+    monkeypatch.setattr(protocol, "KINDS", (*protocol.KINDS, "future"))
     (keeper, inherited), servers = start(tmp_path), [server(str(n), netns) for n in range(70)]
     assert inherited == []
     others = [Held("future", str(n), str(netns), [], [udp_socket()]) for n in range(3)]
@@ -138,9 +138,9 @@ async def test_the_keeper_runs_the_api_only_while_no_daemon_does(tmp_path, monke
     monkeypatch.setattr(standby, "GRACE_SECONDS", 0)
     monkeypatch.setattr(standby, "POLL_SECONDS", 0.01)
     path, process = tmp_path / "docker.sock", standby.Standby(tmp_path)
-    listener = handover.listen(path, socket.SOCK_STREAM)
+    listener = protocol.listen(path, socket.SOCK_STREAM)
     held = Held(API, API, str(path), [[sys.executable, "-c", ECHO]], [listener])
-    with handover.listen(tmp_path / handover.CONTROL_SOCKET, socket.SOCK_SEQPACKET) as control:
+    with protocol.listen(tmp_path / protocol.CONTROL_SOCKET, socket.SOCK_SEQPACKET) as control:
         async with asyncio.timeout(60), asyncio.TaskGroup() as group:
             group.create_task(process.run([held], control, {API: process.serve_api}))
             for _ in range(2):
@@ -226,7 +226,7 @@ def test_sockets_survive_an_upgrade_and_a_downgrade(tmp_path, netns, in_place):
 
 def test_a_kept_socket_passes_through_daemons_that_never_use_it(tmp_path):
     keeper = SocketKeeper(tmp_path)
-    kept = KeptSocket(keeper, handover.ESP, tmp_path)
+    kept = KeptSocket(keeper, protocol.ESP, tmp_path)
     with udp_socket() as udp:
         address = udp.getsockname()
         kept.keep(udp)
@@ -236,7 +236,7 @@ def test_a_kept_socket_passes_through_daemons_that_never_use_it(tmp_path):
             previous.leave()
             kept.socket.close()
             keeper = SocketKeeper(tmp_path)
-            kept = KeptSocket(keeper, handover.ESP, tmp_path)
+            kept = KeptSocket(keeper, protocol.ESP, tmp_path)
             keeper.take_over()
             kept.take_over()
             assert kept.socket.getsockname() == address

@@ -3,7 +3,7 @@
 import pytest
 
 from agent.balancer.rules import PUBLISHED_PORTS
-from agent.nft.keeper import TableKeeper
+from agent.nft.writer import TableWriter
 from agent.places import HOST
 from swarm.errors import HostError
 from swarm.linux.netns import in_netns
@@ -27,43 +27,43 @@ def nft(netns):
 @pytest.fixture
 def start(nft, tmp_path):
     def start():
-        keeper = TableKeeper(lambda _, step: step(nft), tmp_path)
-        keeper.put(HOST, PUBLISHED_PORTS.table, {})
-        return keeper
+        writer = TableWriter(lambda _, step: step(nft), tmp_path)
+        writer.put(HOST, PUBLISHED_PORTS.table, {})
+        return writer
 
     return start
 
 
 @pytest.fixture
-def keeper(nft, start):
-    keeper = start()
+def writer(nft, start):
+    writer = start()
     nft.run(ADDITIONS)
-    assert keeper.check(HOST) == (0, [])
-    return keeper
+    assert writer.check(HOST) == (0, [])
+    return writer
 
 
 @pytest.mark.parametrize(
     "damage", ["flush ruleset", f"flush table {NAME}", f"flush chain {NAME} first"]
 )
-def test_rules_return_once_with_a_running_agent_and_with_a_new_one(nft, keeper, start, damage):
+def test_rules_return_once_with_a_running_agent_and_with_a_new_one(nft, writer, start, damage):
     before = nft.script(NAME)
-    for repair in (lambda: keeper.check(HOST), start):
+    for repair in (lambda: writer.check(HOST), start):
         nft.run(damage)
         repair()
         assert nft.script(NAME) == before
 
 
-def test_deleted_rules_stay_deleted(nft, keeper):
+def test_deleted_rules_stay_deleted(nft, writer):
     for command in (f"flush chain {NAME} user", "flush ruleset"):
         nft.run(command)
-        keeper.check(HOST)
+        writer.check(HOST)
         assert "jump admin" not in nft.script(NAME)
 
 
-def test_a_firewall_file_that_defines_the_chain_replaces_the_saved_rules(nft, keeper):
+def test_a_firewall_file_that_defines_the_chain_replaces_the_saved_rules(nft, writer):
     for command in (f"table {NAME} {{ chain user {{ udp dport 53 drop; }}; }}", ""):
         nft.run(f"flush ruleset\n{command}")
-        assert keeper.check(HOST) == (1, [])
+        assert writer.check(HOST) == (1, [])
         assert nft.script(NAME).count("udp dport 53 drop") == 1
         assert "admin" not in nft.script(NAME)
 
@@ -71,16 +71,16 @@ def test_a_firewall_file_that_defines_the_chain_replaces_the_saved_rules(nft, ke
 @pytest.mark.parametrize(
     "spoil", [lambda text: text[:-9], lambda text: text.replace("tcp", 'iif "gone" tcp')]
 )
-def test_no_port_opens_without_the_rules(nft, keeper, start, tmp_path, spoil):
+def test_no_port_opens_without_the_rules(nft, writer, start, tmp_path, spoil):
     file = tmp_path / "overswarm-ports.nft"
     file.write_text(spoil(file.read_text()))
     nft.run("flush ruleset")
     with pytest.raises(HostError, match=f"ports stay closed, because your rules in {file}"):
         start()
-    assert "correct or delete that file" in keeper.check(HOST)[1][0]
+    assert "correct or delete that file" in writer.check(HOST)[1][0]
     assert not nft.script(NAME)
     file.unlink()
-    assert keeper.check(HOST) == (1, [])
+    assert writer.check(HOST) == (1, [])
 
 
 def test_an_upgrade_saves_the_users_rules_and_removes_those_of_the_release(nft, start, tmp_path):

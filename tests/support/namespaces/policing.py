@@ -9,7 +9,7 @@ import random
 import time
 
 from agent.endpoints import NetworkMember
-from agent.nft.keeper import TableKeeper
+from agent.nft.writer import TableWriter
 from agent.places import HOST
 from support.namespaces.dataplanes import planes
 from swarm.linux.netns import in_netns
@@ -93,7 +93,7 @@ def policy_check():
 
     async def check():
         for scope in (_state["network"], HOST):
-            await planes[-1].plane.tables(TableKeeper.check, scope)
+            await planes[-1].plane.tables(TableWriter.check, scope)
         return planes[-1].plane.table_repairs["policy"]
 
     return _in_loop(check())

@@ -14,7 +14,7 @@ from support.waiting import until
 from agent.balancer import Backend, Balancer, balancer
 from agent.balancer.backends import PortTarget, PublishedPort
 from agent.linux import conntrack
-from agent.nft.keeper import TableKeeper
+from agent.nft.writer import TableWriter
 from agent.places import HOST
 from swarm.linux.nftables import NftablesError
 from swarm.util.ip import IPAddress
@@ -25,7 +25,7 @@ class FakeDataplane:
 
     def __init__(self) -> None:
         self.accepted: list[str] = []
-        self.keeper = TableKeeper(lambda _, step: step(self))
+        self.keeper = TableWriter(lambda _, step: step(self))
         self.vips: set[IPAddress] = set()
 
     def watch(self, callback: Callable[[str], None]) -> None:

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from agent.balancer.backends import Frontend, Slots
 from agent.balancer.planner import ServiceTable, Update
 from agent.balancer.rules import VIRTUAL_ADDRESSES
-from agent.nft.keeper import TableKeeper
 from agent.nft.table import Elements, Table, change_commands
+from agent.nft.writer import TableWriter
 from swarm.util.ip import IPAddress
 
 TABLE = VIRTUAL_ADDRESSES.table.name
@@ -38,7 +38,7 @@ class FakeKernel:
         self.elements = {name: dict(found) for name, found in (elements or {}).items()}
         self.chains: set[str] = set()
         self.commands = ""
-        self.keeper = TableKeeper(lambda _, step: step(self))
+        self.keeper = TableWriter(lambda _, step: step(self))
 
     def write(self, update: Update | None) -> str:
         """Pass an update to a keeper; return its commands."""

@@ -13,8 +13,8 @@ from agent.dataplane import paths
 from agent.dataplane.kernel import path_probe
 from agent.dataplane.liveness import Liveness
 from agent.dataplane.model import DataplaneSettings
+from agent.dataplane.plan.liveness_detector import LOST_AFTER, Path
 from agent.dataplane.plan.liveness_probe import Origin
-from agent.dataplane.plan.reachability import LOST_AFTER, Path
 from agent.dataplane.worker import Worker
 
 PATH = Path(ip_address("192.0.2.2"), encrypted=False)

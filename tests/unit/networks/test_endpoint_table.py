@@ -5,7 +5,7 @@ from ipaddress import ip_address
 import pytest
 from support.samples.networks import VTEP, network
 
-from agent.dataplane import Reachability
+from agent.dataplane import PathState
 from agent.dns import records
 from agent.dns.names import NameTable
 from agent.endpoints import EndpointTable
@@ -57,19 +57,19 @@ def test_round_robin_avoids_unreachable_tasks_unless_all_are(table):
     names = NameTable()
     records.follow(names, table)
     nodes = [add_task(table, number, Owner(service_id="s")) for number in (5, 6)]
-    table.set_unreachable({nodes[0]: Reachability.LOST})
+    table.set_unreachable({nodes[0]: PathState.LOST})
     assert (resolve("db"), resolve("tasks.db")) == ([6], [5, 6])
-    table.set_unreachable(dict.fromkeys(nodes, Reachability.LOST))
+    table.set_unreachable(dict.fromkeys(nodes, PathState.LOST))
     assert resolve("db") == [5, 6]
 
 
 @pytest.mark.parametrize(
-    ("owner", "state"), [(Owner(service_id="s"), Reachability.LOST), (None, Reachability.REACHABLE)]
+    ("owner", "state"), [(Owner(service_id="s"), PathState.LOST), (None, PathState.REACHABLE)]
 )
 def test_a_new_task_shares_the_state_of_its_node_unless_docker_runs_it(table, owner, state):
-    table.set_unreachable({ip_address("198.51.100.5"): Reachability.LOST})
+    table.set_unreachable({ip_address("198.51.100.5"): PathState.LOST})
     add_task(table, 5, owner)
-    assert table.rows["10.0.1.5"].reachability is state
+    assert table.rows["10.0.1.5"].path_state is state
 
 
 def test_gossip_does_not_change_the_row_of_a_local_endpoint(table):

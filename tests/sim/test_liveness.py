@@ -1,4 +1,4 @@
-"""The reachability detector under simulated loss, delay, flapping and stalls."""
+"""The liveness detector under simulated loss, delay, flapping and stalls."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from random import Random
 
 import pytest
 
-from agent.dataplane import Reachability
-from agent.dataplane.plan.reachability import MAX_HOLD, SURVEY_SIZE, Detector, Path
+from agent.dataplane import PathState
+from agent.dataplane.plan.liveness_detector import MAX_HOLD, SURVEY_SIZE, Detector, Path
 
-REACHABLE, UNREACHABLE, LOST = Reachability
+REACHABLE, UNREACHABLE, LOST = PathState
 PATH = Path(ip_address("10.0.0.0"), encrypted=False)
 REPORT_INTERVAL = 0.5
 

@@ -27,7 +27,7 @@ RETRY: Final = 5.0
 log = structlog.get_logger(component="networks")
 
 
-class RouteKeeper:
+class RouteUpdater:
     """Keeps the routes through containers up to date, on all networks of this node.
 
     Args:

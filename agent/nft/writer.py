@@ -37,7 +37,7 @@ class _Kept:
     is_companion: bool = False
 
 
-class TableKeeper:
+class TableWriter:
     """Writes and repairs the agent's nftables tables in all namespaces. Not thread-safe.
 
     Args:
@@ -144,7 +144,7 @@ class TableKeeper:
         self._places.setdefault(place, {})[table.name] = _Kept(table, copied)
 
     def remove(self, place: Place, name: str) -> None:
-        """Delete a table if it exists, even if this keeper did not write it."""
+        """Delete a table if it exists, even if this writer did not write it."""
 
         def delete(nft: Nftables) -> None:
             if nft.list_table(*name.split()) is not None:

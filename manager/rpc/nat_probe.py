@@ -13,10 +13,10 @@ from swarm.contract import GOSSIP_PORT
 from swarm.errors import InvalidArgumentError
 
 CONNECT_SECONDS: Final = 3.5
-"""Timeout of a reachability probe, in seconds. It lets TCP send its SYN three times."""
+"""Timeout of a NAT probe, in seconds. It lets TCP send its SYN three times."""
 
 
-class Reachability:
+class NatProbe:
     """Tests whether a node accepts connections (``overswarm.v1.Reachability``).
 
     It only opens a connection to the gossip port, and sends nothing.

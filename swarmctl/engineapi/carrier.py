@@ -35,7 +35,7 @@ async def send(path: Path, clients: Sequence[socket.socket]) -> None:
             with await connect_unix(path, name=name) as carrier:
                 socket.send_fds(carrier, [b"\n"], descriptors[start : start + _MAX_DESCRIPTORS])
     except OSError as error:
-        log.warning("handover.failed", reason=str(error))
+        log.warning("carrier.failed", reason=str(error))
     finally:
         for client in clients:
             client.close()
@@ -54,5 +54,5 @@ def receive(carrier: socket.socket) -> list[socket.socket]:
             _, descriptors, _, _ = socket.recv_fds(carrier, 1, _MAX_DESCRIPTORS)
         return [socket.socket(fileno=descriptor) for descriptor in descriptors]
     except OSError as error:
-        log.warning("handover.failed", reason=str(error))
+        log.warning("carrier.failed", reason=str(error))
         return []

@@ -1,6 +1,6 @@
 """Decides when to send liveness probes, and which paths work. This module does no I/O.
 
-See ``docs/decisions/0014-reachability.md``. All times are in seconds.
+See ``docs/decisions/0014-liveness-probes.md``. All times are in seconds.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from agent.dataplane.model import Reachability
+from agent.dataplane.model import PathState
 from swarm.util.ip import IPAddress
 
 INTERVAL: Final = 0.25
@@ -125,7 +125,7 @@ class _Session:
 
 
 class Detector:
-    """Derives the reachability of each path from the answers to liveness probes.
+    """Derives the state of each path from the answers to liveness probes.
 
     Attributes:
         failed: the state of each path that is not reachable.
@@ -134,7 +134,7 @@ class Detector:
     """
 
     def __init__(self) -> None:
-        self.failed: dict[Path, Reachability] = {}
+        self.failed: dict[Path, PathState] = {}
         self.changed: set[Path] = set()
         self.failures = 0
         self._sessions: dict[Path, _Session] = {}
@@ -146,7 +146,7 @@ class Detector:
         for path in self._sessions.keys() - paths:
             del self._sessions[path]
             self._active.pop(path, None)
-            self._set_state(path, Reachability.REACHABLE)
+            self._set_state(path, PathState.REACHABLE)
         for path in paths:
             if path not in self._sessions:
                 self._sessions[path] = _Session()
@@ -171,9 +171,9 @@ class Detector:
             return
         session.count_answer(now)
         if now < session.usable_at:
-            self._set_state(path, Reachability.UNREACHABLE)
+            self._set_state(path, PathState.UNREACHABLE)
             return
-        self._set_state(path, Reachability.REACHABLE)
+        self._set_state(path, PathState.REACHABLE)
         if now >= session.in_use_until:
             del self._active[path]
 
@@ -194,11 +194,11 @@ class Detector:
             if session.due > horizon:
                 continue
             if session.unanswered == UNREACHABLE_AFTER:
-                self._set_state(path, Reachability.UNREACHABLE)
+                self._set_state(path, PathState.UNREACHABLE)
                 self._survey(path, now)
             # If a path has never answered, the probes may be all that it drops.
             elif session.unanswered == LOST_AFTER and session.has_answered:
-                self._set_state(path, Reachability.LOST)
+                self._set_state(path, PathState.LOST)
             probes.append(Probe(path, session.unanswered))
             session.count_probe(now)
         return probes
@@ -218,13 +218,13 @@ class Detector:
         for path in idle[:SURVEY_SIZE]:
             self.check(path)
 
-    def _set_state(self, path: Path, state: Reachability) -> None:
-        if state is self.failed.get(path, Reachability.REACHABLE):
+    def _set_state(self, path: Path, state: PathState) -> None:
+        if state is self.failed.get(path, PathState.REACHABLE):
             return
         self.changed.add(path)
         if path not in self.failed:
             self.failures += 1
-        if state is Reachability.REACHABLE:
+        if state is PathState.REACHABLE:
             del self.failed[path]
         else:
             self.failed[path] = state

@@ -1,11 +1,11 @@
-"""The keeper of nftables tables, with a real kernel."""
+"""The writer of nftables tables, with a real kernel."""
 
 from dataclasses import replace
 
 import pytest
 
 from agent.nft import Chain, Table, compare
-from agent.nft.keeper import TableKeeper
+from agent.nft.writer import TableWriter
 from agent.places import HOST
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables, NftablesError
@@ -27,12 +27,12 @@ def nft(netns):
 
 
 @pytest.fixture
-def keeper(nft):
-    return TableKeeper(lambda _, step: step(nft))
+def writer(nft):
+    return TableWriter(lambda _, step: step(nft))
 
 
-def test_every_kind_of_change_is_found_and_undone_and_logs_stay(nft, keeper):
-    keeper.put(HOST, TABLE, ELEMENTS)
+def test_every_kind_of_change_is_found_and_undone_and_logs_stay(nft, writer):
+    writer.put(HOST, TABLE, ELEMENTS)
     nft.run("add element inet t seen { 10.9.9.9 }")
     swapped = "".join(f"; add rule inet t in {rule}" for rule in reversed(RULES))
     for edit in (
@@ -45,97 +45,97 @@ def test_every_kind_of_change_is_found_and_undone_and_logs_stay(nft, keeper):
         "flush set inet t s",
         "add element inet t s { 10.0.0.2 }",
     ):
-        assert keeper.check(HOST, force=False) == (0, [])
+        assert writer.check(HOST, force=False) == (0, [])
         nft.run(edit)
-        assert keeper.check(HOST, force=False) == (1, []), edit
-    assert keeper.check(HOST) == (0, [])
+        assert writer.check(HOST, force=False) == (1, []), edit
+    assert writer.check(HOST) == (0, [])
     assert "10.9.9.9" in nft.text("list set inet t seen")
     nft.run("delete table inet t")
-    assert keeper.check(HOST) == (1, [])
-    assert keeper.repairs == {"dataplane": 9}
+    assert writer.check(HOST) == (1, [])
+    assert writer.repairs == {"dataplane": 9}
 
 
-def test_the_next_agent_keeps_the_maps_that_the_old_rules_still_use(nft, keeper):
+def test_the_next_agent_keeps_the_maps_that_the_old_rules_still_use(nft, writer):
     table = replace(TABLE, sets={"s": "ipv4_addr", "m": "ipv4_addr : classid"})
 
     def handles():
         return [item["map"]["handle"] for item in nft.list_table("inet", "t") if "map" in item]
 
-    keeper.put(HOST, table, {"m": {"10.0.0.1": "6000:10", "10.0.0.2": "6000:10"}, **ELEMENTS})
+    writer.put(HOST, table, {"m": {"10.0.0.1": "6000:10", "10.0.0.2": "6000:10"}, **ELEMENTS})
     before = handles()
-    keeper.forget()
-    keeper.put(HOST, table, {"m": {"10.0.0.1": "6000:10", "10.0.0.2": "6fff:fff0"}})
+    writer.forget()
+    writer.put(HOST, table, {"m": {"10.0.0.1": "6000:10", "10.0.0.2": "6fff:fff0"}})
     assert handles() == before
-    assert keeper.check(HOST) == (0, [])
+    assert writer.check(HOST) == (0, [])
 
 
-def test_a_periodic_check_lists_nothing_without_a_transaction(keeper, monkeypatch):
-    keeper.put(HOST, TABLE, ELEMENTS)
-    keeper.check(HOST)
+def test_a_periodic_check_lists_nothing_without_a_transaction(writer, monkeypatch):
+    writer.put(HOST, TABLE, ELEMENTS)
+    writer.check(HOST)
     monkeypatch.delattr(compare, "read")
-    assert keeper.check(HOST, force=False) == (0, [])
+    assert writer.check(HOST, force=False) == (0, [])
 
 
-def test_only_foreign_transactions_make_a_periodic_check_list(nft, keeper, monkeypatch):
-    keeper.put(HOST, TABLE, ELEMENTS)
-    keeper.check(HOST)
+def test_only_foreign_transactions_make_a_periodic_check_list(nft, writer, monkeypatch):
+    writer.put(HOST, TABLE, ELEMENTS)
+    writer.check(HOST)
     nft.run("add rule inet t other accept")
-    keeper.put(HOST, TABLE, {})
-    assert keeper.check(HOST, force=False) == (1, [])
-    keeper.check(HOST)
-    keeper.put(HOST, TABLE, ELEMENTS)
+    writer.put(HOST, TABLE, {})
+    assert writer.check(HOST, force=False) == (1, [])
+    writer.check(HOST)
+    writer.put(HOST, TABLE, ELEMENTS)
     monkeypatch.delattr(compare, "read")
-    assert keeper.check(HOST, force=False) == (0, [])
+    assert writer.check(HOST, force=False) == (0, [])
 
 
-def test_what_users_add_to_a_table_with_their_chain_stays(nft, keeper):
+def test_what_users_add_to_a_table_with_their_chain_stays(nft, writer):
     table = replace(TABLE, logs={}, chains={"in": Chain(rules=("jump user",))}, user_chain="user")
-    keeper.put(HOST, table, ELEMENTS)
+    writer.put(HOST, table, ELEMENTS)
     nft.run("add chain inet t theirs; add rule inet t user jump theirs")
-    assert keeper.check(HOST) == (0, [])
+    assert writer.check(HOST) == (0, [])
     nft.run("add rule inet t in drop")
-    assert keeper.check(HOST) == (1, [])
-    assert keeper.check(HOST) == (0, [])
+    assert writer.check(HOST) == (1, [])
+    assert writer.check(HOST) == (0, [])
     assert "jump theirs" in nft.text("list chain inet t user")
 
 
-def test_a_change_of_a_damaged_table_restores_it_and_a_rejected_one_is_forgotten(nft, keeper):
-    keeper.put(HOST, TABLE, ELEMENTS)
+def test_a_change_of_a_damaged_table_restores_it_and_a_rejected_one_is_forgotten(nft, writer):
+    writer.put(HOST, TABLE, ELEMENTS)
     nft.run("delete table inet t")
-    keeper.put(HOST, TABLE, {"s": {"10.0.0.2": ""}}, {})
+    writer.put(HOST, TABLE, {"s": {"10.0.0.2": ""}}, {})
     with pytest.raises(NftablesError):
-        keeper.put(HOST, TABLE, {"s": {"1 . 2": ""}}, ELEMENTS)
-    assert keeper.check(HOST) == (0, [])
+        writer.put(HOST, TABLE, {"s": {"1 . 2": ""}}, ELEMENTS)
+    assert writer.check(HOST) == (0, [])
     assert "10.0.0.1, 10.0.0.2" in nft.text("list set inet t s")
 
 
-def test_a_table_that_cannot_be_restored_is_a_problem_until_it_is(nft, keeper):
-    keeper.put(HOST, TABLE, ELEMENTS)
+def test_a_table_that_cannot_be_restored_is_a_problem_until_it_is(nft, writer):
+    writer.put(HOST, TABLE, ELEMENTS)
     with Nftables() as other:
         other.run("delete table inet t; add table inet t { flags owner; }")
-        restored, failures = keeper.check(HOST, force=False)
-        assert (restored, list(keeper.problems.values())) == (0, failures)
+        restored, failures = writer.check(HOST, force=False)
+        assert (restored, list(writer.problems.values())) == (0, failures)
         assert "cannot restore the nftables table inet t" in failures[0]
         other.run("delete table inet t")
-    assert keeper.check(HOST, force=False) == (1, [])
-    assert not keeper.problems
+    assert writer.check(HOST, force=False) == (1, [])
+    assert not writer.problems
 
 
-def test_the_number_of_remembered_tables_is_limited(keeper, monkeypatch):
+def test_the_number_of_remembered_tables_is_limited(writer, monkeypatch):
     monkeypatch.setattr(compare, "MAX_REMEMBERED", 2)
     for port in range(1, 5):
-        keeper.put(HOST, Table(name="ip t", chains={"c": Chain(rules=(f"tcp dport {port}",))}), {})
-        assert keeper.check(HOST) == (0, [])
+        writer.put(HOST, Table(name="ip t", chains={"c": Chain(rules=(f"tcp dport {port}",))}), {})
+        assert writer.check(HOST) == (0, [])
         assert len(compare._remembered) <= 2
 
 
 def test_a_companion_lasts_as_long_as_any_other_table(nft):
     companion = replace(TABLE, name="inet companion")
-    keeper = TableKeeper(lambda _, step: step(nft), companion=lambda _: companion)
+    writer = TableWriter(lambda _, step: step(nft), companion=lambda _: companion)
     names = ("inet one", "inet two")
     for name in names:
-        keeper.put(HOST, replace(TABLE, name=name), {})
+        writer.put(HOST, replace(TABLE, name=name), {})
     for name in names:
         assert nft.list_table("inet", "companion")
-        keeper.remove(HOST, name)
+        writer.remove(HOST, name)
     assert nft.query("list tables") == []

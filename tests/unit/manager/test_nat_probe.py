@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from manager.rpc.reachability import node_address_untrusted
+from manager.rpc.nat_probe import node_address_untrusted
 from swarm.errors import InvalidArgumentError
 
 
