@@ -1,7 +1,7 @@
 """Sends liveness probes, and tells the rest of the agent which peers this node can reach.
 
-:mod:`agent.dataplane.plan.liveness_detector` makes the decisions. Probes and answers are handled in the
-event loop, so a long operation in the worker thread does not delay them.
+:mod:`agent.dataplane.plan.liveness_detector` makes the decisions. Probes and answers are handled
+in the event loop, so a long operation in the worker thread does not delay them.
 """
 
 from __future__ import annotations

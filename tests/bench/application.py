@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
-from support.application.site import Site, site_on
+from support.application.installation import Installation, site_on
 from support.application.stack import WITHOUT_IPVS
 from support.docker.docker_clients import docker_lab
 
@@ -50,7 +50,7 @@ def run() -> Sequence[Row]:
 
 
 @contextmanager
-def _site(*, swarm_mode: bool) -> Iterator[Site]:
+def _site(*, swarm_mode: bool) -> Iterator[Installation]:
     progress(f"deploying on {PEER if swarm_mode else 'Overswarm'}")
     with (
         docker_lab("bappd" if swarm_mode else "bappo", "m1", "w1") as hosts,
@@ -71,7 +71,7 @@ def _site(*, swarm_mode: bool) -> Iterator[Site]:
         yield site
 
 
-def _install(site: Site) -> None:
+def _install(site: Installation) -> None:
     def on(role: str) -> dict:
         return {"endpoint_mode": "dnsrr", "placement": {"constraints": [f"node.role=={role}"]}}
 
@@ -103,7 +103,7 @@ def _install(site: Site) -> None:
     _wrk(site)  # opens the connections to the database
 
 
-def _wrk(site: Site) -> tuple[float, float]:
+def _wrk(site: Installation) -> tuple[float, float]:
     """Return the requests per second, each with a database query, and their 99th percentile."""
     outside = ("nsenter", f"--net={site.lab.state.underlay_netns}")
     options = ("-t1", f"-c{CONNECTIONS}", f"-d{SECONDS}s", "--timeout=30s", "--latency")
@@ -116,12 +116,12 @@ def _wrk(site: Site) -> tuple[float, float]:
     return float(rate[1]), float(tail[1]) * UNITS[tail[2]]
 
 
-def _transactions(host: str, site: Site) -> float:
+def _transactions(host: str, site: Installation) -> float:
     options = ("--select-only", "--no-vacuum", f"--client={SESSIONS}", f"--time={SECONDS}")
     return float(_pgbench(site, host, *options).partition("tps = ")[2].split()[0])
 
 
-def _pgbench(site: Site, host: str, *options: str) -> str:
+def _pgbench(site: Installation, host: str, *options: str) -> str:
     docker = partial(site.stack.docker, socket=site.lab.state.engine_socket(host))
     script = 'PGPASSWORD=$(cat /run/secrets/db_password) exec pgbench "$@"'
     container = docker("ps", "--quiet", "--filter=name=shop_load")

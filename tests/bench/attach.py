@@ -16,7 +16,7 @@ from typing import Any
 
 from netns.dataplane.test_scale import endpoints_of, raised_limits
 from support.namespaces import packets, shell, stopwatch
-from support.namespaces.world import Node, World, network_of
+from support.namespaces.overlay import Node, Overlay, network_of
 
 from agent.dataplane import WantedState
 from bench.table import Row, progress
@@ -30,7 +30,7 @@ def run() -> Sequence[Row]:
     """Fill a node, restart its agent, empty it."""
     Node.repair_delay = 0.1  # with notifications, as in an agent
     with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder:
-        world = World(Path(folder) / "world")
+        world = Overlay(Path(folder) / "world")
         try:
             with raised_limits():
                 return _measure(world, Path(folder))
@@ -38,7 +38,7 @@ def run() -> Sequence[Row]:
             world.close()
 
 
-def _measure(world: World, folder: Path) -> list[Row]:
+def _measure(world: Overlay, folder: Path) -> list[Row]:
     net = network_of(1, "10.7.0.0/16")
     one, _ = world.pair(net, planes=1)
     directory = str(folder / "containers")
@@ -97,7 +97,7 @@ def _attaches(stop: int, took: list[float], floor: float) -> list[Row]:
     ]
 
 
-def _restart(world: World, one: Any, net: Any, endpoints: list[Any]) -> list[Row]:
+def _restart(world: Overlay, one: Any, net: Any, endpoints: list[Any]) -> list[Row]:
     """Restart the agent while two of its containers talk."""
     wanted = WantedState(networks=(net,), endpoints=tuple(endpoints))
     one.call(packets.ping_start, str(endpoints[-1].addresses[0].ip), netns=endpoints[0].netns)

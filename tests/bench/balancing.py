@@ -18,7 +18,7 @@ from typing import Any
 from support.namespaces import service_traffic, shell
 from support.namespaces.balanced import Nodes
 from support.namespaces.ingress import Ingress
-from support.namespaces.world import World, network_of
+from support.namespaces.overlay import Overlay, network_of
 
 from bench.rounds import alternate, compare
 from bench.table import Row, progress
@@ -32,7 +32,7 @@ VIP, BACKEND, PORT, IPERF = "10.0.1.200", "10.0.1.12", 8000, 5201
 def run() -> Sequence[Row]:
     """Measure both, alternately with their floors."""
     with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder:
-        world = World(Path(folder), watching=True)
+        world = Overlay(Path(folder), watching=True)
         try:
             nodes = Nodes(world, network_of(1, "10.0.1.0/24", "fd00:1::/64"))
             return [*_virtual(nodes), *_published(Ingress(nodes))]

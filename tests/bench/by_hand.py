@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from support.namespaces.world import Child, World
+from support.namespaces.overlay import Child, Overlay
 
 from bench.exchanges import Route
 
@@ -36,7 +36,7 @@ class Paths(NamedTuple):
     hosts: tuple[Child, Child]
 
 
-def build(world: World, mtu: int = 1450) -> Paths:
+def build(world: Overlay, mtu: int = 1450) -> Paths:
     """Create the namespaces, and return the routes through them."""
     outside, host1, host2, router1, router2 = (world.container() for _ in range(5))
     for forwarder in (host1, host2, router1, router2):
@@ -85,7 +85,7 @@ def _tunnel(host: Child, router: Child, local: str, remote: str) -> None:
     _configure(router, "vx", local, remote)
 
 
-def _container(world: World, router: Child, name: str, address: str, mtu: int) -> Child:
+def _container(world: Overlay, router: Child, name: str, address: str, mtu: int) -> Child:
     container = world.container()
     _link(name, router, GATEWAY, container, address)
     container.sh(f"ip link set dev {name} mtu {mtu} && ip route add default via {GATEWAY}")

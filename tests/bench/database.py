@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from support.application.client import longest_gap
-from support.application.site import Site, site_on
+from support.application.installation import Installation, site_on
 from support.application.stack import WITHOUT_IPVS
 from support.docker.docker_clients import docker_lab
 
@@ -55,9 +55,9 @@ def _measure(*, swarm_mode: bool) -> dict[str, list[float]]:
     return gaps
 
 
-def _update(site: Site) -> None:
+def _update(site: Installation) -> None:
     site.stack.docker("service", "update", "--detach", "--force", "shop_db")
 
 
-def _crash(site: Site) -> None:
+def _crash(site: Installation) -> None:
     site.stack.docker("kill", site.stack.docker("ps", "--quiet", "--filter=name=shop_db"))

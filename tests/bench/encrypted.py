@@ -21,7 +21,7 @@ from pathlib import Path
 
 from support.docker.mixed import engine_lab, engines_in
 from support.namespaces import packets, stopwatch
-from support.namespaces.world import Child, World
+from support.namespaces.overlay import Child, Overlay
 
 from agent.dataplane import IpsecKey
 from agent.dataplane.drivers import esp_socket
@@ -64,7 +64,7 @@ def measure(directory: Path) -> list[Row]:
     Raises:
         HostError: it has no ESP.
     """
-    with closing(World(directory)) as world:
+    with closing(Overlay(directory)) as world:
         ours, mtu = _overlay(world)
         with _by_hand(world, mtu) as manual, _engines(world, directory) as docker:
             return list(_rows({OURS: ours, BY_HAND: manual, DOCKER: docker}))
@@ -111,7 +111,7 @@ def _datagrams(route: Route) -> float:
         return DATAGRAMS / (time.perf_counter() - start)
 
 
-def _overlay(world: World) -> tuple[Route, int]:
+def _overlay(world: Overlay) -> tuple[Route, int]:
     """Return a route through an encrypted network that has a service, and its MTU."""
     net = traffic.network_of(1, encrypted=True)
     one, two = world.pair()
@@ -129,7 +129,7 @@ def _overlay(world: World) -> tuple[Route, int]:
 
 
 @contextmanager
-def _by_hand(world: World, mtu: int) -> Iterator[Route]:
+def _by_hand(world: Overlay, mtu: int) -> Iterator[Route]:
     """Send the hand-made VXLAN tunnel through ESP in UDP, in Overswarm's format."""
     paths = by_hand.build(world, mtu)
     port = esp_socket.PORTS[0]
@@ -150,7 +150,7 @@ def _by_hand(world: World, mtu: int) -> Iterator[Route]:
 
 
 @contextmanager
-def _engines(world: World, folder: Path) -> Iterator[Route]:
+def _engines(world: Overlay, folder: Path) -> Iterator[Route]:
     """Start a swarm of two engines, with a task on each that is on an encrypted network."""
     first, second = world.container(), world.container()
     with engine_lab("benc") as lab:

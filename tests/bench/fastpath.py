@@ -27,7 +27,7 @@ import dns.message
 import dns.query
 from support.lab.cluster import Cluster
 from support.namespaces import conversations
-from support.namespaces.world import World
+from support.namespaces.overlay import Overlay
 from support.waiting import eventually
 
 from bench import by_hand, system
@@ -89,7 +89,7 @@ def run() -> Sequence[Row]:
         routes = _ours(lab)
         for path, route in stack.enter_context(_docker(lab, Path(folder))).items():
             routes[path][DOCKER] = route
-        world = stack.enter_context(closing(World(Path(folder) / "by-hand")))
+        world = stack.enter_context(closing(Overlay(Path(folder) / "by-hand")))
         manual = by_hand.build(world)
         routes[SAME][BY_HAND] = manual.same_node
         routes[TWO][BY_HAND] = manual.two_nodes

@@ -13,7 +13,7 @@ from contextlib import closing, suppress
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from support.namespaces.world import Node, World, network_of
+from support.namespaces.overlay import Node, Overlay, network_of
 
 from agent.dataplane import RemoteEndpoint
 from bench.table import Row
@@ -35,7 +35,7 @@ _ARP_OPERATION = 29
 def run() -> Sequence[Row]:
     network = network_of(1, "10.7.0.0/16")
     peers = [_peer(network.id, number) for number in range(PEERS)]
-    with tempfile.TemporaryDirectory() as folder, closing(World(Path(folder))) as world:
+    with tempfile.TemporaryDirectory() as folder, closing(Overlay(Path(folder))) as world:
         node, others = world.pair(network, planes=1)
         node.sh(f"ip route add {PEER_RANGE} via {others.vtep}")
         others.sh(f"ip link set lo up; ip route add local {PEER_RANGE} dev lo")

@@ -24,8 +24,8 @@ from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
 from support.namespaces import shell, stopwatch
 from support.namespaces.groups import listeners
+from support.namespaces.overlay import Overlay, network_of
 from support.namespaces.packets import Pinger
-from support.namespaces.world import World, network_of
 
 from bench.table import Row, SkippedError, progress
 from swarm.linux.netns import in_netns
@@ -54,7 +54,7 @@ def _copies(folder: Path) -> Iterator[Row]:
         {"overswarm.multicast": "local", "overswarm.multicast.rate": str(MAX_RATE)}
     )
     net, directory = network_of(1, "10.7.0.0/16", options=options), str(folder / "containers")
-    with contextlib.closing(World(folder / "world")) as world, raised_limits():
+    with contextlib.closing(Overlay(folder / "world")) as world, raised_limits():
         one, _ = world.pair(net, planes=1)
         paths = one.call(shell.create_namespaces, RECEIVERS[-1] + 1, directory)
         try:
@@ -97,7 +97,7 @@ def _failovers(folder: Path) -> Iterator[Row]:
         for host in hosts:
             cluster.swarm(host, "run", "-d", "--name", host, "--network", "front", "sleep", "600")
         containers = [discovery.namespace_of(lab, host, host) for host in hosts]
-        world = stack.enter_context(contextlib.closing(World(folder / "bridge")))
+        world = stack.enter_context(contextlib.closing(Overlay(folder / "bridge")))
         _, plain = world.switched(count=3, planes=0)
         for number, node in enumerate(plain, 2):
             node.sh(f"ip addr flush dev eth0; ip addr add 10.79.0.{number}/24 dev eth0")

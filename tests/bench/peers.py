@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from support.namespaces import stopwatch
-from support.namespaces.world import World, network_of
+from support.namespaces.overlay import Overlay, network_of
 
 from bench.table import Row
 
@@ -18,7 +18,7 @@ TURNS = 5
 
 def run() -> Sequence[Row]:
     with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder:
-        world = World(Path(folder))
+        world = Overlay(Path(folder))
         try:
             net = network_of(1, "10.7.0.0/16")
             one, _ = world.pair(net, planes=1)

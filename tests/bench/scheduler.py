@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 
 from support.managers.scheduling.services import scaled
-from support.managers.scheduling.world import running_world
+from support.managers.scheduling.simulated_swarm import running_world
 
 from bench.table import Row, of_times, progress
 from manager.cluster.changes import BATCH_SIZE

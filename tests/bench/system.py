@@ -21,7 +21,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from support.namespaces import packets
-from support.namespaces.world import Child
+from support.namespaces.overlay import Child
 
 from bench import traffic
 from bench.rounds import alternate, compare

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from support.namespaces import shell, stopwatch
-from support.namespaces.world import World, network_of
+from support.namespaces.overlay import Overlay, network_of
 
 from agent.dataplane.names import SERVICES_TABLE
 from bench import rounds
@@ -37,7 +37,7 @@ def run() -> Sequence[Row]:
     """Measure TCP, UDP and round trips, alternately."""
     require_tools()
     with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder:
-        world = World(Path(folder))
+        world = Overlay(Path(folder))
         try:
             ours, bare, usual = (
                 overlay(world),
@@ -64,7 +64,7 @@ def require_tools() -> None:
         raise SkippedError(f"needs {' and '.join(lacking)}: apt-get install iperf3")
 
 
-def overlay(world: World, **more: Any) -> tuple[Any, Any, str]:
+def overlay(world: Overlay, **more: Any) -> tuple[Any, Any, str]:
     """Return two containers on our overlay, on two nodes, and the second one's address."""
     net = network_of(1, **more)
     one, two = world.pair(net)
@@ -74,7 +74,7 @@ def overlay(world: World, **more: Any) -> tuple[Any, Any, str]:
     return first, second, "10.0.1.3"
 
 
-def serve(world: World) -> None:
+def serve(world: Overlay) -> None:
     """Give the network a service address and NAT, so that connections are tracked."""
     net = network_of(1)
     for node in world.nodes[-2:]:
@@ -86,7 +86,7 @@ def serve(world: World) -> None:
         )
 
 
-def by_hand(world: World) -> tuple[Any, Any, str]:
+def by_hand(world: Overlay) -> tuple[Any, Any, str]:
     """Return two namespaces joined by VXLAN between the same nodes, and the second's address."""
     nodes, containers = world.nodes[-2:], (world.container(), world.container())
     for i, container in enumerate(containers):

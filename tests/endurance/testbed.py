@@ -15,7 +15,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
-from support.application.site import Site, site_on
+from support.application.installation import Installation, site_on
 from support.lab.labs import clean_lab
 from support.lab.releases import PROJECT
 
@@ -49,7 +49,7 @@ _MODULES = {"agent": "agent", "manager": "manager", "swarmctl.engineapi": "api"}
 class Testbed:
     """A running lab, whose daemons and ``swarm`` command come from ``checkout``."""
 
-    site: Site
+    site: Installation
 
     def __init__(self, lab: Lab, checkout: Path) -> None:
         self.lab = lab

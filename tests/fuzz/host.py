@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 from unittest.mock import patch
 
-from support.samples.networks import CONTAINER, World, network
+from support.samples.networks import CONTAINER, SampleNode, network
 
 from agent.api import convert
 from agent.diagnostics import answers
@@ -129,7 +129,7 @@ def _with_networks(use: Callable[[Networks], Coroutine[Any, Any, None]]) -> None
 
     async def run() -> None:
         with tempfile.TemporaryDirectory(prefix="fuzz") as path:
-            async with World(Path(path)).start() as networks:
+            async with SampleNode(Path(path)).start() as networks:
                 await use(networks)
 
     asyncio.run(run())

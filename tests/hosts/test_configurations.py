@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from support.configured import configurations as has
-from support.configured.site import check_configurations
+from support.configured.hosts import check_configurations
 from support.configured.workers import DebianWorker, unpack
 from support.lab.labs import clean_lab
 

@@ -25,7 +25,7 @@ from kernel import machine, wiretap
 from support.lab import releases
 from support.lab.labs import ForkingLab
 from support.namespaces import child
-from support.namespaces.world import Child, Node, World, network_of
+from support.namespaces.overlay import Child, Node, Overlay, network_of
 
 INSIDE = "OVERSWARM_GUEST" in os.environ
 TIMEOUT = 3000
@@ -232,12 +232,12 @@ def no_plain_text() -> Iterator[None]:
 
 
 @pytest.fixture
-def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Overlay]:
     """An empty world; everything made in it is gone afterwards."""
     monkeypatch.setattr(Child, "spawn", staticmethod(Forked))
     directory = tmp_path / "w"
     directory.mkdir()
-    made = World(directory)
+    made = Overlay(directory)
     try:
         yield made
     finally:
@@ -251,7 +251,7 @@ def watching(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def nodes(world: World, watching: None) -> Any:
+def nodes(world: Overlay, watching: None) -> Any:
     """Two nodes with balancers."""
     from support.namespaces.balanced import Nodes
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from kernel.test_encryption import SLOW, Site
+from kernel.test_encryption import SLOW, EncryptedNodes
 from support.namespaces import packets, wire
 from support.waiting import eventually
 
@@ -11,7 +11,7 @@ from swarmctl.diagnose.encryption import judge_encrypted_path
 
 
 def connected(world, network, **options):
-    site = Site(world, network, **options)
+    site = EncryptedNodes(world, network, **options)
     world.gossip()
     site.two.plane.examine_tunnels([])
     assert site.a.call(packets.ping_until, "10.0.1.3", 6 * SLOW)

@@ -11,7 +11,7 @@ from kernel.wiretap import Wiretap
 from netns.dataplane.test_docker import Engine, introduce
 from support.namespaces import dataplanes, packets, wire
 from support.namespaces.nat import translate
-from support.namespaces.world import World
+from support.namespaces.overlay import Overlay
 from support.waiting import eventually
 
 from agent.dataplane import IpsecKey, WantedState
@@ -28,12 +28,12 @@ SLOW = 5.0
 """Seconds that an answer may take here: the machine is emulated."""
 
 
-class Site:
+class EncryptedNodes:
     """Nodes at a switch; a and b are on the encrypted network, c and d on the plain one."""
 
     def __init__(
         self,
-        world: World,
+        world: Overlay,
         network: Any,
         *,
         keys: Any = KEYS[:3],
@@ -88,7 +88,7 @@ class Site:
 )
 def test_only_esp_is_on_the_wire(world, network, kind, v6, port, mtu) -> None:
     """Full-size packets are not fragmented, and Docker's format has Docker's SPIs."""
-    site = Site(world, network, v6=v6, port=port, in_udp=kind != "esp")
+    site = EncryptedNodes(world, network, v6=v6, port=port, in_udp=kind != "esp")
     world.gossip()
     site.capture()
     assert site.a.ping("10.0.1.3", count=3, timeout=SLOW) == 3
@@ -117,7 +117,7 @@ def test_only_esp_is_on_the_wire(world, network, kind, v6, port, mtu) -> None:
 @pytest.mark.parametrize("in_udp", [False, True])
 def test_keys_rotate_under_traffic_without_loss(world, network, in_udp, record_property) -> None:
     """Five rotations, one node after the other; each key encrypts in its turn."""
-    site = Site(world, network, in_udp=in_udp)
+    site = EncryptedNodes(world, network, in_udp=in_udp)
     world.gossip()
     assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
     site.capture()
@@ -154,9 +154,9 @@ def test_keys_rotate_under_traffic_without_loss(world, network, in_udp, record_p
     eventually(lambda: site.one.call(dataplanes.encryption).associations, 2 if in_udp else 16)
 
 
-def test_without_common_keys_nothing_passes(world: World, network: Any) -> None:
+def test_without_common_keys_nothing_passes(world: Overlay, network: Any) -> None:
     """Wrong or withdrawn keys pass no traffic and leak no plaintext; shared keys work at once."""
-    site = Site(world, network, keys=None)
+    site = EncryptedNodes(world, network, keys=None)
     world.gossip()
     site.capture()
     for steps in ((None, None), (KEYS[:3], None), (KEYS[:3], KEYS[6:9]), ((), ())):
@@ -174,9 +174,9 @@ def test_without_common_keys_nothing_passes(world: World, network: Any) -> None:
     assert kinds[f"vxlan {SECRET}"] == 0
 
 
-def test_a_trace_recognises_different_keys(world: World, network: Any) -> None:
+def test_a_trace_recognises_different_keys(world: Overlay, network: Any) -> None:
     """By what the kernel of each node has, without the keys themselves."""
-    site = Site(world, network, in_udp=False)
+    site = EncryptedNodes(world, network, in_udp=False)
     world.gossip()
     found = [each for each in world.endpoints.values() if each[1].network_id == site.secret.id]
     ends = [
@@ -204,14 +204,14 @@ def test_a_trace_recognises_different_keys(world: World, network: Any) -> None:
 
 @pytest.mark.parametrize(("v6", "port"), [(False, 4789), (True, 4790)])
 def test_unencrypted_packets_of_a_third_member_are_dropped(
-    world: World, network: Any, v6: bool, port: int, record_property: Any
+    world: Overlay, network: Any, v6: bool, port: int, record_property: Any
 ) -> None:
     """Before keys, without and with peers; with its own address and the peer's; also in fragments.
 
     CVE-2023-28840 (an administrator's earlier accept), 28842 (no peers yet), 28841 and the
     non-default port.
     """
-    site = Site(world, network, keys=None, v6=v6, port=port, nodes=3)
+    site = EncryptedNodes(world, network, keys=None, v6=v6, port=port, nodes=3)
     (third,) = site.others
     third.ping(str(site.two.vtep), timeout=SLOW)
     site.two.plane.set_members([site.one.vtep, third.vtep], complete=True)
@@ -273,8 +273,8 @@ def mac_of(node: Any) -> str:
     return text.strip()
 
 
-def test_packets_in_esp_of_another_program_are_dropped(world: World, network: Any) -> None:
-    site = Site(world, network, nodes=3)
+def test_packets_in_esp_of_another_program_are_dropped(world: Overlay, network: Any) -> None:
+    site = EncryptedNodes(world, network, nodes=3)
     (third,) = site.others
     site.two.plane.set_members([site.one.vtep, third.vtep], complete=True)
     world.gossip()
@@ -314,10 +314,10 @@ DAMAGE = {
 
 
 def test_each_layer_protects_without_the_other(
-    world: World, network: Any, record_property: Any
+    world: Overlay, network: Any, record_property: Any
 ) -> None:
     """While no agent runs; the next one repairs both. No keeper holds a socket here."""
-    site = Site(world, network, in_udp=False)
+    site = EncryptedNodes(world, network, in_udp=False)
     world.gossip()
     assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
     site.one = world.kill(site.one)
@@ -338,9 +338,9 @@ def test_each_layer_protects_without_the_other(
         assert site.a.ping("10.0.1.3", timeout=SLOW) == 1, what
 
 
-def test_removed_rules_are_restored_at_once(watching: None, world: World, network: Any) -> None:
+def test_removed_rules_are_restored_at_once(watching: None, world: Overlay, network: Any) -> None:
     """Without waiting for the next check, which is an hour away."""
-    site = Site(world, network)
+    site = EncryptedNodes(world, network)
     world.gossip()
     for command in ("nft flush ruleset", "ip xfrm policy flush", "ip xfrm state flush"):
         site.one.sh(command)
@@ -355,10 +355,10 @@ def test_removed_rules_are_restored_at_once(watching: None, world: World, networ
 
 @pytest.mark.parametrize("keys_first", [True, False])
 def test_a_killed_agent_loses_no_packet(
-    world: World, network: Any, keys_first: bool, record_property: Any
+    world: Overlay, network: Any, keys_first: bool, record_property: Any
 ) -> None:
     """The next one finds nothing to change, and nothing is sent in clear text."""
-    site = Site(world, network, in_udp=False)
+    site = EncryptedNodes(world, network, in_udp=False)
     world.gossip()
     assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
     site.capture()
@@ -378,8 +378,8 @@ def test_a_killed_agent_loses_no_packet(
     assert wire.kinds(site.frames())[f"vxlan {SECRET}"] == 0
 
 
-def test_a_network_changes_between_plain_and_encrypted(world: World, network: Any) -> None:
-    site = Site(world, network)
+def test_a_network_changes_between_plain_and_encrypted(world: Overlay, network: Any) -> None:
+    site = EncryptedNodes(world, network)
     world.gossip()
     nodes = (site.one, site.two)
     for encrypted in (False, True):
@@ -404,7 +404,7 @@ def test_a_network_changes_between_plain_and_encrypted(world: World, network: An
 
 @pytest.mark.parametrize("short", [False, True])
 def test_a_docker_engine_and_a_node_understand_each_other(
-    world: World, network: Any, short: bool
+    world: Overlay, network: Any, short: bool
 ) -> None:
     """With both forms of its SPIs."""
     net = network(1, encrypted=True)
@@ -468,9 +468,9 @@ def docker_ipsec(ours: Any, theirs: Any, *, short: bool) -> str:
     return "; ".join(lines)
 
 
-def test_nodes_behind_one_to_one_nat(world: World, network: Any) -> None:
+def test_nodes_behind_one_to_one_nat(world: Overlay, network: Any) -> None:
     """First one of them, then both. NAT cannot correct the checksum of the encrypted UDP header."""
-    site = Site(world, network)
+    site = EncryptedNodes(world, network)
     site.b.call(packets.serve, "10.0.1.3")
     for node, port, public in ((site.one, "p1", "192.0.2.71"), (site.two, "p2", "192.0.2.72")):
         node.stop()

@@ -6,7 +6,7 @@ import socket
 from dataclasses import replace
 
 import pytest
-from kernel.test_encryption import KEYS, SECRET, SLOW, Site
+from kernel.test_encryption import KEYS, SECRET, SLOW, EncryptedNodes
 from support.namespaces import dataplanes, packets, wire
 from support.waiting import eventually
 
@@ -25,13 +25,13 @@ def ipsec_errors(node, name):
 
 
 def test_icmp_errors_quote_no_plain_text(world, network):
-    check_icmp_errors(Site(world, network))
+    check_icmp_errors(EncryptedNodes(world, network))
 
 
 @pytest.mark.release
 @pytest.mark.parametrize(("in_udp", "v6"), [(True, True), (False, False), (False, True)])
 def test_icmp_errors_quote_no_plain_text_in_any_format(world, network, in_udp, v6):
-    check_icmp_errors(Site(world, network, in_udp=in_udp, v6=v6, port=4790))
+    check_icmp_errors(EncryptedNodes(world, network, in_udp=in_udp, v6=v6, port=4790))
 
 
 def check_icmp_errors(site):
@@ -65,7 +65,7 @@ def check_icmp_errors(site):
 
 
 def test_only_members_reach_the_esp_socket(world, network):
-    site = Site(world, network, nodes=3)
+    site = EncryptedNodes(world, network, nodes=3)
     local = world.attach(site.one, site.plain, "10.0.2.8/24", out=True)
     remote = world.attach(site.two, site.plain, "10.0.2.9/24", out=True)
     world.gossip()
@@ -88,7 +88,7 @@ def test_only_members_reach_the_esp_socket(world, network):
 
 @pytest.mark.usefixtures("watching")
 def test_the_hosts_tunnel_may_use_the_same_source_ports(world, network):
-    site = Site(world, network, nodes=3)
+    site = EncryptedNodes(world, network, nodes=3)
     world.gossip()
     for vni, other in ((70, site.others[0]), (71, site.two)):
         for number, near, far in ((1, site.one, other), (2, other, site.one)):
@@ -109,13 +109,13 @@ def test_the_hosts_tunnel_may_use_the_same_source_ports(world, network):
 
 
 def test_a_pair_switches_only_if_esp_in_udp_passes_both_ways(world, network):
-    check_switch(Site(world, network, in_udp=False), "udp dport 4789 @th,64,8 != 8")
+    check_switch(EncryptedNodes(world, network, in_udp=False), "udp dport 4789 @th,64,8 != 8")
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("match", ["udp sport 4789", "@th,64,8 0x80 udp length > 1000"])
 def test_other_filters_prevent_the_switch_in_ipv6(world, network, match):
-    check_switch(Site(world, network, in_udp=False, v6=True), match)
+    check_switch(EncryptedNodes(world, network, in_udp=False, v6=True), match)
 
 
 def check_switch(site, match):

@@ -9,13 +9,13 @@ import platform
 from typing import Any
 
 import pytest
-from kernel.test_encryption import PLAIN, SECRET, Site
-from netns.balancer import test_fast_mesh as mesh
-from netns.balancer import test_fast_path as balancer
+from kernel.test_encryption import PLAIN, SECRET, EncryptedNodes
 from netns.dataplane import test_fast_path as dataplane
+from netns.fastpath import test_balancer as balancer
+from netns.fastpath import test_mesh as mesh
 from support.namespaces import dataplanes, shell, wire
 from support.namespaces.conversations import Conversation
-from support.namespaces.world import World
+from support.namespaces.overlay import Overlay
 
 TOO_OLD = tuple(map(int, platform.release().split(".")[:2])) < (5, 14)
 
@@ -26,9 +26,9 @@ def supported() -> None:
         pytest.skip("the fast path needs Linux 5.14")
 
 
-def test_an_encrypted_network_never_takes_it(world: World, network: Any) -> None:
+def test_an_encrypted_network_never_takes_it(world: Overlay, network: Any) -> None:
     """The plain network beside it does, unless the kernel is too old, which the node then says."""
-    site = Site(world, network)
+    site = EncryptedNodes(world, network)
     world.gossip()
     site.capture()
     with Conversation(site.a.netns, site.b.netns, "10.0.1.3") as talk:
@@ -40,22 +40,22 @@ def test_an_encrypted_network_never_takes_it(world: World, network: Any) -> None
     assert ("Linux 5.14" if TOO_OLD else "on") in site.one.call(dataplanes.plane_fast_path)
 
 
-def test_connections(world: World, network: Any, supported: None) -> None:
-    site = dataplane.Site(world, network)
+def test_connections(world: Overlay, network: Any, supported: None) -> None:
+    site = dataplane.EncryptedNodes(world, network)
     dataplane.test_packets_look_like_those_of_the_ordinary_path(site)
     site.a.call(shell.set_checksum_offload, "eth0", on=True)
     dataplane.test_the_counters_include_it_and_survive_a_restart(site)
     dataplane.test_an_entry_admits_nothing_else(site, network)
 
 
-def test_offloads_and_changes(world: World, network: Any, supported: None) -> None:
-    site = dataplane.Site(world, network)
+def test_offloads_and_changes(world: Overlay, network: Any, supported: None) -> None:
+    site = dataplane.EncryptedNodes(world, network)
     dataplane.test_connections_within_a_node(site)
     dataplane.test_connections_take_it_with_and_without_offloads(site)
     dataplane.test_every_change_takes_effect_at_once(site)
 
 
-def test_an_engine_as_the_peer(world: World, network: Any, supported: None) -> None:
+def test_an_engine_as_the_peer(world: Overlay, network: Any, supported: None) -> None:
     dataplane.test_an_engines_bridge_is_a_peer(world, network)
 
 

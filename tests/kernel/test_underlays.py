@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from support.configured.configurations import BOND, VLAN_ON_BOND
-from support.configured.site import check_configurations
+from support.configured.hosts import check_configurations
 from support.configured.workers import LabWorker
 from support.lab.labs import clean_lab
 

@@ -15,7 +15,7 @@ from datetime import datetime
 import pytest
 from support.application.client import FAILURES
 from support.application.images import BROKEN, EXAMPLE
-from support.application.site import site_on
+from support.application.installation import site_on
 from support.docker.docker_clients import docker_lab
 from support.harness.hangup import default_hangup_for_children
 from support.lab import releases

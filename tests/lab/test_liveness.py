@@ -29,7 +29,7 @@ LOAD_SECONDS = float(os.environ.get("OVERSWARM_LOAD_SECONDS", "600"))
 
 
 @dataclass
-class Site:
+class ServiceRoutes:
     """``routes`` has a client's namespace and an address for each way to reach the service."""
 
     cluster: Cluster
@@ -61,7 +61,7 @@ def site():
         create("--name=pool", "--endpoint-mode=dnsrr", *rest)
         with failover.serving({host: failover.task_netns(lab, host, "web") for host in HOSTS}):
             mesh = (lab.state.netns("outside"), lab.state.require("w1").address)
-            site = Site(cluster, failover.task_netns(lab, "w1", "pool"), [mesh])
+            site = ServiceRoutes(cluster, failover.task_netns(lab, "w1", "pool"), [mesh])
             for name in ("pool.net", "tasks.web.net"):
                 eventually(lambda name=name: len(site.resolve(name)), 3)
             for kind in ("A", "AAAA"):

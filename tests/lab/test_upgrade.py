@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from support.application.site import site_on
+from support.application.installation import site_on
 from support.docker.mixed import engine_lab
 from support.lab.cluster import PROGRAM, Cluster
 from support.lab.majority import MANAGERS, await_managers, await_writes, leader_of, others

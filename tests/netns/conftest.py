@@ -8,15 +8,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from support.namespaces.balanced import Nodes
+from support.namespaces.overlay import Overlay, network_of
 
 from swarm.linux import libc
 
 NewNetns = Callable[[], str]
 
-ONLY_FAST = frozenset(
-    {"test_fast_path", "test_fast_mesh", "test_crash", "test_repair", "test_scale"}
-)
-"""Files that run only with the fast path, because they test it, or are slow and send little."""
+ONLY_FAST = frozenset({"fastpath", "test_fast_path", "test_crash", "test_repair", "test_scale"})
+"""Folders and files that run only with the fast path: they test it, or are slow and send little."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -29,7 +29,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Run data plane and balancer tests with the fast path; in ``make test-all``, also without."""
-    if "fast_path" in metafunc.fixturenames and metafunc.definition.path.stem not in ONLY_FAST:
+    path = metafunc.definition.path
+    if "fast_path" in metafunc.fixturenames and ONLY_FAST.isdisjoint({path.stem, path.parent.name}):
         ordinary = pytest.param(False, id="ordinary", marks=pytest.mark.long)
         metafunc.parametrize("fast_path", [pytest.param(True, id="fast"), ordinary])
 
@@ -64,3 +65,17 @@ def new_netns() -> Iterator[NewNetns]:
 def netns(new_netns: NewNetns) -> str:
     """Return a path to a fresh network namespace, ``lo`` down."""
     return new_netns()
+
+
+@pytest.fixture
+def nodes(tmp_path: Path, fast_path: bool) -> Iterator[Nodes]:
+    """Two nodes with data plane and balancer, and one network with 10.0.1.0/24 and fd00:1::/64."""
+    if os.geteuid() != 0:
+        pytest.skip("network namespaces need root")
+    directory = tmp_path / "w"
+    directory.mkdir()
+    world = Overlay(directory, fast_path=fast_path, watching=True)
+    try:
+        yield Nodes(world, network_of(1, "10.0.1.0/24", "fd00:1::/64"))
+    finally:
+        world.close()

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.samples.networks import CONTAINER, World
+from support.samples.networks import CONTAINER, SampleNode
 from support.waiting import until
 
 from agent.engines.cni import server
@@ -27,10 +27,10 @@ NETNS = "/run/netns/one"
 @pytest.fixture
 async def running(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[tuple[World, Networks, Path]]:
+) -> AsyncIterator[tuple[SampleNode, Networks, Path]]:
     monkeypatch.setattr(server, "_has_default_route", lambda _: False)
     monkeypatch.setattr(hostports, "_enable_loopback", lambda *_: None)
-    world, path = World(tmp_path), tmp_path / "cni.sock"
+    world, path = SampleNode(tmp_path), tmp_path / "cni.sock"
     async with world.start() as networks:
         opened = NetworksGate()
         with opened.open(networks):

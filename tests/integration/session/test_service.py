@@ -131,14 +131,14 @@ class Dialer:
 
 
 @dataclass
-class World:
+class SessionRig:
     manager: Manager
     session: Session
     events: list[SessionEvent] = field(default_factory=list)
 
 
 @pytest.fixture
-async def world(tmp_path: Path) -> AsyncIterator[World]:
+async def world(tmp_path: Path) -> AsyncIterator[SessionRig]:
     manager = Manager()
     server = grpc.aio.server()
     dispatcher_pb2_grpc.add_DispatcherServicer_to_server(manager, server)  # type: ignore[arg-type]
@@ -163,7 +163,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
     running = asyncio.ensure_future(session.run())
     try:
         async with asyncio.timeout(15):
-            yield World(manager, session, events)
+            yield SessionRig(manager, session, events)
     finally:
         running.cancel()
         with contextlib.suppress(asyncio.CancelledError):
@@ -171,14 +171,14 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
         await server.stop(None)
 
 
-async def test_session_with_heartbeat_and_assignments(world: World) -> None:
+async def test_session_with_heartbeat_and_assignments(world: SessionRig) -> None:
     await world.session.active()
     await until(lambda: world.session.task("t1") is not None and world.manager.beats == 1)
     assert {SessionOpened, NodeChanged, TaskAssigned} <= {type(each) for each in world.events}
     assert world.manager.sessions[0].description.hostname == "h1"
 
 
-async def test_session_reconnects_and_reports_statuses_again(world: World) -> None:
+async def test_session_reconnects_and_reports_statuses_again(world: SessionRig) -> None:
     await world.session.active()
     world.session.report("t1", TaskStatus(state=TaskState.RUNNING))
     await until(lambda: ("t1", 512) in world.manager.statuses)
@@ -193,7 +193,7 @@ async def test_session_reconnects_and_reports_statuses_again(world: World) -> No
 
 @pytest.mark.parametrize("is_told_to_wait", [False, True])
 async def test_a_node_that_is_told_to_wait_keeps_its_connection(
-    world: World, is_told_to_wait: bool
+    world: SessionRig, is_told_to_wait: bool
 ) -> None:
     await until(lambda: world.session.has_all_tasks)
     with world.session.channel() as first:
@@ -204,7 +204,7 @@ async def test_a_node_that_is_told_to_wait_keeps_its_connection(
         assert (second is first) == is_told_to_wait
 
 
-async def test_failed_heartbeat_ends_the_session(world: World) -> None:
+async def test_failed_heartbeat_ends_the_session(world: SessionRig) -> None:
     world.manager.beat_error = grpc.StatusCode.NOT_FOUND
     await until(lambda: len(world.manager.sessions) == 2)
     assert any(
@@ -213,7 +213,7 @@ async def test_failed_heartbeat_ends_the_session(world: World) -> None:
 
 
 async def test_a_heartbeat_that_times_out_while_the_node_is_busy_is_sent_again(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: SessionRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def hold_up_the_node(context: Any) -> None:
         if context.time_remaining() > 1:
@@ -232,7 +232,7 @@ async def test_a_heartbeat_that_times_out_while_the_node_is_busy_is_sent_again(
 
 
 async def test_a_slow_answer_gives_the_next_heartbeat_more_time(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: SessionRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limits = []
 
@@ -248,7 +248,7 @@ async def test_a_slow_answer_gives_the_next_heartbeat_more_time(
     assert limits[1] > 15
 
 
-async def test_attach_network_uses_the_connection_of_the_session(world: World) -> None:
+async def test_attach_network_uses_the_connection_of_the_session(world: SessionRig) -> None:
     await world.session.active()
     answer = await world.session.attach_network("backend", "c1", ("10.0.0.5",))
     assert answer == "for c1 at 10.0.0.5"
@@ -262,7 +262,7 @@ async def test_attach_network_uses_the_connection_of_the_session(world: World) -
     [(grpc.StatusCode.RESOURCE_EXHAUSTED, ["s1", "s2"]), (grpc.StatusCode.UNIMPLEMENTED, ["s2"])],
 )
 async def test_a_stream_is_followed_across_failures_and_sessions(
-    world: World, monkeypatch: pytest.MonkeyPatch, code: grpc.StatusCode, sessions: list[str]
+    world: SessionRig, monkeypatch: pytest.MonkeyPatch, code: grpc.StatusCode, sessions: list[str]
 ) -> None:
     """When the library cancels an ended session's calls, the caller must not appear cancelled."""
     monkeypatch.setattr("agent.session.service.STREAM_PAUSE", 0)
@@ -285,7 +285,7 @@ async def test_a_stream_is_followed_across_failures_and_sessions(
     assert all(isinstance(each, UnavailableError) for each in ends[1:])
 
 
-async def test_streams_outlast_a_new_description_but_not_a_new_ca(world: World) -> None:
+async def test_streams_outlast_a_new_description_but_not_a_new_ca(world: SessionRig) -> None:
     session = world.session
     await session.active()
     with session.channel() as channel:
@@ -302,7 +302,7 @@ async def test_streams_outlast_a_new_description_but_not_a_new_ca(world: World) 
     await until(stream.done)
 
 
-async def test_a_problem_that_only_the_registration_saw_is_withdrawn(world: World) -> None:
+async def test_a_problem_that_only_the_registration_saw_is_withdrawn(world: SessionRig) -> None:
     await world.session.active()
     problems = iter(["eth0 is down"] * 2)  # for the comparison, and for the registration
     world.session._problem = lambda: next(problems, "")
@@ -311,7 +311,7 @@ async def test_a_problem_that_only_the_registration_saw_is_withdrawn(world: Worl
     assert [each.problem for each in world.manager.sessions] == ["", "eth0 is down", ""]
 
 
-async def test_only_a_host_that_is_refused_as_a_clone_gives_up_its_tasks(world: World) -> None:
+async def test_only_a_host_that_is_refused_as_a_clone_gives_up_its_tasks(world: SessionRig) -> None:
     await until(lambda: world.session.task("t1"))
     world.manager.refusal = "an address is in use"
     world.manager.end.set()

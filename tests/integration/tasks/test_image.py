@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from aiohttp import web
-from support.samples.networks import World
+from support.samples.networks import SampleNode
 from support.waiting import until
 
 from agent.config import Options
@@ -198,7 +198,7 @@ async def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     monkeypatch.setattr("agent.tasks.image.RETRY_SECONDS", 0.01)
     engine = HostEngine(tmp_path / "docker.sock")
     following = asyncio.create_task(engine.run())
-    async with World(tmp_path).start() as networks:
+    async with SampleNode(tmp_path).start() as networks:
         yield ImageHost(
             settings=Options(run_dir=tmp_path, state_dir=tmp_path, hostname="w1"),
             node_id="n1",

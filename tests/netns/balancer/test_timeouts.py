@@ -7,8 +7,8 @@ import socket
 from pathlib import Path
 
 import pytest
-from netns.balancer.test_fast_mesh import CLIENTS, OTHER_NODE, Mesh
-from netns.balancer.test_fast_path import VIP, VIP6, _reset, _service
+from netns.fastpath.test_balancer import VIP, VIP6, _reset, _service
+from netns.fastpath.test_mesh import CLIENTS, OTHER_NODE, Mesh
 from support.namespaces.conversations import Conversation
 from support.waiting import wait_until
 

@@ -25,7 +25,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from netns.combinations import model
-from netns.combinations.hosts import Site, serialize_nftables
+from netns.combinations.hosts import CombinedCluster, serialize_nftables
 from netns.combinations.model import PROBES, TRACED, Cluster, Flow, Model, Policy
 from netns.combinations.traffic import Result, Traffic
 
@@ -49,7 +49,7 @@ ATTEMPTS = 10
 class Comparison:
     """One running cluster. ``seen`` counts the kinds of things that were compared."""
 
-    def __init__(self, site: Site, traffic: Traffic, seen: Counter[str]) -> None:
+    def __init__(self, site: CombinedCluster, traffic: Traffic, seen: Counter[str]) -> None:
         self._site, self._traffic, self._seen = site, traffic, seen
         self._cluster, self._collector = site.cluster, Collector()
 
@@ -206,7 +206,7 @@ def compare(number: int, seeds: list[int], seen: Counter[str]) -> tuple[int, lis
     cluster = Cluster(random.Random(f"cluster {number}"))
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="combinations")))
-        site = Site(cluster, directory, stack)
+        site = CombinedCluster(cluster, directory, stack)
         traffic = stack.enter_context(contextlib.closing(Traffic(site.netns)))
         comparison = Comparison(site, traffic, seen)
         if found := list(comparison.wait_until_connected()):

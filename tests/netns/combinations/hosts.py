@@ -106,7 +106,7 @@ class Host:
 
     _board = threading.Lock()
 
-    def __init__(self, number: int, site: Site) -> None:
+    def __init__(self, number: int, site: CombinedCluster) -> None:
         self.number, self.node_name, self.site = number, f"host{number}", site
         self.netns, self.vtep = site.new_netns(), ip_address(f"192.0.2.{number}")
         self.joined: set[str] = set()
@@ -251,7 +251,7 @@ def _limits(app: App, policy: Policy) -> dict[str, str]:
     return {OUTBOUND: text(policy.outbound_of(app), "to")} if app.limited else {}
 
 
-class Site:
+class CombinedCluster:
     """A running cluster.
 
     It is also the client of a manager, for ``swarm trace`` and ``swarm flows``.

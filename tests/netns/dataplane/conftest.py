@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.namespaces.world import Node, World, network_of
+from support.namespaces.overlay import Node, Overlay, network_of
 
 
 @pytest.fixture
-def world(tmp_path: Path, fast_path: bool) -> Iterator[World]:
-    with contextlib.closing(World(tmp_path / "w", fast_path=fast_path)) as world:
+def world(tmp_path: Path, fast_path: bool) -> Iterator[Overlay]:
+    with contextlib.closing(Overlay(tmp_path / "w", fast_path=fast_path)) as world:
         yield world
 
 

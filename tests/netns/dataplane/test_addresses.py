@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 from support.namespaces import dataplanes, packets
 from support.namespaces.nat import translate
-from support.namespaces.world import World
+from support.namespaces.overlay import Overlay
 
 pytestmark = [pytest.mark.netns, pytest.mark.long]
 
 
-def test_an_address_on_loopback_gets_the_mtu_of_the_uplink(world: World, network: Any) -> None:
+def test_an_address_on_loopback_gets_the_mtu_of_the_uplink(world: Overlay, network: Any) -> None:
     net = network(1, mtu=8000)
     one, two = world.pair(planes=0, mtu=1400)
     one.vtep = ip_address("198.51.100.1")
@@ -31,7 +31,7 @@ def test_an_address_on_loopback_gets_the_mtu_of_the_uplink(world: World, network
     assert a.ping("10.0.1.3", size=1350, timeout=5) == a.ping("192.0.2.2", timeout=5) == 1
 
 
-def test_a_node_moves_behind_nat_with_its_containers(world: World, network: Any) -> None:
+def test_a_node_moves_behind_nat_with_its_containers(world: Overlay, network: Any) -> None:
     net = network(1)
     switch, (one, two) = world.switched(net)
     a = world.attach(one, net, "10.0.1.2/24", out=True)
@@ -50,7 +50,7 @@ def test_a_node_moves_behind_nat_with_its_containers(world: World, network: Any)
     assert (one.plane.check().drift, one.call(dataplanes.plane_problem)) == (0, "")
 
 
-def test_containers_of_an_ipv6_only_host_reach_the_outside(world: World, network: Any) -> None:
+def test_containers_of_an_ipv6_only_host_reach_the_outside(world: Overlay, network: Any) -> None:
     """Even on a network without IPv6."""
     net = network(1)
     one, two = world.pair(net, v6=True, planes=1)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from support.namespaces import dataplanes
-from support.namespaces.world import World
+from support.namespaces.overlay import Overlay
 
 from agent.dataplane import WantedState
 
@@ -17,10 +17,10 @@ MAX_STEPS = 80
 """More operations than any call has."""
 
 
-class Site:
+class CrashingNode:
     """A node with a network and one container; another container is attached by the tests."""
 
-    def __init__(self, world: World, network: Any) -> None:
+    def __init__(self, world: Overlay, network: Any) -> None:
         self.net = network(1, "10.0.1.0/24", "fd00:1::/64")
         self.node, _ = world.pair(planes=0)
         self.container = world.container()
@@ -55,12 +55,12 @@ class Site:
 
 
 @pytest.fixture
-def site(world: World, network: Any) -> Site:
-    return Site(world, network)
+def site(world: Overlay, network: Any) -> CrashingNode:
+    return CrashingNode(world, network)
 
 
 @pytest.mark.parametrize("wanted", [True, False])
-def test_a_crash_while_attaching(site: Site, wanted: bool) -> None:
+def test_a_crash_while_attaching(site: CrashingNode, wanted: bool) -> None:
     """The next agent completes the attach if it is wanted, and removes every trace if not."""
     for step in range(MAX_STEPS):
         killed = site.crash(site.without, step, "attach", site.new)
@@ -75,7 +75,7 @@ def test_a_crash_while_attaching(site: Site, wanted: bool) -> None:
     assert 15 < step < MAX_STEPS
 
 
-def test_a_crash_while_detaching(site: Site) -> None:
+def test_a_crash_while_detaching(site: CrashingNode) -> None:
     """The endpoint still works if it is wanted again."""
     for step in range(MAX_STEPS):
         site.reconcile(site.with_it)
@@ -90,7 +90,7 @@ def test_a_crash_while_detaching(site: Site) -> None:
 
 
 @pytest.mark.parametrize("wanted", [True, False])
-def test_a_crash_while_creating_a_network(site: Site, network: Any, wanted: bool) -> None:
+def test_a_crash_while_creating_a_network(site: CrashingNode, network: Any, wanted: bool) -> None:
     other = network(2, "10.0.2.0/24", "10.1.2.0/24", "fd00:2::/64")
     for step in range(MAX_STEPS):
         killed = site.crash(site.without, step, "put_network", other)

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 from support.namespaces import packets
+from support.namespaces.overlay import Overlay
 from support.namespaces.peers import put_peer, remove_peer
-from support.namespaces.world import World
 
 pytestmark = pytest.mark.netns
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.netns
 class Engine:
     """One network on a node like Docker's."""
 
-    def __init__(self, world: World, node: Any, net: Any) -> None:
+    def __init__(self, world: Overlay, node: Any, net: Any) -> None:
         self.world, self.node, self.net = world, node, net
         self.router = world.container()
         pid = self.router.process.pid
@@ -67,13 +67,13 @@ class Engine:
         )
 
 
-def with_engine(world: World, net: Any) -> tuple[Any, Engine]:
+def with_engine(world: Overlay, net: Any) -> tuple[Any, Engine]:
     """Return our node, and the network on another node like Docker's."""
     ours, theirs = world.pair(net, planes=1)
     return ours, Engine(world, theirs, net)
 
 
-def introduce(world: World, ours: Any, engine: Engine) -> None:
+def introduce(world: Overlay, ours: Any, engine: Engine) -> None:
     """Tell both nodes about each other's endpoints."""
     for owner, endpoint in world.endpoints.values():
         for peer in world.peers_of(owner, endpoint):
@@ -83,7 +83,7 @@ def introduce(world: World, ours: Any, engine: Engine) -> None:
                 ours.in_worker(put_peer, peer)
 
 
-def test_packets_pass_in_both_directions_and_during_a_restart(world: World, network: Any) -> None:
+def test_packets_pass_in_both_directions_and_during_a_restart(world: Overlay, network: Any) -> None:
     net = network(1)
     ours, engine = with_engine(world, net)
     a = world.attach(ours, net, "10.0.1.2/24")
@@ -104,7 +104,7 @@ def test_packets_pass_in_both_directions_and_during_a_restart(world: World, netw
     assert sent == answered > 5
 
 
-def test_docker_routes_between_subnets_at_the_sender(world: World, network: Any) -> None:
+def test_docker_routes_between_subnets_at_the_sender(world: Overlay, network: Any) -> None:
     """A packet arrives with the other subnet's VNI, which strict reverse path filters drop."""
     net = network(1, "10.0.1.0/24", "10.0.2.0/24")
     ours, engine = with_engine(world, net)
@@ -115,7 +115,7 @@ def test_docker_routes_between_subnets_at_the_sender(world: World, network: Any)
     assert a.ping("10.0.2.4", count=5) == 5
 
 
-def test_a_remote_endpoint_is_removed_and_added_many_times(world: World, network: Any) -> None:
+def test_a_remote_endpoint_is_removed_and_added_many_times(world: Overlay, network: Any) -> None:
     net = network(1)
     ours, engine = with_engine(world, net)
     a = world.attach(ours, net, "10.0.1.2/24")

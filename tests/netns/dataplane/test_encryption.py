@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from support.namespaces import dataplanes, packets
-from support.namespaces.world import World
+from support.namespaces.overlay import Overlay
 
 from agent.dataplane.model import IpsecKey
 from agent.dataplane.plan import ipsec_rules
@@ -31,7 +31,7 @@ def protection(node: Any, port: int = 4789) -> list[KernelObject]:
     ]
 
 
-def test_a_kernel_without_esp_is_refused_with_a_reason(world: World, network: Any) -> None:
+def test_a_kernel_without_esp_is_refused_with_a_reason(world: Overlay, network: Any) -> None:
     """The text names the modules; nothing is left, and plain networks still work."""
     one, _ = world.pair(planes=1)
     one.plane.set_keys([IpsecKey(lamport=1, key=bytes(16))])
@@ -50,7 +50,7 @@ def test_a_kernel_without_esp_is_refused_with_a_reason(world: World, network: An
 
 
 @pytest.mark.parametrize("v6", [False, True])
-def test_the_kernel_shows_what_was_put(world: World, v6: bool) -> None:
+def test_the_kernel_shows_what_was_put(world: Overlay, v6: bool) -> None:
     """A second plan is empty; a policy is replaced in place; other programs' policies stay."""
     one, two = world.pair(v6=v6, planes=0)
     version = one.vtep.version
@@ -100,7 +100,7 @@ DAMAGE = (
 )
 
 
-def test_damaged_rules_are_repaired(world: World) -> None:
+def test_damaged_rules_are_repaired(world: Overlay) -> None:
     one, _ = world.pair(planes=0)
     wanted = keyed(protection(one))
     state, _ = one.call(dataplanes.ipsec, one.settings, plan(wanted, {}, create_first=True), wanted)
@@ -116,7 +116,7 @@ def test_damaged_rules_are_repaired(world: World) -> None:
 
 
 @pytest.mark.parametrize("port", [4789, pytest.param(4790, marks=pytest.mark.long)])
-def test_the_rules_drop_packets_in_both_directions(world: World, network: Any, port: int) -> None:
+def test_the_rules_drop_packets_in_both_directions(world: Overlay, network: Any, port: int) -> None:
     """The rules match and count the packets of one VNI.
 
     A plain network stands for an encrypted one without associations.
@@ -147,7 +147,7 @@ def test_the_rules_drop_packets_in_both_directions(world: World, network: Any, p
     one.call(packets.finish, "count")
 
 
-def test_a_container_cannot_use_the_tunnel_address(world: World) -> None:
+def test_a_container_cannot_use_the_tunnel_address(world: Overlay) -> None:
     """The host forwards VXLAN packets with an encrypted network's VNI only without the rules."""
     one, two = world.pair(planes=0)
     container = world.container()
@@ -171,7 +171,7 @@ def test_a_container_cannot_use_the_tunnel_address(world: World) -> None:
     assert one.call(dataplanes.ipsec, one.settings)[1].dropped_out == 3
 
 
-def test_the_policy_needs_no_nftables(world: World) -> None:
+def test_the_policy_needs_no_nftables(world: Overlay) -> None:
     """It drops everything from the source ports of encrypted networks, and nothing else."""
     one, two = world.pair(planes=0)
     one.sh(

@@ -19,11 +19,11 @@ from typing import Any
 
 import pytest
 from netns.dataplane.test_docker import introduce, with_engine
-from netns.dataplane.test_gateways import Site as GatewaySite
+from netns.dataplane.test_gateways import GatewayNodes
 from support.namespaces import dataplanes, packets, shell, wire
 from support.namespaces.conversations import Conversation, forwarded, set_offloads, statistics
+from support.namespaces.overlay import Overlay
 from support.namespaces.peers import remove_peer
-from support.namespaces.world import World
 from support.waiting import eventually
 
 from agent.dataplane.names import router_mac
@@ -40,10 +40,10 @@ A, B, B6 = "10.0.1.2", "10.0.1.3", "fd00:1::3"
 ERRORS = ("TcpInErrs", "UdpInErrors", "Udp6InErrors", "IpInHdrErrors", "Ip6InHdrErrors")
 
 
-class Site:
+class FastPathNodes:
     """Container a on node one, and b on node two."""
 
-    def __init__(self, world: World, network: Any, **more: Any) -> None:
+    def __init__(self, world: Overlay, network: Any, **more: Any) -> None:
         self.world, self.net = world, network(1, "10.0.1.0/24", "fd00:1::/64")
         self.one, self.two = world.pair(self.net, **more)
         self.a = world.attach(self.one, self.net, f"{A}/24", "fd00:1::2/64")
@@ -68,12 +68,12 @@ class Site:
 
 
 @pytest.fixture
-def site(world: World, network: Any) -> Site:
-    return Site(world, network)
+def site(world: Overlay, network: Any) -> FastPathNodes:
+    return FastPathNodes(world, network)
 
 
 @pytest.fixture
-def without_tcx(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def without_tcx(world: Overlay, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes that are created afterwards use a ``clsact`` qdisc, as before Linux 6.6."""
     create = world._node
 
@@ -93,7 +93,7 @@ def _attached(node: Any) -> set[str]:
         return {name for place in places for name in libbpf.tcx_programs(index, place.tcx)}
 
 
-def test_connections_take_it_with_and_without_offloads(site: Site) -> None:
+def test_connections_take_it_with_and_without_offloads(site: FastPathNodes) -> None:
     """Without offloads, the receivers verify every checksum."""
     for offloads in (True, False):
         for node in (site.one, site.two):
@@ -110,7 +110,7 @@ def test_connections_take_it_with_and_without_offloads(site: Site) -> None:
     assert site.one.plane.check().drift == 0
 
 
-def test_connections_within_a_node(site: Site) -> None:
+def test_connections_within_a_node(site: FastPathNodes) -> None:
     """The containers count their packets, the tunnels do not, and the router's rules hold."""
     near = site.world.attach(site.one, site.net, "10.0.1.9/24", "fd00:1::9/64")
 
@@ -139,7 +139,7 @@ def test_connections_within_a_node(site: Site) -> None:
     site.one.call(dataplanes.plane_nft, site.net.id, "delete table inet t")
 
 
-def test_every_change_takes_effect_at_once(site: Site) -> None:
+def test_every_change_takes_effect_at_once(site: FastPathNodes) -> None:
     """The agent does not know that any of these concerns the cache."""
     one, net = site.one, site.net
 
@@ -165,7 +165,7 @@ def test_every_change_takes_effect_at_once(site: Site) -> None:
 
 
 @long
-def test_a_firewall_takes_effect_while_the_agent_is_down(site: Site) -> None:
+def test_a_firewall_takes_effect_while_the_agent_is_down(site: FastPathNodes) -> None:
     """New connections are cached without the agent, and a busy one does not keep its entry."""
     for node in (site.one, site.two):
         site.world.kill(node)
@@ -188,14 +188,14 @@ def test_a_firewall_takes_effect_while_the_agent_is_down(site: Site) -> None:
 
 
 @long
-def test_one_direction_is_not_enough(site: Site) -> None:
+def test_one_direction_is_not_enough(site: FastPathNodes) -> None:
     with site.talk(udp=True) as talk:
         before = [forwarded(router) for router in site.routers]
         assert all(talk.arrives(seconds=20) for _ in range(50))
         assert [forwarded(router) - 50 for router in site.routers] == before
 
 
-def _frames(site: Site, talk: Conversation, sender: Any) -> list[bytes]:
+def _frames(site: FastPathNodes, talk: Conversation, sender: Any) -> list[bytes]:
     """Return the underlay datagrams that a node sends for a connection until it is cached."""
     site.one.call(packets.capture_start, "eth0")
     site.one.plane.peers()  # empties the cache
@@ -222,7 +222,7 @@ def _changed(frame: bytes, offset: int, value: bytes) -> bytes:
 
 
 @long
-def test_an_entry_admits_nothing_else(site: Site, network: Any) -> None:
+def test_an_entry_admits_nothing_else(site: FastPathNodes, network: Any) -> None:
     """Packets that differ from a cached connection's only in their sender or network."""
     for container in (site.a, site.b):
         container.call(
@@ -264,7 +264,7 @@ def test_an_entry_admits_nothing_else(site: Site, network: Any) -> None:
 
 
 @long
-def test_packets_look_like_those_of_the_ordinary_path(site: Site) -> None:
+def test_packets_look_like_those_of_the_ordinary_path(site: FastPathNodes) -> None:
     """Only the outer IP id and the outer checksums may differ.
 
     The TTL is lowered, and ECN is copied.
@@ -281,7 +281,7 @@ def test_packets_look_like_those_of_the_ordinary_path(site: Site) -> None:
 
 
 @long
-def test_a_packet_that_is_too_large_for_the_path_is_fragmented(site: Site) -> None:
+def test_a_packet_that_is_too_large_for_the_path_is_fragmented(site: FastPathNodes) -> None:
     site.one.sh("ip route replace 192.0.2.2 dev eth0 mtu 1300")
     site.two.sh("ip route replace 192.0.2.1 dev eth0 mtu 1300")
     site.one.call(packets.capture_start, "eth0")
@@ -293,7 +293,7 @@ def test_a_packet_that_is_too_large_for_the_path_is_fragmented(site: Site) -> No
 
 
 @long
-def test_what_a_container_forwards_can_be_segmented(site: Site) -> None:
+def test_what_a_container_forwards_can_be_segmented(site: FastPathNodes) -> None:
     behind = site.world.container()
     site.b.sh(
         f"ip link add in0 type veth peer name eth0 netns {behind.process.pid}; "
@@ -313,7 +313,7 @@ def test_what_a_container_forwards_can_be_segmented(site: Site) -> None:
 
 
 @long
-def test_subnets_with_different_vnis(world: World, network: Any) -> None:
+def test_subnets_with_different_vnis(world: Overlay, network: Any) -> None:
     net = network(1, "10.0.1.0/24", "10.0.2.0/24")
     one, two = world.pair(net)
     a, b = world.attach(one, net, f"{A}/24"), world.attach(two, net, "10.0.2.2/24")
@@ -323,7 +323,7 @@ def test_subnets_with_different_vnis(world: World, network: Any) -> None:
 
 
 @long
-def test_the_counters_include_it_and_survive_a_restart(site: Site) -> None:
+def test_the_counters_include_it_and_survive_a_restart(site: FastPathNodes) -> None:
     def counted() -> tuple[int, ...]:
         traffic, (peer,) = site.one.plane.counters(site.net.id), site.one.plane.peers()
         (link,) = json.loads(site.a.sh("ip -j -s link show eth0"))
@@ -341,7 +341,7 @@ def test_the_counters_include_it_and_survive_a_restart(site: Site) -> None:
 
 
 @long
-def test_no_datagram_is_lost_across_restarts(site: Site) -> None:
+def test_no_datagram_is_lost_across_restarts(site: FastPathNodes) -> None:
     """Turning the fast path off and on also leaves the other program's filter alone."""
     site.one.sh("tc qdisc replace dev eth0 clsact")
     site.one.sh("tc filter add dev eth0 ingress prio 1 u32 match ip dport 1 0xffff classid 1:1")
@@ -381,8 +381,8 @@ def test_no_datagram_is_lost_across_restarts(site: Site) -> None:
 
 @long
 @pytest.mark.usefixtures("watching", "without_tcx")
-def test_nothing_is_left_and_damage_is_repaired(world: World, network: Any) -> None:
-    site = Site(world, network)
+def test_nothing_is_left_and_damage_is_repaired(world: Overlay, network: Any) -> None:
+    site = FastPathNodes(world, network)
     one, far = site.one, uplink_name(site.net.id[:12])
     for command in (f"ip link del {far}", f"ip link set {far} down"):
         one.sh(command)
@@ -415,18 +415,18 @@ def test_nothing_is_left_and_damage_is_repaired(world: World, network: Any) -> N
 
 @long
 @pytest.mark.usefixtures("without_tcx")
-def test_a_node_says_why_it_uses_the_ordinary_path(world: World, network: Any) -> None:
-    def reason(site: Site) -> str:
+def test_a_node_says_why_it_uses_the_ordinary_path(world: Overlay, network: Any) -> None:
+    def reason(site: FastPathNodes) -> str:
         with site.talk() as talk:
             assert not talk.bypasses(site.routers[:1], attempts=5)
         return site.one.call(dataplanes.plane_fast_path)
 
-    assert "IPv6" in reason(Site(world, network, v6=True))
+    assert "IPv6" in reason(FastPathNodes(world, network, v6=True))
     world.endpoints.clear()
     for node in world.nodes:
         node.plane.destroy()
         node.stop()
-    site = Site(world, network)
+    site = FastPathNodes(world, network)
     site.one.sh("tc qdisc del dev eth0 clsact; tc qdisc add dev eth0 ingress")
     site.one.plane.check()
     assert "eth0 has an 'ingress' qdisc" in reason(site)
@@ -440,9 +440,9 @@ def test_a_node_says_why_it_uses_the_ordinary_path(world: World, network: Any) -
 
 
 @long
-def test_a_floating_address_leaves_its_holder_at_once(world: World, network: Any) -> None:
+def test_a_floating_address_leaves_its_holder_at_once(world: Overlay, network: Any) -> None:
     """Whichever node hears of the move first, the former holder neither receives nor sends."""
-    site = GatewaySite(world, network)
+    site = GatewayNodes(world, network)
     client, holder = site.clients[1], site.gateways[0]
     routers = [node.router(site.net) for node in site.nodes]
     holder.sh("ip addr add 10.0.1.100/24 dev eth0")
@@ -457,7 +457,7 @@ def test_a_floating_address_leaves_its_holder_at_once(world: World, network: Any
 
 
 @long
-def test_an_engines_bridge_is_a_peer(world: World, network: Any) -> None:
+def test_an_engines_bridge_is_a_peer(world: Overlay, network: Any) -> None:
     net = network(1)
     ours, engine = with_engine(world, net)
     a, b = world.attach(ours, net, f"{A}/24"), engine.container(f"{B}/24")
@@ -470,7 +470,7 @@ def test_an_engines_bridge_is_a_peer(world: World, network: Any) -> None:
 
 
 @long
-def test_it_outlives_the_last_outbound_interface(site: Site) -> None:
+def test_it_outlives_the_last_outbound_interface(site: FastPathNodes) -> None:
     """The host's interfaces are then deleted as a group."""
     site.world.attach(site.one, site.net, "10.0.1.9/24", out=True)
     with site.cached() as talk:
@@ -481,9 +481,9 @@ def test_it_outlives_the_last_outbound_interface(site: Site) -> None:
 @long
 @pytest.mark.skipif(not underlay.has_tcx(), reason="needs Linux 6.6")
 @pytest.mark.usefixtures("watching")
-def test_the_administrator_can_shape_incoming_traffic(world: World, network: Any) -> None:
+def test_the_administrator_can_shape_incoming_traffic(world: Overlay, network: Any) -> None:
     """The place of the qdisc is free, and its filters see cached packets, too."""
-    site = Site(world, network)
+    site = FastPathNodes(world, network)
     one, both = site.one, {"from_underlay", "to_underlay"}
     site.restart(one)
     assert _attached(one) == both
@@ -509,7 +509,7 @@ def test_the_administrator_can_shape_incoming_traffic(world: World, network: Any
 
 
 @long
-def test_packets_from_a_bridge_are_scrubbed(site: Site) -> None:
+def test_packets_from_a_bridge_are_scrubbed(site: FastPathNodes) -> None:
     """A veth does that.
 
     Before Linux 6.15, a packet that skips it keeps the host's connection tracking entry.

@@ -21,7 +21,7 @@ OPTIONS = {
 }
 
 
-class Site:
+class GatewayNodes:
     """A client and a gateway on each of two nodes."""
 
     def __init__(self, world, network):
@@ -62,7 +62,7 @@ class Site:
 
 
 def test_a_floating_address_reaches_its_holder_only(world, network):
-    site = Site(world, network)
+    site = GatewayNodes(world, network)
     assert site.clients[0].ping("10.0.1.100", timeout=0.2) == 0
     for box in site.gateways:
         box.sh("ip addr add 10.0.1.100/24 dev eth0; ip addr add fd00:1::100/64 dev eth0 nodad")
@@ -83,7 +83,7 @@ def test_a_floating_address_reaches_its_holder_only(world, network):
 
 def test_only_the_gateway_sends_from_its_prefix_and_never_from_the_subnets(world, network):
     """The prefixes contain the network's own subnets."""
-    site = Site(world, network)
+    site = GatewayNodes(world, network)
     active, standby = site.gateways
     assert "10.0.0.0/8" not in active.sh("ip route show table all")
     active.sh("ip addr add 10.9.0.1/32 dev lo; ip addr add 2001:db8:9::1/128 dev lo")
@@ -102,7 +102,7 @@ def test_only_the_gateway_sends_from_its_prefix_and_never_from_the_subnets(world
 
 @pytest.mark.usefixtures("watching")
 def test_routes_are_repaired_survive_a_restart_and_end_with_their_holder(world, network):
-    site = Site(world, network)
+    site = GatewayNodes(world, network)
     site.gateways[0].sh("ip addr add 10.9.0.1/32 dev lo; ip addr add 10.0.1.100/32 dev eth0")
     site.route(4, "10.0.0.0/8", "::/0", "10.0.1.100")
     routes = tuple((site.net.id, *route) for route in site.routes.items())
@@ -133,7 +133,7 @@ def test_routes_through_gateways_leave_the_main_table_to_the_container(world, ne
 
     The longest prefix still wins.
     """
-    site = Site(world, network)
+    site = GatewayNodes(world, network)
     node, client = site.nodes[0], site.clients[0]
     assert "proto 85" not in client.sh("ip route show 10.0.0.0/8; ip -6 route")
     client.sh(

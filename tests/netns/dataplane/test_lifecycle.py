@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 from support.namespaces import dataplanes, packets, shell
+from support.namespaces.overlay import Overlay
 from support.namespaces.peers import set_peers
-from support.namespaces.world import World
 from support.waiting import eventually
 
 from agent.dataplane import RemoteEndpoint, WantedState
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.netns
 
 @pytest.mark.parametrize("killed", [pytest.param(False, marks=pytest.mark.long), True])
 def test_a_new_agent_continues_without_losing_a_packet(
-    world: World, network: Any, killed: bool
+    world: Overlay, network: Any, killed: bool
 ) -> None:
     net = network(1, "10.0.1.0/24", "fd00:1::/64")
     one, two = world.pair(net)
@@ -65,7 +65,7 @@ def _links(router: Path) -> list[str]:
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout.splitlines()
 
 
-def test_reconcile_removes_and_attaches(world: World, network: Any) -> None:
+def test_reconcile_removes_and_attaches(world: Overlay, network: Any) -> None:
     """One of two networks is no longer wanted; one endpoint is new and one has ended."""
     red, blue = network(1), network(2)
     one, _ = world.pair(red, blue, planes=1)
@@ -92,7 +92,7 @@ def test_reconcile_removes_and_attaches(world: World, network: Any) -> None:
     assert one.plane.reconcile(wanted).operations == 0
 
 
-def test_a_failed_attach_leaves_nothing(world: World, network: Any) -> None:
+def test_a_failed_attach_leaves_nothing(world: Overlay, network: Any) -> None:
     net = network(1)
     one, _ = world.pair(planes=1)
     with pytest.raises(NotFoundError):
@@ -125,7 +125,7 @@ def test_a_failed_attach_leaves_nothing(world: World, network: Any) -> None:
         one.plane.attach(replace(endpoint, ifname="eth9"))
 
 
-def test_a_refused_network_leaves_nothing(world: World, network: Any) -> None:
+def test_a_refused_network_leaves_nothing(world: Overlay, network: Any) -> None:
     one, _ = world.pair(planes=1)
     with pytest.raises(HostError, match="encrypted"):
         one.plane.put_network(network(1, encrypted=True))
@@ -160,7 +160,7 @@ DAMAGE = {
 }
 
 
-def test_a_check_repairs_a_router(world: World, network: Any) -> None:
+def test_a_check_repairs_a_router(world: Overlay, network: Any) -> None:
     net = network(1, "10.0.1.0/24", "fd00:1::/64")
     one, two = world.pair(net)
     a = world.attach(one, net, "10.0.1.2/24", "fd00:1::2/64")
@@ -181,7 +181,7 @@ def test_a_check_repairs_a_router(world: World, network: Any) -> None:
 
 
 @pytest.mark.long
-def test_checks_are_periodic(world: World, network: Any) -> None:
+def test_checks_are_periodic(world: Overlay, network: Any) -> None:
     net = network(1)
     one, _ = world.pair(planes=0)
     one.settings = replace(one.settings, check_interval=0.02)
@@ -200,7 +200,7 @@ def test_checks_are_periodic(world: World, network: Any) -> None:
     assert one.plane.stats().endpoints == 0
 
 
-def test_a_check_repairs_containers_and_keeps_what_users_add(world: World, network: Any) -> None:
+def test_a_check_repairs_containers_and_keeps_what_users_add(world: Overlay, network: Any) -> None:
     net = network(1, "10.0.1.0/24", "10.0.2.0/24")
     one, _ = world.pair(net, planes=1)
     a = world.attach(one, net, "10.0.1.2/24")
@@ -212,7 +212,7 @@ def test_a_check_repairs_containers_and_keeps_what_users_add(world: World, netwo
     assert a.ping("10.0.2.2", size=1450) == 1
 
 
-def test_a_container_that_has_ended_is_reported(world: World, network: Any) -> None:
+def test_a_container_that_has_ended_is_reported(world: Overlay, network: Any) -> None:
     """Its endpoint is forgotten, and its address is free at once."""
     net = network(1)
     one, _ = world.pair(net, planes=1)
@@ -230,7 +230,7 @@ def test_a_container_that_has_ended_is_reported(world: World, network: Any) -> N
 
 
 @pytest.mark.long
-def test_a_container_may_end_before_it_is_detached(world: World, network: Any) -> None:
+def test_a_container_may_end_before_it_is_detached(world: Overlay, network: Any) -> None:
     net = network(1)
     one, _ = world.pair(net, planes=1)
     before = one.inventory()
@@ -239,7 +239,7 @@ def test_a_container_may_end_before_it_is_detached(world: World, network: Any) -
     assert one.inventory() == before
 
 
-def test_destroy_leaves_nothing(world: World, network: Any) -> None:
+def test_destroy_leaves_nothing(world: Overlay, network: Any) -> None:
     """Not even of what an earlier agent has created; VNIs are free at once."""
     one, _ = world.pair(planes=1)
     links = one.sh("ip -o link | cut -d: -f2; nft list ruleset")
@@ -256,7 +256,7 @@ def test_destroy_leaves_nothing(world: World, network: Any) -> None:
     one.plane.destroy()
 
 
-def test_the_router_answers_for_service_addresses(world: World, network: Any) -> None:
+def test_the_router_answers_for_service_addresses(world: Overlay, network: Any) -> None:
     """It refuses connections at once while no rule translates them."""
     net = network(1)
     one, _ = world.pair(net, planes=1)
@@ -270,7 +270,7 @@ def test_the_router_answers_for_service_addresses(world: World, network: Any) ->
     assert a.ping(vip, timeout=0.1) == 0
 
 
-def test_preflight(world: World) -> None:
+def test_preflight(world: Overlay) -> None:
     one, _ = world.pair(planes=1)
     before = set(one.plane.preflight())
     one.sh(f"ip addr del {one.vtep}/24 dev eth0")
@@ -279,7 +279,7 @@ def test_preflight(world: World) -> None:
 
 
 @pytest.mark.long
-def test_the_error_names_the_rejected_remote_endpoint(world: World, network: Any) -> None:
+def test_the_error_names_the_rejected_remote_endpoint(world: Overlay, network: Any) -> None:
     """Although the kernel gets them in batches; nothing of the batch stays."""
     net = network(1, "10.8.0.0/16")
     one, _ = world.pair(net, planes=1)
@@ -308,7 +308,7 @@ def test_the_error_names_the_rejected_remote_endpoint(world: World, network: Any
 
 
 @pytest.mark.long
-def test_networks_do_not_use_up_the_file_descriptors(world: World, network: Any) -> None:
+def test_networks_do_not_use_up_the_file_descriptors(world: Overlay, network: Any) -> None:
     """Libnftables uses select(2), which aborts the process on descriptor 1024 or above."""
     one, _ = world.pair(planes=1)
     one.call(shell.open_files, 940)

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 from support.namespaces import dataplanes, packets
+from support.namespaces.overlay import Overlay
 from support.namespaces.peers import set_peers
-from support.namespaces.world import World
 
 from agent.dataplane import WantedState
 from swarm.errors import ConflictError
@@ -27,10 +27,10 @@ STATE = (
 )
 
 
-class Site:
+class OutboundHosts:
     """A host with an IPv4 and IPv6 network, and another host outside the overlay."""
 
-    def __init__(self, world: World, network: Any) -> None:
+    def __init__(self, world: Overlay, network: Any) -> None:
         self.world = world
         self.net = network(1, "10.0.1.0/24", "fd00:1::/64")
         self.host, self.outside = world.pair(planes=0)
@@ -82,11 +82,11 @@ class Site:
 
 
 @pytest.fixture
-def site(world: World, network: Any) -> Site:
-    return Site(world, network)
+def site(world: Overlay, network: Any) -> OutboundHosts:
+    return OutboundHosts(world, network)
 
 
-def test_a_container_reaches_the_outside_with_the_hosts_address(site: Site) -> None:
+def test_a_container_reaches_the_outside_with_the_hosts_address(site: OutboundHosts) -> None:
     """Nothing outside reaches it unasked, nor do containers reach each other this way."""
     site.start()
     a, b = site.attach(2), site.attach(3)
@@ -110,7 +110,7 @@ def test_a_container_reaches_the_outside_with_the_hosts_address(site: Site) -> N
 
 @pytest.mark.long
 def test_a_firewall_that_is_reloaded_interrupts_nothing_for_long(
-    watching: None, site: Site
+    watching: None, site: OutboundHosts
 ) -> None:
     """The next periodic check is an hour away; the kernel's notification starts one."""
     site.start()
@@ -127,7 +127,7 @@ def test_a_firewall_that_is_reloaded_interrupts_nothing_for_long(
     assert a.call(packets.fetch, OUTSIDE, 1_000) == ("192.0.2.1", 1_000)
 
 
-def test_a_host_that_did_not_forward_does_not_become_a_router(site: Site) -> None:
+def test_a_host_that_did_not_forward_does_not_become_a_router(site: OutboundHosts) -> None:
     site.start()
     site.attach(2)
     other = site.neighbour()
@@ -137,7 +137,7 @@ def test_a_host_that_did_not_forward_does_not_become_a_router(site: Site) -> Non
 
 
 @pytest.mark.long
-def test_an_engine_that_is_started_later_can_use_its_bridge(site: Site) -> None:
+def test_an_engine_that_is_started_later_can_use_its_bridge(site: OutboundHosts) -> None:
     """Its containers reach the outside, which reaches only their published ports."""
     site.host.sh("ip link add br-lan type bridge; ip link set br-lan up")
     site.start()
@@ -167,7 +167,7 @@ def test_an_engine_that_is_started_later_can_use_its_bridge(site: Site) -> None:
 
 
 @pytest.mark.long
-def test_a_host_that_was_a_router_stays_one(site: Site) -> None:
+def test_a_host_that_was_a_router_stays_one(site: OutboundHosts) -> None:
     """It forwards for others while containers have outbound access, and afterwards."""
     site.host.sh("sysctl -qw net.ipv6.conf.all.forwarding=1 net.ipv6.conf.eth0.accept_ra=2")
     clean = site.host.sh(STATE)
@@ -179,7 +179,7 @@ def test_a_host_that_was_a_router_stays_one(site: Site) -> None:
     assert site.host.sh(STATE) == clean
 
 
-def test_a_container_can_forge_neither_its_address_nor_vxlan_packets(site: Site) -> None:
+def test_a_container_can_forge_neither_its_address_nor_vxlan_packets(site: OutboundHosts) -> None:
     """Its packets leave with the tunnel address, which other nodes trust."""
     site.start()
     a = site.attach(2)
@@ -200,7 +200,7 @@ def test_a_container_can_forge_neither_its_address_nor_vxlan_packets(site: Site)
 
 
 @pytest.mark.long
-def test_without_a_route_on_the_host_a_connection_fails_at_once(site: Site) -> None:
+def test_without_a_route_on_the_host_a_connection_fails_at_once(site: OutboundHosts) -> None:
     """As on the host itself: programs continue with IPv4 without waiting."""
     site.host.sh("ip -6 route del default")
     site.start()
@@ -210,7 +210,7 @@ def test_without_a_route_on_the_host_a_connection_fails_at_once(site: Site) -> N
 
 
 @pytest.mark.long
-def test_the_ipv6_configuration_of_the_host_stays(site: Site) -> None:
+def test_the_ipv6_configuration_of_the_host_stays(site: OutboundHosts) -> None:
     """Its interfaces do not become a router's, and keep a default route from an advertisement."""
     site.host.sh("ip -6 route del default")
     site.outside.sh(
@@ -237,7 +237,9 @@ def test_the_ipv6_configuration_of_the_host_stays(site: Site) -> None:
     assert site.host.sh(STATE) == clean
 
 
-def test_outbound_access_survives_a_restart_and_is_repaired(site: Site, network: Any) -> None:
+def test_outbound_access_survives_a_restart_and_is_repaired(
+    site: OutboundHosts, network: Any
+) -> None:
     """Addresses in use are kept in any order.
 
     A container has outbound access through one network.
@@ -275,7 +277,7 @@ def test_outbound_access_survives_a_restart_and_is_repaired(site: Site, network:
     assert site.host.sh(STATE) == clean
 
 
-def test_an_internal_network_has_no_outbound_access(site: Site, network: Any) -> None:
+def test_an_internal_network_has_no_outbound_access(site: OutboundHosts, network: Any) -> None:
     site.start()
     internal = network(3, "10.0.3.0/24", "fd00:3::/64", internal=True)
     site.host.plane.put_network(internal)
@@ -285,7 +287,7 @@ def test_an_internal_network_has_no_outbound_access(site: Site, network: Any) ->
     assert "default" not in container.sh("ip -6 route; ip route")
 
 
-def test_a_check_before_the_takeover_removes_nothing(site: Site) -> None:
+def test_a_check_before_the_takeover_removes_nothing(site: OutboundHosts) -> None:
     """A restarted agent may be asked to repair rules before it knows its networks."""
     site.start()
     a = site.attach(2)
@@ -299,7 +301,7 @@ def test_a_check_before_the_takeover_removes_nothing(site: Site) -> None:
 
 
 @pytest.mark.long
-def test_a_site_network_around_the_pool_stays_reachable(site: Site) -> None:
+def test_a_site_network_around_the_pool_stays_reachable(site: OutboundHosts) -> None:
     """The range is behind the default route, where the agent cannot detect it.
 
     Interfaces with names like ours are kept.
@@ -318,7 +320,7 @@ def test_a_site_network_around_the_pool_stays_reachable(site: Site) -> None:
 
 @pytest.mark.long
 def test_an_interface_of_an_earlier_release_keeps_its_address_and_loses_its_route(
-    site: Site,
+    site: OutboundHosts,
 ) -> None:
     site.outside.sh("ip addr add 172.30.0.1/32 dev lo")
     site.outside.call(packets.serve, OUTSIDE)
@@ -340,7 +342,7 @@ def test_an_interface_of_an_earlier_release_keeps_its_address_and_loses_its_rout
 
 
 @pytest.mark.long
-def test_our_own_changes_cause_no_check(site: Site) -> None:
+def test_our_own_changes_cause_no_check(site: OutboundHosts) -> None:
     site.start()
     site.attach(2)
     site.host.call(dataplanes.plane_changes)
@@ -357,7 +359,7 @@ def test_our_own_changes_cause_no_check(site: Site) -> None:
     "setup", ["true", "sysctl -w net.ipv4.ip_forward=1; iptables -P FORWARD DROP"]
 )
 def test_an_interface_that_is_named_like_ours_stays_closed(world, network, setup):
-    site = Site(world, network)
+    site = OutboundHosts(world, network)
     neighbour = site.neighbour()
     site.host.sh(f"ip link set t0 down; ip link set t0 name gwlan up; {setup}")
     site.start()
@@ -369,7 +371,7 @@ def test_an_interface_that_is_named_like_ours_stays_closed(world, network, setup
 
 def test_udev_may_relax_the_reverse_path_filter(world, network):
     """That is no drift, and a container still cannot use another address."""
-    site = Site(world, network)
+    site = OutboundHosts(world, network)
     site.start()
     container = site.attach(2)
     site.host.sh("for file in /proc/sys/net/ipv4/conf/gw*/rp_filter; do echo 2 >$file; done")
@@ -383,7 +385,7 @@ def test_udev_may_relax_the_reverse_path_filter(world, network):
 
 
 def test_the_routing_mesh_keeps_its_rules_when_the_last_container_leaves(world, network) -> None:
-    site = Site(world, network)
+    site = OutboundHosts(world, network)
     site.start()
     site.attach(2)
     # Nothing repairs this table, so even a brief deletion shows.

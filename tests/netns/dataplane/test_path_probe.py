@@ -9,8 +9,8 @@ import pytest
 from support.namespaces import dataplanes, packets, shell
 from support.namespaces.checksums import partial_checksum
 from support.namespaces.conversations import Conversation
+from support.namespaces.overlay import Overlay
 from support.namespaces.peers import start_probing
-from support.namespaces.world import World
 from support.waiting import eventually, wait_until
 
 from agent.linux import ethtool
@@ -19,10 +19,10 @@ from swarm.linux.netns import in_netns
 pytestmark = [pytest.mark.netns, pytest.mark.long]
 
 
-class Site:
+class ProbedNodes:
     """Two nodes at a switch, with a container each."""
 
-    def __init__(self, world: World, network: Any, *, v6: bool = False) -> None:
+    def __init__(self, world: Overlay, network: Any, *, v6: bool = False) -> None:
         net = network(1)
         self.switch, (self.one, self.two) = world.switched(net, v6=v6)
         self.a = world.attach(self.one, net, "10.0.1.2/24")
@@ -36,7 +36,7 @@ class Site:
         assert self.one.plane.probe_paths() == 1
 
 
-def test_the_search_for_due_probes_finds_new_nodes(world: World, network: Any) -> None:
+def test_the_search_for_due_probes_finds_new_nodes(world: Overlay, network: Any) -> None:
     """Both devices for probes are older than the first endpoints."""
     net = network(1)
     switch, nodes = world.switched(net, v6=False)
@@ -55,9 +55,9 @@ def test_the_search_for_due_probes_finds_new_nodes(world: World, network: Any) -
 
 
 @pytest.mark.parametrize("v6", [False, True])
-def test_the_mtu_follows_the_path(world: World, network: Any, v6: bool) -> None:
+def test_the_mtu_follows_the_path(world: Overlay, network: Any, v6: bool) -> None:
     """Also if the switch silently drops what is too large; it is found to four bytes."""
-    site = Site(world, network, v6=v6)
+    site = ProbedNodes(world, network, v6=v6)
     default, overhead = (1430, 70) if v6 else (1450, 50)
     site.probe()
     for node in (site.one, site.two):
@@ -84,9 +84,9 @@ def test_the_mtu_follows_the_path(world: World, network: Any, v6: bool) -> None:
     assert site.a.ping("10.0.1.3", size=default) == 1
 
 
-def test_nothing_follows_from_a_missing_answer(world: World, network: Any) -> None:
+def test_nothing_follows_from_a_missing_answer(world: Overlay, network: Any) -> None:
     """Docker engines do not answer either."""
-    site = Site(world, network)
+    site = ProbedNodes(world, network)
     site.probe()
     site.switch.sh("ip link set p2 down")
     assert site.one.plane.probe_paths() == 0
@@ -95,24 +95,26 @@ def test_nothing_follows_from_a_missing_answer(world: World, network: Any) -> No
 
 
 @pytest.mark.parametrize("after", [0.0, 0.02])
-def test_everything_may_be_removed_during_a_probe(world: World, network: Any, after: float) -> None:
-    site = Site(world, network)
+def test_everything_may_be_removed_during_a_probe(
+    world: Overlay, network: Any, after: float
+) -> None:
+    site = ProbedNodes(world, network)
     site.switch.sh("ip link set p2 down")
     assert site.one.call(dataplanes.destroy_while_probing, after) == "cancelled"
 
 
 @pytest.mark.parametrize("after", [0.0, 0.6, 1.2, 2.0])
 def test_a_cancelled_examination_leaves_no_tracing(
-    world: World, network: Any, after: float
+    world: Overlay, network: Any, after: float
 ) -> None:
-    site = Site(world, network)
+    site = ProbedNodes(world, network)
     site.switch.sh("ip link set p2 down")
     assert "overswarm-trace" not in site.one.call(dataplanes.cancel_examination, after)
 
 
-def test_a_device_with_wrong_checksums_is_found(world: World, network: Any) -> None:
+def test_a_device_with_wrong_checksums_is_found(world: Overlay, network: Any) -> None:
     """The kernel then computes them, and containers reach each other again."""
-    site = Site(world, network)
+    site = ProbedNodes(world, network)
     # A rule on node one's device plays the broken hardware: it replaces the checksums it has to
     # complete.
     partial = ", ".join(
@@ -145,8 +147,8 @@ def test_a_device_with_wrong_checksums_is_found(world: World, network: Any) -> N
 
 
 @pytest.mark.parametrize("lost", ["1-5", "1-9", "2-14"])
-def test_a_burst_of_loss_changes_nothing(world: World, network: Any, lost: str) -> None:
-    site = Site(world, network)
+def test_a_burst_of_loss_changes_nothing(world: Overlay, network: Any, lost: str) -> None:
+    site = ProbedNodes(world, network)
     site.probe()
     site.switch.sh(
         "nft 'table bridge burst { chain f { type filter hook forward priority 0; "
@@ -158,7 +160,7 @@ def test_a_burst_of_loss_changes_nothing(world: World, network: Any, lost: str) 
     assert (stats.software_checksums, stats.path_mtu) == (False, 0)
 
 
-def test_a_sender_learns_that_another_node_has_a_smaller_mtu(world: World, network: Any) -> None:
+def test_a_sender_learns_that_another_node_has_a_smaller_mtu(world: Overlay, network: Any) -> None:
     net = network(1, "10.0.1.0/24", "fd00:1::/64")
     one, two = world.pair(net)
     two.plane.put_network(replace(net, mtu=1300))
@@ -176,9 +178,9 @@ def test_a_sender_learns_that_another_node_has_a_smaller_mtu(world: World, netwo
 
 @pytest.mark.parametrize("v6", [False, True])
 def test_a_host_answers_without_its_agent_until_it_loses_its_routers(
-    world: World, network: Any, v6: bool
+    world: Overlay, network: Any, v6: bool
 ) -> None:
-    site = Site(world, network, v6=v6)
+    site = ProbedNodes(world, network, v6=v6)
     other = site.two.vtep
     start_probing(site.one, network(1).id)
     site.two.stop()

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 from support.namespaces import packets, shell, stopwatch
+from support.namespaces.overlay import Overlay
 from support.namespaces.peers import set_peers
-from support.namespaces.world import World
 
 from agent.dataplane import LocalEndpoint, RemoteEndpoint, WantedState
 from agent.dataplane.kernel import preflight
@@ -79,7 +79,7 @@ def large_host() -> Iterator[None]:
 
 @pytest.mark.usefixtures("large_host")
 def test_fifteen_hundred_containers_on_one_network_and_host(
-    world: World, network: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    world: Overlay, network: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """All containers connect, a restart loses no packet, and attaching does not slow down."""
     net = network(1, "10.7.0.0/16")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from support.namespaces import packets
-from support.namespaces.world import network_of
+from support.namespaces.overlay import network_of
 from support.waiting import eventually
 
 from agent.dataplane import names

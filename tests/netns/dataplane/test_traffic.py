@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 from support.namespaces import packets
+from support.namespaces.overlay import Overlay
 from support.namespaces.peers import put_peer, remove_peer
-from support.namespaces.world import World
 from support.waiting import eventually
 
 from swarm.errors import ConflictError
@@ -16,7 +16,7 @@ from swarm.errors import ConflictError
 pytestmark = pytest.mark.netns
 
 
-def test_containers_reach_each_other_on_one_node_and_across(world: World, network: Any) -> None:
+def test_containers_reach_each_other_on_one_node_and_across(world: Overlay, network: Any) -> None:
     """With full-size packets, from the first one; a larger one does not leave the interface."""
     net = network(1)
     one, two = world.pair(net)
@@ -45,7 +45,7 @@ def test_containers_reach_each_other_on_one_node_and_across(world: World, networ
 
 @pytest.mark.long
 @pytest.mark.parametrize("v6", [False, True])
-def test_a_network_with_several_subnets(world: World, network: Any, v6: bool) -> None:
+def test_a_network_with_several_subnets(world: Overlay, network: Any, v6: bool) -> None:
     """IPv4 and IPv6 work over either underlay. An IPv6 underlay lowers the MTU by 20 bytes."""
     net = network(1, "10.0.1.0/24", "10.0.2.0/24", "fd00:1::/64")
     one, two = world.pair(net, v6=v6)
@@ -66,7 +66,7 @@ def test_a_network_with_several_subnets(world: World, network: Any, v6: bool) ->
     assert a.call(packets.fetch, "fd00:1::4", 500_000) == ("fd00:1::2", 500_000)
 
 
-def test_the_mtu_follows_the_underlay(world: World, network: Any) -> None:
+def test_the_mtu_follows_the_underlay(world: Overlay, network: Any) -> None:
     net = network(1, mtu=8900)
     one, two = world.pair(net, mtu=9000)
     a = world.attach(one, net, "10.0.1.2/24")
@@ -81,7 +81,7 @@ def test_the_mtu_follows_the_underlay(world: World, network: Any) -> None:
     assert b.ping("10.0.1.2", size=1350) == 1
 
 
-def test_networks_are_isolated(world: World, network: Any) -> None:
+def test_networks_are_isolated(world: Overlay, network: Any) -> None:
     """A container that is on both does not connect them."""
     red, blue = network(1), network(2)
     one, two = world.pair(red, blue)
@@ -101,7 +101,7 @@ def test_networks_are_isolated(world: World, network: Any) -> None:
         assert container.ping("192.0.2.1", timeout=0.1) == 0, "nor is the host reachable"
 
 
-def test_a_remote_endpoint_is_removed_and_moves(world: World, network: Any) -> None:
+def test_a_remote_endpoint_is_removed_and_moves(world: Overlay, network: Any) -> None:
     net = network(1)
     one, two = world.pair(net)
     a = world.attach(one, net, "10.0.1.2/24")
@@ -124,7 +124,7 @@ def test_a_remote_endpoint_is_removed_and_moves(world: World, network: Any) -> N
 
 
 @pytest.mark.parametrize("v6", [False, True])
-def test_forged_source_addresses_are_dropped(world: World, network: Any, v6: bool) -> None:
+def test_forged_source_addresses_are_dropped(world: Overlay, network: Any, v6: bool) -> None:
     """Of local containers by the router, and of remote ones if the address is on this node."""
     net = network(1, "10.0.1.0/24", "fd00:1::/64")
     one, two = world.pair(net)
@@ -169,7 +169,7 @@ def test_forged_source_addresses_are_dropped(world: World, network: Any, v6: boo
 
 
 @pytest.mark.long
-def test_tcp_segments_fit_the_tunnel(world: World, network: Any) -> None:
+def test_tcp_segments_fit_the_tunnel(world: Overlay, network: Any) -> None:
     """Also if both containers have raised the MTU of their interfaces."""
     net = network(1, "10.0.1.0/24", "fd00:1::/64")
     one, two = world.pair(net)
@@ -188,7 +188,7 @@ def test_tcp_segments_fit_the_tunnel(world: World, network: Any) -> None:
             container.sh("ip link set eth0 mtu 1450")
 
 
-def test_a_subnet_that_the_host_uses_is_refused(world: World, network: Any) -> None:
+def test_a_subnet_that_the_host_uses_is_refused(world: Overlay, network: Any) -> None:
     one, _ = world.pair(planes=1)
     one.sh("ip link add lan0 type veth peer name lan1; ip addr add 10.0.1.5/24 dev lan0")
     one.sh("ip link set lan0 up; ip link set lan1 up; ip route add 10.8.0.0/16 via 10.0.1.9")
@@ -200,7 +200,7 @@ def test_a_subnet_that_the_host_uses_is_refused(world: World, network: Any) -> N
 
 
 @pytest.mark.long
-def test_the_router_reports_undeliverable_packets(world: World, network: Any) -> None:
+def test_the_router_reports_undeliverable_packets(world: Overlay, network: Any) -> None:
     net = network(1, "10.0.1.0/24", "fd00:1::/64")
     one, two = world.pair(net)
     a = world.attach(one, net, "10.0.1.2/24", "fd00:1::2/64")
@@ -211,7 +211,7 @@ def test_the_router_reports_undeliverable_packets(world: World, network: Any) ->
     assert "unreachable" in a.sh("ping -n -c 1 -W 2 fd00:1::99 || true")
 
 
-def test_no_packet_returns_to_the_tunnel(world: World, network: Any) -> None:
+def test_no_packet_returns_to_the_tunnel(world: Overlay, network: Any) -> None:
     """Although a node believes that the other node's container is on this one."""
     net = network(1, "10.0.1.0/24", "10.0.2.0/24")
     one, two = world.pair(net)
@@ -229,7 +229,7 @@ def test_no_packet_returns_to_the_tunnel(world: World, network: Any) -> None:
 
 
 @pytest.mark.long
-def test_an_answer_does_not_wait_for_the_remote_endpoint(world: World, network: Any) -> None:
+def test_an_answer_does_not_wait_for_the_remote_endpoint(world: Overlay, network: Any) -> None:
     """A container may answer before its node knows where to; then it does not wait for a second."""
     net = network(1)
     one, two = world.pair(net)

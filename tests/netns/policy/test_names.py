@@ -21,7 +21,7 @@ pytestmark = pytest.mark.long
 FOUR, SIX, OTHER = "198.51.100.1", "2001:db8:1::2", "198.51.100.2"
 
 
-class Site:
+class OutboundTasks:
     """Two tasks of one service, and a host outside with several addresses."""
 
     def __init__(self, routers):
@@ -58,7 +58,7 @@ class Site:
 @pytest.fixture
 def site(tmp_path):
     with routers_in(tmp_path) as routers:
-        yield Site(routers)
+        yield OutboundTasks(routers)
 
 
 def test_an_answer_allows_its_addresses_for_one_container_while_the_rule_exists(site):

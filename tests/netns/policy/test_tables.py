@@ -8,8 +8,8 @@ from collections import Counter
 
 import pytest
 from support.namespaces import balancers, policing
+from support.namespaces.overlay import network_of
 from support.namespaces.policy_routers import routers_in, task
-from support.namespaces.world import network_of
 from support.waiting import eventually
 
 from agent.dataplane.names import outbound_name

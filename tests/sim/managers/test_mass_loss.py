@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 from support.managers.scheduling.queries import deploy, running, seconds_until
-from support.managers.scheduling.world import running_world
+from support.managers.scheduling.simulated_swarm import running_world
 
 from manager.clock import Clock
 from manager.dispatcher.dispatcher import Dispatcher

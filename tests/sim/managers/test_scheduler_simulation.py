@@ -7,7 +7,7 @@ import pytest
 from support.harness import seeds
 from support.managers.scheduling import outages, scenario
 from support.managers.scheduling.queries import deploy
-from support.managers.scheduling.world import running_world
+from support.managers.scheduling.simulated_swarm import running_world
 
 from manager.cluster import file_versions, schedules
 from manager.process import task_reaper

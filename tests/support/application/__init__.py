@@ -4,5 +4,6 @@
 - ``operator`` runs ``docker`` as an ordinary user, and ``stack`` deploys with it.
 - ``project`` deploys from the source with ``swarm deploy``, and ``acme`` issues certificates.
 - ``client`` writes numbered rows, and ``dumps`` restores the backups.
-- ``site`` puts these together on lab hosts with our daemon; ``demo`` is ``make demo-stack``.
+- ``installation`` puts these together on lab hosts with our daemon; ``demo`` is
+  ``make demo-stack``.
 """

@@ -12,8 +12,8 @@ from rich.markup import escape
 
 from support.application import dumps, images
 from support.application.client import Request, failures
+from support.application.installation import site_on
 from support.application.registry import ADDRESS
-from support.application.site import site_on
 from support.lab.failover import TUNNEL, dropping, entering
 from swarm.errors import SwarmError
 from swarmctl.lab.cluster import Lab

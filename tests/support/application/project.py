@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from support.application import images
+from support.application.installation import Installation, site_on
 from support.application.operator import NOBODY
-from support.application.site import Site, site_on
 from support.application.stack import SECRET
 from support.harness.hangup import default_hangup_for_children
 from support.lab.labs import clean_lab
@@ -25,7 +25,7 @@ _SWARM_GROUP = "staff"
 class Project:
     """The operator's copy of the example. Only the public images come from the lab's registry."""
 
-    def __init__(self, site: Site, engines: dict[str, DockerEngine]) -> None:
+    def __init__(self, site: Installation, engines: dict[str, DockerEngine]) -> None:
         self.site = site
         self.engines = engines
         self.directory = site.stack.operator.home

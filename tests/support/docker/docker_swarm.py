@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from support.application.client import Client
+from support.application.installation import Installation
 from support.application.operator import Operator
 from support.application.registry import Registry
-from support.application.site import Site
 from support.application.stack import PROXY_PORT, WITHOUT_IPVS, Stack
 from support.docker.mixed import Mixed, engine_lab
 from support.lab.cluster import Cluster
@@ -186,7 +186,7 @@ class DockerSwarm:
             assert result.returncode == 0, result.stderr
 
     @contextmanager
-    def application(self) -> Iterator[Site]:
+    def application(self) -> Iterator[Installation]:
         """Deploy the example on Docker. All hosts are managers, and the client uses each proxy."""
         lab = self.mixed.cluster.lab
         proxies = [f"{engine.address}:{PROXY_PORT}" for engine in self.mixed.engines.values()]
@@ -194,7 +194,7 @@ class DockerSwarm:
         mount = {"type": "bind", "source": socket, "target": "/var/run/docker.sock"}
         with Registry(lab.state) as registry, Operator(self["m1"].socket, root=True) as operator:
             stack = Stack(operator, registry, proxy={"volumes": [mount]}, **WITHOUT_IPVS)
-            site = Site(
+            site = Installation(
                 lab, stack, Client(lab.state.underlay_netns, proxies, pause=0.5, timeout=10)
             )
             site.install()

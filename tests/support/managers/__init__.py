@@ -3,7 +3,7 @@
 See ``docs/internals/simulation.md``.
 
 - ``clock``, ``loop``, ``disk``: virtual time, event loops that use it, and disks.
-- ``world``, ``faults``: network, processes, and what happens to them.
+- ``simulated_group``, ``faults``: network, processes, and what happens to them.
 - ``invariants``: what is true of the Raft cores after every step.
 - ``register``: worlds that consist of Raft cores only.
 - ``cluster``, ``scenario``: worlds of complete managers. ``clients`` use them with ``requests``,

@@ -32,7 +32,7 @@ from support.managers.disk import SimulatedDisk
 from support.managers.invariants import SimulatedProcess
 from support.managers.ledger import Key, Ledger
 from support.managers.loop import VirtualLoop
-from support.managers.world import World
+from support.managers.simulated_group import SimulatedGroup
 from swarm.errors import SwarmError, UnavailableError
 from swarm.model import Cluster, Node
 
@@ -210,7 +210,7 @@ class SimulatedManager(SimulatedProcess):
         return store.index, tuple((key, look(store.view, key)) for key in keys)
 
 
-class ClusterWorld(World[SimulatedManager]):
+class ClusterWorld(SimulatedGroup[SimulatedManager]):
     """A world of complete managers.
 
     Attributes:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 
 from support.managers.invariants import SimulatedProcess
-from support.managers.world import World
+from support.managers.simulated_group import SimulatedGroup
 
 P = TypeVar("P", bound=SimulatedProcess)
 
@@ -21,7 +21,7 @@ class FaultInjector(Generic[P]):
 
     def __init__(
         self,
-        world: World[P],
+        world: SimulatedGroup[P],
         *,
         changes: bool = True,
         crashes: bool = True,

@@ -22,7 +22,7 @@ from manager.raft.messages import EntryKind, RaftEntry, RaftMessage
 from manager.raft.ready import Ready, WriteBatch
 from support.managers.faults import FaultInjector
 from support.managers.invariants import SimulatedProcess
-from support.managers.world import TICK_MS, World
+from support.managers.simulated_group import TICK_MS, SimulatedGroup
 
 
 class Register:
@@ -66,7 +66,7 @@ class CoreMember(SimulatedProcess):
     points: list[tuple[int, Operation]] = field(default_factory=list)
 
 
-class RegisterWorld(World[CoreMember]):
+class RegisterWorld(SimulatedGroup[CoreMember]):
     def __init__(self, seed: int, *, voters: int = 3, size: int = 5) -> None:
         self._writes = itertools.count(1)
         self.operations: list[Operation] = []

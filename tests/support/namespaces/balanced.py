@@ -7,14 +7,14 @@ from typing import Any
 
 from agent.balancer import Backend
 from support.namespaces import balancers
-from support.namespaces.world import Child, Node, World
+from support.namespaces.overlay import Child, Node, Overlay
 from support.waiting import wait_until
 
 
 class Nodes:
     """Two nodes on one network, with the records that gossip would deliver."""
 
-    def __init__(self, world: World, net: Any) -> None:
+    def __init__(self, world: Overlay, net: Any) -> None:
         self.world = world
         self.net = net
         self.one, self.two = world.pair()

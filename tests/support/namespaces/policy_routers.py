@@ -18,7 +18,7 @@ from agent.endpoints import NetworkMember
 from agent.gossip.records import Owner
 from manager.rpc.policies import describe
 from support.namespaces import balancers, policing, policy_traffic
-from support.namespaces.world import Child, Node, World, network_of
+from support.namespaces.overlay import Child, Node, Overlay, network_of
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.model import Annotations, Network, NetworkSpec, TaskSpec
 from swarm.settings.policy import MODE
@@ -51,7 +51,7 @@ class Box:
 class Routers:
     """Two nodes on one dual-stack network."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Overlay) -> None:
         self.world = world
         self.net = network_of(1, "10.0.0.0/16", "fd00:1::/64")
         self.nodes = self.one, self.two = world.pair(self.net)
@@ -135,7 +135,7 @@ class Routers:
 
 @contextlib.contextmanager
 def routers_in(directory: Path) -> Iterator[Routers]:
-    with contextlib.closing(World(directory / "w", watching=True)) as world:
+    with contextlib.closing(Overlay(directory / "w", watching=True)) as world:
         yield Routers(world)
 
 

@@ -354,7 +354,7 @@ class FakeDns:
 
 
 @dataclass
-class World:
+class SampleNode:
     """One node; each ``start`` is a start of its agent."""
 
     path: Path
@@ -393,9 +393,9 @@ class World:
             yield networks
             running.cancel()
 
-    def restarted(self) -> World:
+    def restarted(self) -> SampleNode:
         """Return the node after an agent restart; the kernel and the manager keep their state."""
-        fresh = World(self.path)
+        fresh = SampleNode(self.path)
         fresh.session.known = self.session.known
         fresh.session.next_host = self.session.next_host
         fresh.dataplane.kernel = set(self.dataplane.endpoints)
@@ -455,7 +455,7 @@ async def service_endpoint(networks: Networks, address: str = "10.0.1.7/24") -> 
     await networks.attach_task(service_request(), "t1", assigned)
 
 
-def published(world: World) -> EndpointRecord | None:
+def published(world: SampleNode) -> EndpointRecord | None:
     values = [v for (table, _, _), v in world.gossip.entries.items() if table == ENDPOINT_TABLE]
     return decode_endpoint_untrusted(values[0]) if values else None
 
@@ -468,7 +468,7 @@ def ingress_node() -> model.Node:
     )
 
 
-def identities(world: World) -> list[PeerRecord]:
+def identities(world: SampleNode) -> list[PeerRecord]:
     return [
         decode_peer_untrusted(value)
         for (table, _, _), value in world.gossip.entries.items()

@@ -5,7 +5,7 @@ import contextlib
 from types import SimpleNamespace
 
 import pytest
-from support.samples.networks import World, service_endpoint
+from support.samples.networks import SampleNode, service_endpoint
 from support.waiting import until
 
 from agent.dataplane.key_exchange import KeyExchange
@@ -66,7 +66,7 @@ async def test_the_node_reports_a_balancer_that_cannot_write(tmp_path, monkeypat
     async def refuse(*_):
         raise HostError("out of memory")
 
-    world = World(tmp_path)
+    world = SampleNode(tmp_path)
     async with world.start() as networks:
         world.dataplane.tables = refuse
         await service_endpoint(networks)
@@ -79,7 +79,7 @@ async def test_the_node_reports_a_failing_key_exchange(tmp_path):
     async def refuse(*_):
         raise HostError("out of memory")
 
-    world = World(tmp_path)
+    world = SampleNode(tmp_path)
     exchange = world.dataplane.key_exchange = KeyExchange(None, SimpleNamespace(call=refuse), None)
     async with world.start() as networks:
         task = asyncio.create_task(exchange.run())

@@ -204,7 +204,7 @@ EVENTS = st.lists(
 )
 
 
-class World:
+class CertifiedCluster:
     """A cluster and its nodes, each with the certificate that it holds."""
 
     def __init__(self) -> None:
@@ -323,7 +323,7 @@ def test_every_node_can_always_connect_and_rotations_finish(
     events: list[tuple[str, int]],
 ) -> None:
     """Renewals, lost certificates, joins, removals, rotations and cancellations in any order."""
-    world = World()
+    world = CertifiedCluster()
     for what, number in events:
         getattr(world, what.replace(" ", "_"))(number)
         world.check()

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.samples.networks import World, network, published
+from support.samples.networks import SampleNode, network, published
 from support.waiting import until
 
 from agent.engines import driver as module
@@ -85,13 +85,13 @@ class Dockerd:
 
 
 @pytest.fixture
-def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
+def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SampleNode:
     monkeypatch.setattr(module, "await_link", lambda *_: asyncio.sleep(0, "eth0"))
-    return World(tmp_path)
+    return SampleNode(tmp_path)
 
 
 @asynccontextmanager
-async def engine(world: World) -> AsyncIterator[Dockerd]:
+async def engine(world: SampleNode) -> AsyncIterator[Dockerd]:
     started: list[str] = []
 
     async def joining(_: str, __: str) -> Container:
@@ -141,7 +141,7 @@ async def test_a_migrated_container_gets_its_mac_back_once_dockerd_is_done(world
 
 
 async def test_a_container_is_announced_once_it_has_its_interface(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: SampleNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     interface = asyncio.get_running_loop().create_future()
     monkeypatch.setattr(module, "await_link", lambda *_: interface)
@@ -177,7 +177,9 @@ async def test_an_interface_outlasts_its_names_until_dockerd_has_taken_it_back(w
         assert not world.dataplane.endpoints
 
 
-async def test_a_container_joins_before_the_restart_of_dockerd_is_noticed(world: World) -> None:
+async def test_a_container_joins_before_the_restart_of_dockerd_is_noticed(
+    world: SampleNode,
+) -> None:
     async with engine(world) as dockerd:
         dockerd.driver.root = Path("/proc/0/root")  # of a process that has ended
         await dockerd.create_endpoint(await dockerd.request_address())
@@ -188,7 +190,7 @@ async def test_a_container_joins_before_the_restart_of_dockerd_is_noticed(world:
         assert settled.netns == f"/proc/self/root{SANDBOX}"
 
 
-async def test_both_ip_versions_belong_to_one_lease(world: World) -> None:
+async def test_both_ip_versions_belong_to_one_lease(world: SampleNode) -> None:
     """Dockerd asks for each. An answer that it has already must not change."""
     async with engine(world) as dockerd:
         assert await dockerd.request_address() == await dockerd.request_address()
@@ -196,7 +198,7 @@ async def test_both_ip_versions_belong_to_one_lease(world: World) -> None:
         assert [entry[0] for entry in world.log] == ["allocate", "release", "allocate"]
 
 
-async def test_addresses_of_a_container_that_did_not_start_are_released(world: World) -> None:
+async def test_addresses_of_a_container_that_did_not_start_are_released(world: SampleNode) -> None:
     async with engine(world) as dockerd:
         address = await dockerd.request_address()
         world.service.events.assignments_complete()  # it has no endpoint yet, and stays
@@ -217,7 +219,7 @@ async def test_an_address_is_released_if_the_engine_crashes_before_it_joins(worl
 
 
 async def test_an_event_of_the_manager_does_not_release_what_is_being_connected(
-    world: World,
+    world: SampleNode,
 ) -> None:
     async with engine(world) as dockerd:
         await dockerd.create_endpoint(await dockerd.request_address())
@@ -229,14 +231,14 @@ async def test_an_event_of_the_manager_does_not_release_what_is_being_connected(
         assert ("release", "task2") not in world.log
 
 
-async def test_the_gateway_needs_no_allocation(world: World) -> None:
+async def test_the_gateway_needs_no_allocation(world: SampleNode) -> None:
     async with engine(world) as dockerd:
         kind = {"RequestAddressType": "com.docker.network.gateway"}
         assert await dockerd.request_address("10.0.1.1", **kind) == "10.0.1.1/24"
         assert not world.log
 
 
-async def test_an_endpoint_survives_a_restart_of_the_agent(world: World) -> None:
+async def test_an_endpoint_survives_a_restart_of_the_agent(world: SampleNode) -> None:
     async with engine(world) as dockerd:
         await dockerd.run()
     again = world.restarted()
@@ -252,7 +254,7 @@ async def test_an_endpoint_survives_a_restart_of_the_agent(world: World) -> None
 
 
 async def test_without_networks_releases_succeed_and_requests_share_one_wait(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: SampleNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with engine(world) as dockerd:
         await dockerd.run()
@@ -275,7 +277,7 @@ async def test_without_networks_releases_succeed_and_requests_share_one_wait(
         assert not networks.attachments()
 
 
-async def test_only_a_tasks_container_gets_the_tasks_address(world: World) -> None:
+async def test_only_a_tasks_container_gets_the_tasks_address(world: SampleNode) -> None:
     assigned = NetworkAttachment(network=network(), addresses=("10.0.1.77/24",))
     task = Task(id="t1", networks=(assigned,))
     async with engine(world) as dockerd:
@@ -292,7 +294,7 @@ async def test_only_a_tasks_container_gets_the_tasks_address(world: World) -> No
         assert not {"allocate", "release"} & {entry[0] for entry in world.log}
 
 
-async def test_networks_are_created_on_a_manager_only(world: World) -> None:
+async def test_networks_are_created_on_a_manager_only(world: SampleNode) -> None:
     async with engine(world) as dockerd:
         with pytest.raises(InvalidArgumentError, match="swarm network create"):
             await dockerd.call("IpamDriver.RequestPool", Pool="10.0.9.0/24", Options={})

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from support.samples.networks import World, network, request
+from support.samples.networks import SampleNode, network, request
 from support.waiting import until
 
 from swarm.errors import (
@@ -27,7 +27,7 @@ from swarm.model import (
 
 
 async def test_the_error_without_a_session_says_why(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: SampleNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agent.networks.allocation.SESSION_TIMEOUT", 0.01)
     world.session.up.clear()
@@ -39,7 +39,7 @@ async def test_the_error_without_a_session_says_why(
 
 @pytest.mark.usefixtures("steady_clock")
 async def test_an_attachment_that_is_assigned_too_late_is_released(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: SampleNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agent.networks.allocation.ATTACH_TIMEOUT", 0.01)
     world.session.delay = True
@@ -52,7 +52,7 @@ async def test_an_attachment_that_is_assigned_too_late_is_released(
 
 @pytest.mark.usefixtures("steady_clock")
 async def test_an_attachment_that_is_assigned_during_another_attach_is_released(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: SampleNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It belongs to an earlier attach of the same container, which has failed."""
     monkeypatch.setattr("agent.networks.allocation.ATTACH_TIMEOUT", 0.01)
@@ -75,7 +75,7 @@ async def test_an_attachment_that_is_assigned_during_another_attach_is_released(
 @pytest.mark.parametrize("address", ["", "10.0.1.77"])
 @pytest.mark.parametrize("arrival", ["never", "at once", "with the second call", "afterwards"])
 async def test_an_attach_survives_the_end_of_the_session(
-    world: World, monkeypatch: pytest.MonkeyPatch, arrival: str, address: str, leased: bool
+    world: SampleNode, monkeypatch: pytest.MonkeyPatch, arrival: str, address: str, leased: bool
 ) -> None:
     """A call whose reply was lost may have created an attachment, which arrives sooner or later."""
     monkeypatch.setattr("agent.networks.allocation.RETRY", 0.01)
@@ -116,7 +116,7 @@ async def test_an_attach_survives_the_end_of_the_session(
 
 @pytest.mark.usefixtures("steady_clock")
 async def test_an_attach_without_a_new_session_ends_with_the_reason(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: SampleNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agent.networks.allocation.ATTACH_TIMEOUT", 0.01)
     world.session.errors = [UnavailableError("the session ended")]
@@ -125,7 +125,7 @@ async def test_an_attach_without_a_new_session_ends_with_the_reason(
             await networks.attach(request())
 
 
-async def test_an_attachment_that_is_assigned_before_the_reply_is_kept(world: World) -> None:
+async def test_an_attachment_that_is_assigned_before_the_reply_is_kept(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.attach(request())
         world.service.events.assignments_complete()
@@ -134,7 +134,7 @@ async def test_an_attachment_that_is_assigned_before_the_reply_is_kept(world: Wo
 
 
 async def test_an_attach_does_not_search_all_tasks(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: SampleNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It would take longer with every container on the node."""
     looked: list[int] = []
@@ -156,7 +156,7 @@ async def test_an_attach_does_not_search_all_tasks(
         assert looked == []
 
 
-async def test_a_rejected_attachment_has_the_managers_reason(world: World) -> None:
+async def test_a_rejected_attachment_has_the_managers_reason(world: SampleNode) -> None:
     world.session.delay = True
     async with world.start() as networks:
         waiting = asyncio.ensure_future(networks.attach(request()))
@@ -171,7 +171,7 @@ async def test_a_rejected_attachment_has_the_managers_reason(world: World) -> No
             await waiting
 
 
-async def test_releases_are_retried(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_releases_are_retried(world: SampleNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agent.networks.allocation.RETRY", 0.001)
     async with world.start() as networks:
         attachment = await networks.attach(request())
@@ -180,7 +180,7 @@ async def test_releases_are_retried(world: World, monkeypatch: pytest.MonkeyPatc
         await until(lambda: ("release", "task2") in world.log)
 
 
-async def test_an_attachment_without_an_endpoint_is_released(world: World) -> None:
+async def test_an_attachment_without_an_endpoint_is_released(world: SampleNode) -> None:
     async with world.start():
         orphan = Task(
             id="old",
@@ -191,7 +191,7 @@ async def test_an_attachment_without_an_endpoint_is_released(world: World) -> No
         await until(lambda: ("release", "old") in world.log)
 
 
-async def test_an_endpoint_is_detached_when_the_manager_stops_its_task(world: World) -> None:
+async def test_an_endpoint_is_detached_when_the_manager_stops_its_task(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.attach(request())
         task = replace(world.session.known["task2"], desired_state=TaskState.SHUTDOWN)
@@ -199,7 +199,7 @@ async def test_an_endpoint_is_detached_when_the_manager_stops_its_task(world: Wo
         await until(lambda: not networks.attachments())
 
 
-async def test_a_lost_attachment_is_allocated_again(world: World) -> None:
+async def test_a_lost_attachment_is_allocated_again(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.attach(request())
         world.session.known.clear()
@@ -214,7 +214,7 @@ async def test_a_lost_attachment_is_allocated_again(world: World) -> None:
         assert [each.attachment_id for each in world.run.attachments()] == ["task3"]
 
 
-async def test_an_endpoint_whose_address_is_taken_is_detached(world: World) -> None:
+async def test_an_endpoint_whose_address_is_taken_is_detached(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.attach(request())
         world.session.known.clear()

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from support.samples.networks import CONTAINER, VTEP, World, network, request
+from support.samples.networks import CONTAINER, VTEP, SampleNode, network, request
 from support.waiting import until
 
 from agent.gossip.records import (
@@ -35,7 +35,7 @@ from swarm.model import (
 )
 
 
-def tables_during(world: World, step: str) -> set[str]:
+def tables_during(world: SampleNode, step: str) -> set[str]:
     """Return a set that records which gossip tables have entries during a data plane step."""
     tables, method = set[str](), getattr(world.dataplane, step)
 
@@ -48,7 +48,7 @@ def tables_during(world: World, step: str) -> set[str]:
 
 
 async def test_other_nodes_learn_the_location_first_and_the_name_once_it_works(
-    world: World,
+    world: SampleNode,
 ) -> None:
     early = tables_during(world, "attach")
     async with world.start() as networks:
@@ -73,7 +73,7 @@ async def test_other_nodes_learn_the_location_first_and_the_name_once_it_works(
     assert found == (ipaddress.ip_address("10.0.1.2"),)
 
 
-async def test_a_detach_stops_the_senders_first_and_leaves_nothing(world: World) -> None:
+async def test_a_detach_stops_the_senders_first_and_leaves_nothing(world: SampleNode) -> None:
     late, release = tables_during(world, "detach"), world.session.detach_network
 
     async def release_if_unused(attachment_id: str) -> None:
@@ -96,7 +96,7 @@ async def test_a_detach_stops_the_senders_first_and_leaves_nothing(world: World)
     assert world.names.lookup([network().id], "web", "A") is None
 
 
-async def test_a_network_stays_while_it_has_endpoints(world: World) -> None:
+async def test_a_network_stays_while_it_has_endpoints(world: SampleNode) -> None:
     async with world.start() as networks:
         first = await networks.attach(request())
         await networks.attach(request(container_id="d" * 64, container_name="other"))
@@ -105,7 +105,7 @@ async def test_a_network_stays_while_it_has_endpoints(world: World) -> None:
         assert network().id in world.gossip.joined
 
 
-async def test_the_first_network_has_the_default_route(world: World) -> None:
+async def test_the_first_network_has_the_default_route(world: SampleNode) -> None:
     async with world.start() as networks:
         one = await networks.attach(request("backend1"))
         two = await networks.attach(request("backend2"))
@@ -117,13 +117,13 @@ async def test_the_first_network_has_the_default_route(world: World) -> None:
         assert again.interface == "eth0"
 
 
-async def test_a_namespace_keeps_its_default_route(world: World) -> None:
+async def test_a_namespace_keeps_its_default_route(world: SampleNode) -> None:
     async with world.start() as networks:
         attachment = await networks.attach(request(owner=NetnsOwner.OTHER, outbound=False))
     assert not attachment.default_route
 
 
-async def test_a_namespace_that_vanished_is_detached(world: World) -> None:
+async def test_a_namespace_that_vanished_is_detached(world: SampleNode) -> None:
     """An engine that was killed does not detach its containers."""
     async with world.start() as networks:
         await networks.attach(request(owner=NetnsOwner.OTHER, netns="/proc/self/ns/net"))
@@ -134,7 +134,7 @@ async def test_a_namespace_that_vanished_is_detached(world: World) -> None:
         await until(lambda: ("release", "task3") in world.log)
 
 
-async def test_an_engine_reserves_the_ports_of_its_containers(world: World) -> None:
+async def test_an_engine_reserves_the_ports_of_its_containers(world: SampleNode) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as engine:
         engine.bind(("", 0))
         number = engine.getsockname()[1]
@@ -145,13 +145,13 @@ async def test_an_engine_reserves_the_ports_of_its_containers(world: World) -> N
         assert attachment.published == (f"{number}:80/tcp",)
 
 
-async def test_a_chosen_mac_is_used(world: World) -> None:
+async def test_a_chosen_mac_is_used(world: SampleNode) -> None:
     async with world.start() as networks:
         attachment = await networks.attach(request(mac="02:00:00:00:00:07"))
     assert attachment.mac == "02:00:00:00:00:07"
 
 
-async def test_internal_networks_have_no_upstream_name_servers(world: World) -> None:
+async def test_internal_networks_have_no_upstream_name_servers(world: SampleNode) -> None:
     inside = network(1)
     world.session.networks["backend1"] = replace(inside, spec=replace(inside.spec, internal=True))
     async with world.start() as networks:
@@ -161,7 +161,7 @@ async def test_internal_networks_have_no_upstream_name_servers(world: World) -> 
         assert world.dns.upstreams[CONTAINER] == ("192.0.2.53",)
 
 
-async def test_a_second_attach_to_a_network_is_rejected(world: World) -> None:
+async def test_a_second_attach_to_a_network_is_rejected(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.attach(request())
         for target in ("backend1", network().id):
@@ -181,14 +181,14 @@ async def test_a_second_attach_to_a_network_is_rejected(world: World) -> None:
         {"ipv6": "10.0.0.3"},
     ],
 )
-async def test_invalid_requests_are_rejected(world: World, changes: dict[str, Any]) -> None:
+async def test_invalid_requests_are_rejected(world: SampleNode, changes: dict[str, Any]) -> None:
     async with world.start() as networks:
         with pytest.raises(InvalidArgumentError):
             await networks.attach(request(**changes))
     assert world.log == []
 
 
-async def test_the_manager_reports_an_unknown_network(world: World) -> None:
+async def test_the_manager_reports_an_unknown_network(world: SampleNode) -> None:
     async with world.start() as networks:
         with pytest.raises(NotFoundError, match="network nope not found"):
             await networks.attach(request("nope"))
@@ -199,7 +199,7 @@ async def test_the_manager_reports_an_unknown_network(world: World) -> None:
         assert world.dns.served == {CONTAINER: (network().id,)}
 
 
-async def test_a_drained_node_accepts_no_containers(world: World) -> None:
+async def test_a_drained_node_accepts_no_containers(world: SampleNode) -> None:
     async with world.start() as networks:
         world.service.events.node_changed(
             model.Node(spec=model.NodeSpec(availability=NodeAvailability.DRAIN))
@@ -209,7 +209,7 @@ async def test_a_drained_node_accepts_no_containers(world: World) -> None:
 
 
 @pytest.mark.parametrize("step", ["put_network", "attach"])
-async def test_an_attach_that_the_kernel_refuses_is_undone(world: World, step: str) -> None:
+async def test_an_attach_that_the_kernel_refuses_is_undone(world: SampleNode, step: str) -> None:
     world.dataplane.errors[step] = [HostError("no VXLAN in this kernel")]
     async with world.start() as networks:
         with pytest.raises(HostError, match="no VXLAN"):
@@ -224,7 +224,7 @@ async def test_an_attach_that_the_kernel_refuses_is_undone(world: World, step: s
         await networks.attach(request())
 
 
-async def test_a_failed_attach_withdraws_the_published_location(world: World) -> None:
+async def test_a_failed_attach_withdraws_the_published_location(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.attach(request(container_id="d" * 64, container_name="other"))
         before = dict(world.gossip.entries)
@@ -236,7 +236,7 @@ async def test_a_failed_attach_withdraws_the_published_location(world: World) ->
         assert world.gossip.entries == before
 
 
-async def test_without_a_dns_server_the_attachment_is_released(world: World) -> None:
+async def test_without_a_dns_server_the_attachment_is_released(world: SampleNode) -> None:
     world.dns.errors = [HostError("no nftables")]
     async with world.start() as networks:
         with pytest.raises(HostError, match="no nftables"):
@@ -246,7 +246,7 @@ async def test_without_a_dns_server_the_attachment_is_released(world: World) -> 
         assert world.run.attachments() == []
 
 
-async def test_an_attach_continues_if_the_caller_is_cancelled(world: World) -> None:
+async def test_an_attach_continues_if_the_caller_is_cancelled(world: SampleNode) -> None:
     world.session.delay = True
     async with world.start() as networks:
         calling = asyncio.ensure_future(networks.attach(request()))
@@ -258,7 +258,7 @@ async def test_an_attach_continues_if_the_caller_is_cancelled(world: World) -> N
         assert len(networks.attachments()) == 1
 
 
-async def test_an_attach_with_a_port_in_use_is_undone(world: World) -> None:
+async def test_an_attach_with_a_port_in_use_is_undone(world: SampleNode) -> None:
     holder = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     with holder:
         holder.bind(("", 0))
@@ -274,7 +274,7 @@ async def test_an_attach_with_a_port_in_use_is_undone(world: World) -> None:
             assert attachment.published[0].endswith(":80/tcp")
 
 
-async def test_leaving_detaches_everything(world: World) -> None:
+async def test_leaving_detaches_everything(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.attach(request("backend1"))
         await networks.attach(request("backend2"))

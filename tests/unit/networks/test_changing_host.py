@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.samples.networks import World, request
+from support.samples.networks import SampleNode, request
 from support.waiting import until
 
 from agent.networks import allocation
@@ -10,7 +10,7 @@ from agent.networks import allocation
 
 async def test_leaving_does_not_wait_for_managers_that_are_gone(tmp_path, monkeypatch):
     monkeypatch.setattr(allocation, "RELEASE_POLL", 0.01)
-    world = World(tmp_path)
+    world = SampleNode(tmp_path)
     async with world.start() as networks:
         await networks.attach(request())
         world.session.up.clear()
@@ -24,7 +24,7 @@ async def test_running_containers_follow_the_hosts_name_servers(tmp_path, monkey
     for module in ("agent.networks.service", "agent.networks.container_dns"):
         monkeypatch.setattr(f"{module}.name_servers", lambda: tuple(servers))
     monkeypatch.setattr("agent.networks.service.RESOLV_CONF_POLL", 0.001)
-    world = World(tmp_path)
+    world = SampleNode(tmp_path)
     async with world.start() as networks:
         await networks.attach(request())
         assert "192.0.2.1" in str(world.dns.upstreams)

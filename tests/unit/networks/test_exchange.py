@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 from support.samples.networks import (
     VIP,
-    World,
+    SampleNode,
     identities,
     ingress_node,
     name_change,
@@ -39,7 +39,7 @@ from swarm.model import (
 )
 
 
-async def test_remote_endpoints_and_names_are_applied(world: World) -> None:
+async def test_remote_endpoints_and_names_are_applied(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.attach(request())
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
@@ -50,7 +50,7 @@ async def test_remote_endpoints_and_names_are_applied(world: World) -> None:
         assert world.names.lookup([network().id], "db", "A")
 
 
-async def test_many_remote_endpoints_are_updated_in_one_batch(world: World) -> None:
+async def test_many_remote_endpoints_are_updated_in_one_batch(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.attach(request())
         for host in range(20, 120):
@@ -61,7 +61,7 @@ async def test_many_remote_endpoints_are_updated_in_one_batch(world: World) -> N
 
 @pytest.mark.parametrize("count", [1, 100])
 async def test_remote_endpoints_that_the_kernel_refuses_are_tried_again(
-    world: World, monkeypatch: pytest.MonkeyPatch, count: int
+    world: SampleNode, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
     monkeypatch.setattr("agent.networks.local.REMOTE_RETRY", 0.01)
     world.dataplane.errors["peer"] = [HostError("no buffer space available")]
@@ -74,7 +74,7 @@ async def test_remote_endpoints_that_the_kernel_refuses_are_tried_again(
             world.dataplane.updated.clear()
 
 
-async def test_own_entries_and_unknown_networks_are_ignored(world: World) -> None:
+async def test_own_entries_and_unknown_networks_are_ignored(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.attach(request())
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24", owner="self"))
@@ -85,7 +85,7 @@ async def test_own_entries_and_unknown_networks_are_ignored(world: World) -> Non
         assert len(overlay.remote) == 0
 
 
-async def test_invalid_entries_are_rejected(world: World) -> None:
+async def test_invalid_entries_are_rejected(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.attach(request())
         for table in (PEER_TABLE, ENDPOINT_TABLE):
@@ -97,7 +97,9 @@ async def test_invalid_entries_are_rejected(world: World) -> None:
         assert world.names.lookup([network().id], "evil", "A") is None
 
 
-async def test_entries_of_a_dead_node_expire(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_entries_of_a_dead_node_expire(
+    world: SampleNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("agent.networks.exchange.PEER_EXPIRY", 0.02)
     async with world.start() as networks:
         await networks.attach(request())
@@ -113,7 +115,7 @@ async def test_entries_of_a_dead_node_expire(world: World, monkeypatch: pytest.M
 
 @pytest.mark.parametrize("dies_first", [True, False])
 async def test_entries_of_a_removed_node_are_dropped_when_it_is_dead(
-    world: World, dies_first: bool
+    world: SampleNode, dies_first: bool
 ) -> None:
     """It will not return. Without its endpoints, its packets are not accepted any more."""
     async with world.start() as networks:
@@ -135,7 +137,7 @@ async def test_entries_of_a_removed_node_are_dropped_when_it_is_dead(
 
 
 async def test_remote_endpoints_expire_sooner_on_the_ingress_network(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: SampleNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Clients that connected through the dead node can then connect through another one."""
     monkeypatch.setattr("agent.networks.exchange.INGRESS_PEER_EXPIRY", 0.02)
@@ -164,7 +166,7 @@ async def test_remote_endpoints_expire_sooner_on_the_ingress_network(
         assert left == pytest.approx(LAN.tombstone_age, abs=30)
 
 
-async def test_backends_of_dead_nodes_are_the_last_choice(world: World) -> None:
+async def test_backends_of_dead_nodes_are_the_last_choice(world: SampleNode) -> None:
     """Until the entries expire, or the node returns."""
 
     def record_change(key: str, ip: str, owner: str, kind: str = "create") -> TableChange:
@@ -198,7 +200,7 @@ async def test_backends_of_dead_nodes_are_the_last_choice(world: World) -> None:
 @pytest.mark.parametrize("end", ["host dies", "replaced", "removed", "address reused", "too long"])
 @pytest.mark.usefixtures("steady_clock")
 async def test_names_of_an_absent_agent_stay_while_its_host_answers(
-    world: World, monkeypatch: pytest.MonkeyPatch, end: str
+    world: SampleNode, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
     def resolved() -> list[str]:
         return list(map(str, world.names.lookup([network().id], "db", "A") or ()))
@@ -240,7 +242,7 @@ async def test_names_of_an_absent_agent_stay_while_its_host_answers(
         await until(lambda: not resolved())
 
 
-async def test_entries_of_a_node_that_returns_stay(world: World) -> None:
+async def test_entries_of_a_node_that_returns_stay(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.attach(request())
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
@@ -254,7 +256,7 @@ async def test_entries_of_a_node_that_returns_stay(world: World) -> None:
         assert len(world.dataplane.peers) == 1
 
 
-async def test_entries_that_a_live_node_deletes_are_removed_at_once(world: World) -> None:
+async def test_entries_that_a_live_node_deletes_are_removed_at_once(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.attach(request())
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
@@ -266,7 +268,7 @@ async def test_entries_that_a_live_node_deletes_are_removed_at_once(world: World
         assert world.dataplane.peers == {}
 
 
-async def test_all_endpoints_are_published_when_gossip_starts(world: World) -> None:
+async def test_all_endpoints_are_published_when_gossip_starts(world: SampleNode) -> None:
     async with world.start(gossip=False) as networks:
         await networks.attach(request())
         assert not world.gossip.entries
@@ -274,7 +276,7 @@ async def test_all_endpoints_are_published_when_gossip_starts(world: World) -> N
         assert {table for table, _, _ in world.gossip.entries} == {PEER_TABLE, ENDPOINT_TABLE}
 
 
-async def test_a_network_that_has_grown(world: World) -> None:
+async def test_a_network_that_has_grown(world: SampleNode) -> None:
     """Endpoints in the new subnet may be known before it. An older description does not undo it."""
     old = network()
     assert old.ipam is not None

@@ -8,7 +8,14 @@ from pathlib import Path
 
 import pytest
 from support.harness.ports import free_port
-from support.samples.networks import CONTAINER, World, name_change, network, peer_change, request
+from support.samples.networks import (
+    CONTAINER,
+    SampleNode,
+    name_change,
+    network,
+    peer_change,
+    request,
+)
 from support.waiting import until
 
 from agent.dataplane.model import ReconcileFailure
@@ -18,7 +25,7 @@ from swarm.model import (
 )
 
 
-async def test_a_restart_changes_nothing(world: World) -> None:
+async def test_a_restart_changes_nothing(world: SampleNode) -> None:
     async with world.start() as networks:
         before = await networks.attach(request(aliases=("api",)))
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
@@ -38,7 +45,7 @@ async def test_a_restart_changes_nothing(world: World) -> None:
     assert steps.isdisjoint({"allocate", "attach", "detach", "release", "put_network", "delete"})
 
 
-async def test_a_container_that_has_exited_meanwhile_is_detached(world: World) -> None:
+async def test_a_container_that_has_exited_meanwhile_is_detached(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.attach(request())
     fresh = world.restarted()
@@ -50,7 +57,9 @@ async def test_a_container_that_has_exited_meanwhile_is_detached(world: World) -
 
 
 @pytest.mark.parametrize("end", ["repaired", "removed"])
-async def test_a_network_that_was_not_restored_is_reported_until_it_is(world: World, end) -> None:
+async def test_a_network_that_was_not_restored_is_reported_until_it_is(
+    world: SampleNode, end
+) -> None:
     async with world.start() as networks:
         attachment = await networks.attach(request())
     fresh, name = world.restarted(), network().spec.annotations.name
@@ -64,7 +73,7 @@ async def test_a_network_that_was_not_restored_is_reported_until_it_is(world: Wo
         assert networks.error == ""
 
 
-async def test_a_lost_port_is_reported_while_its_container_runs(world: World) -> None:
+async def test_a_lost_port_is_reported_while_its_container_runs(world: SampleNode) -> None:
     port = free_port()
     async with world.start() as networks:
         attachment = await networks.attach(request(publish=(f"{port}:80/tcp",)))
@@ -75,7 +84,7 @@ async def test_a_lost_port_is_reported_while_its_container_runs(world: World) ->
             assert networks.error == ""
 
 
-async def test_saved_entries_are_dropped_if_gossip_does_not_repeat_them(world: World) -> None:
+async def test_saved_entries_are_dropped_if_gossip_does_not_repeat_them(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.attach(request())
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.8/24"))
@@ -91,7 +100,7 @@ async def test_saved_entries_are_dropped_if_gossip_does_not_repeat_them(world: W
 
 
 async def test_a_damaged_file_is_deleted_and_its_attachment_released(
-    world: World, tmp_path: Path
+    world: SampleNode, tmp_path: Path
 ) -> None:
     async with world.start() as networks:
         attachment = await networks.attach(request())

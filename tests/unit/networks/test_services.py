@@ -10,7 +10,7 @@ from support.samples.networks import (
     CONTAINER,
     VIP,
     VTEP,
-    World,
+    SampleNode,
     identities,
     ingress_node,
     network,
@@ -34,7 +34,7 @@ from swarm.errors import (
 from swarm.model import NetworkAttachment
 
 
-async def test_without_a_dns_server_a_service_endpoint_is_removed(world: World) -> None:
+async def test_without_a_dns_server_a_service_endpoint_is_removed(world: SampleNode) -> None:
     world.dns.errors = [HostError("no nftables")]
     async with world.start() as networks:
         with pytest.raises(HostError, match="no nftables"):
@@ -45,7 +45,7 @@ async def test_without_a_dns_server_a_service_endpoint_is_removed(world: World) 
 
 
 async def test_a_service_endpoint_is_announced_when_it_serves_and_when_it_drains(
-    world: World,
+    world: SampleNode,
 ) -> None:
     async with world.start() as networks:
         await service_endpoint(networks)
@@ -72,7 +72,7 @@ async def test_a_service_endpoint_is_announced_when_it_serves_and_when_it_drains
         assert world.names.lookup(ids, "web", "A") == (VIP,)
 
 
-async def test_a_network_is_ready_before_the_engine_connects_a_task(world: World) -> None:
+async def test_a_network_is_ready_before_the_engine_connects_a_task(world: SampleNode) -> None:
     async with world.start() as networks:
         with networks.preparing([network(1), network(2)]):
             await until(lambda: len(world.dataplane.networks) == 2)
@@ -83,7 +83,7 @@ async def test_a_network_is_ready_before_the_engine_connects_a_task(world: World
         assert world.dataplane.networks == {}
 
 
-async def test_a_prepared_network_stays_until_the_last_start_has_ended(world: World) -> None:
+async def test_a_prepared_network_stays_until_the_last_start_has_ended(world: SampleNode) -> None:
     async with world.start() as networks:
         with networks.preparing([network(1)]):
             with networks.preparing([network(1)]):
@@ -95,7 +95,7 @@ async def test_a_prepared_network_stays_until_the_last_start_has_ended(world: Wo
         assert world.run.networks() == []
 
 
-async def test_a_network_that_cannot_be_prepared_fails_its_endpoint(world: World) -> None:
+async def test_a_network_that_cannot_be_prepared_fails_its_endpoint(world: SampleNode) -> None:
     world.dataplane.errors["put_network"] = [HostError("no VXLAN"), HostError("no VXLAN")]
     async with world.start() as networks:
         with networks.preparing([network(1)]), pytest.raises(HostError, match="no VXLAN"):
@@ -105,7 +105,7 @@ async def test_a_network_that_cannot_be_prepared_fails_its_endpoint(world: World
         )
 
 
-async def test_managers_get_no_requests_for_service_endpoints(world: World) -> None:
+async def test_managers_get_no_requests_for_service_endpoints(world: SampleNode) -> None:
     async with world.start() as networks:
         await service_endpoint(networks)
         world.service.events.task_removed("t1")
@@ -115,7 +115,7 @@ async def test_managers_get_no_requests_for_service_endpoints(world: World) -> N
         assert not [line for line in world.log if line[0] in {"report", "release", "allocate"}]
 
 
-async def test_a_service_endpoint_keeps_its_stage_after_a_restart(world: World) -> None:
+async def test_a_service_endpoint_keeps_its_stage_after_a_restart(world: SampleNode) -> None:
     async with world.start() as networks:
         await service_endpoint(networks)
         networks.set_stage(CONTAINER, Stage.SERVING)
@@ -129,7 +129,7 @@ async def test_a_service_endpoint_keeps_its_stage_after_a_restart(world: World) 
         assert not world.session.statuses
 
 
-async def test_every_node_joins_the_ingress_network(world: World) -> None:
+async def test_every_node_joins_the_ingress_network(world: SampleNode) -> None:
     """It publishes its address there with the MAC of its tunnel device."""
     async with world.start():
         world.service.events.node_changed(ingress_node())
@@ -142,7 +142,9 @@ async def test_every_node_joins_the_ingress_network(world: World) -> None:
         assert len(identities(world)) == 1
 
 
-async def test_a_node_leaves_the_ingress_network_when_it_has_no_address_there(world: World) -> None:
+async def test_a_node_leaves_the_ingress_network_when_it_has_no_address_there(
+    world: SampleNode,
+) -> None:
     async with world.start() as networks:
         world.service.events.node_changed(ingress_node())
         await until(lambda: bool(identities(world)))
@@ -152,7 +154,7 @@ async def test_a_node_leaves_the_ingress_network_when_it_has_no_address_there(wo
         assert not networks.local.in_use()
 
 
-async def test_the_ingress_network_survives_a_restart(world: World) -> None:
+async def test_the_ingress_network_survives_a_restart(world: SampleNode) -> None:
     """The first reconcile includes it, so the router is not removed and created again."""
     async with world.start():
         world.service.events.node_changed(ingress_node())
@@ -166,7 +168,9 @@ async def test_the_ingress_network_survives_a_restart(world: World) -> None:
 
 
 @pytest.mark.parametrize("vip", ["10.0.1.1", "10.0.9.9", "10.0.1.5", "fd00::1"])
-async def test_a_record_with_an_invalid_virtual_ip_is_no_backend(world: World, vip: str) -> None:
+async def test_a_record_with_an_invalid_virtual_ip_is_no_backend(
+    world: SampleNode, vip: str
+) -> None:
     async with world.start() as networks:
         await networks.attach(request())
         record = EndpointRecord(
@@ -187,7 +191,7 @@ async def test_a_record_with_an_invalid_virtual_ip_is_no_backend(world: World, v
 
 @pytest.mark.parametrize("vips", [(str(VIP),), ()])
 async def test_a_task_has_its_names_before_it_is_a_backend(
-    world: World, vips: tuple[str, ...]
+    world: SampleNode, vips: tuple[str, ...]
 ) -> None:
     def resolved(name: str) -> list[str]:
         return list(map(str, world.names.lookup([network(1).id], name, "A") or ()))

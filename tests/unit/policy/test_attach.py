@@ -5,7 +5,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
-from support.samples.networks import World, identities, network, peer_change, request
+from support.samples.networks import SampleNode, identities, network, peer_change, request
 from support.waiting import until
 
 from agent.gossip.records import MAX_LABELS, Owner, decode_peer_untrusted
@@ -24,7 +24,7 @@ ENFORCE = pb.WatchPoliciesResponse(
 @pytest.fixture
 def world(tmp_path):
     """A node whose manager says that the network enforces."""
-    world, base = World(tmp_path), network()
+    world, base = SampleNode(tmp_path), network()
     annotations = replace(base.spec.annotations, labels={MODE: "enforce"})
     world.session.networks["backend1"] = replace(
         base, meta=Meta(version=Version(index=5)), spec=replace(base.spec, annotations=annotations)

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from support.managers.scheduling.queries import deploy, load, reasons, running
-from support.managers.scheduling.world import running_world
+from support.managers.scheduling.simulated_swarm import running_world
 
 from manager.cluster.networks import create_network
 from manager.cluster.placement import place_tasks

@@ -1,5 +1,5 @@
 import pytest
-from support.managers.scheduling.world import running_world
+from support.managers.scheduling.simulated_swarm import running_world
 
 
 @pytest.fixture

@@ -217,7 +217,7 @@ class FakeRuntime:
         self.ends.setdefault(reference, asyncio.Event()).set()
 
 
-class World:
+class RunnerRig:
     def __init__(self) -> None:
         self.events: list[str] = []
         self.session = FakeSession()
@@ -262,14 +262,14 @@ class World:
 
 
 @pytest.fixture
-def world(monkeypatch: pytest.MonkeyPatch) -> World:
+def world(monkeypatch: pytest.MonkeyPatch) -> RunnerRig:
     monkeypatch.setattr(
         module, "listening_versions", lambda netns, _: {4} if netns == "/proc/1/ns/net" else set()
     )
-    return World()
+    return RunnerRig()
 
 
-async def test_a_task_runs_and_is_announced_once_it_listens(world: World) -> None:
+async def test_a_task_runs_and_is_announced_once_it_listens(world: RunnerRig) -> None:
     async with world.start():
         world.assign(task())
         await world.reached("RUNNING")
@@ -281,7 +281,7 @@ async def test_a_task_runs_and_is_announced_once_it_listens(world: World) -> Non
 
 
 async def test_a_task_that_does_not_listen_yet_has_only_its_names(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: RunnerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "listening_versions", lambda *_: set())
     monkeypatch.setitem(globals(), "FAST", replace(FAST, listen=3600))
@@ -292,7 +292,7 @@ async def test_a_task_that_does_not_listen_yet_has_only_its_names(
 
 
 async def test_a_task_that_never_listens_is_announced_after_a_while(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: RunnerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "listening_versions", lambda *_: set())
     async with world.start():
@@ -369,7 +369,9 @@ async def test_a_running_task_follows_its_balancing_labels(world):
 
 
 @pytest.mark.parametrize(("code", "state"), [(0, "COMPLETE"), (3, "FAILED")])
-async def test_the_exit_code_of_a_command_is_reported(world: World, code: int, state: str) -> None:
+async def test_the_exit_code_of_a_command_is_reported(
+    world: RunnerRig, code: int, state: str
+) -> None:
     async with world.start():
         world.assign(task())
         await world.reached("RUNNING")
@@ -383,7 +385,7 @@ async def test_the_exit_code_of_a_command_is_reported(world: World, code: int, s
         assert "detach" in world.events
 
 
-async def test_a_task_drains_before_it_is_stopped(world: World) -> None:
+async def test_a_task_drains_before_it_is_stopped(world: RunnerRig) -> None:
     world.networks.busy = 5
     async with world.start():
         world.assign(task())
@@ -396,7 +398,7 @@ async def test_a_task_drains_before_it_is_stopped(world: World) -> None:
 
 @pytest.mark.parametrize(("labels", "waits"), [({}, False), ({"overswarm.grace": "60"}, True)])
 async def test_the_only_backend_waits_for_connections_only_on_request(
-    world: World, labels: dict[str, str], waits: bool
+    world: RunnerRig, labels: dict[str, str], waits: bool
 ) -> None:
     world.networks.busy, world.networks.alone = 5, True
     async with world.start():
@@ -409,7 +411,7 @@ async def test_the_only_backend_waits_for_connections_only_on_request(
 
 
 async def test_the_stop_grace_period_does_not_prolong_draining(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: RunnerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ProcessContainer, "grace", 3600.0)
     world.networks.busy = 1 << 30
@@ -422,7 +424,7 @@ async def test_the_stop_grace_period_does_not_prolong_draining(
 
 
 async def test_an_unhealthy_task_drains_before_it_is_stopped(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: RunnerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unhealthy = asyncio.Event()
     observed = ProcessContainer.observed
@@ -445,7 +447,7 @@ async def test_an_unhealthy_task_drains_before_it_is_stopped(
 
 
 async def test_a_task_whose_runtime_fails_does_not_go_on_beside_its_successor(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: RunnerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(_: ProcessContainer) -> None:
         raise HostError("input/output error")
@@ -457,7 +459,9 @@ async def test_a_task_whose_runtime_fails_does_not_go_on_beside_its_successor(
         assert world.session.log[-1].err == "input/output error"
 
 
-async def test_connections_that_do_not_end_are_closed_after_the_grace_period(world: World) -> None:
+async def test_connections_that_do_not_end_are_closed_after_the_grace_period(
+    world: RunnerRig,
+) -> None:
     world.networks.busy = 1 << 30
     async with world.start():
         world.assign(task())
@@ -468,7 +472,7 @@ async def test_connections_that_do_not_end_are_closed_after_the_grace_period(wor
 
 @pytest.mark.parametrize(("labels", "grace"), [({}, 0.2), ({"overswarm.grace": "0"}, 0.0)])
 async def test_a_label_sets_the_grace_period(
-    world: World, labels: dict[str, str], grace: float
+    world: RunnerRig, labels: dict[str, str], grace: float
 ) -> None:
     world.networks.busy = 1 << 30
     async with world.start():
@@ -480,7 +484,7 @@ async def test_a_label_sets_the_grace_period(
         assert world.runtime.graces == [grace]
 
 
-async def test_a_removed_task_is_stopped_and_deleted(world: World) -> None:
+async def test_a_removed_task_is_stopped_and_deleted(world: RunnerRig) -> None:
     async with world.start():
         world.assign(task())
         await world.reached("RUNNING")
@@ -490,7 +494,9 @@ async def test_a_removed_task_is_stopped_and_deleted(world: World) -> None:
         assert "draining" in world.events
 
 
-async def test_a_task_that_is_assigned_again_while_it_stops_is_still_stopped(world: World) -> None:
+async def test_a_task_that_is_assigned_again_while_it_stops_is_still_stopped(
+    world: RunnerRig,
+) -> None:
     """The state of a task never goes back; the manager has to create another task."""
     async with world.start():
         world.assign(task())
@@ -503,7 +509,7 @@ async def test_a_task_that_is_assigned_again_while_it_stops_is_still_stopped(wor
         await until(lambda: world.session.forgotten == ["t1"])
 
 
-async def test_a_task_with_an_image_is_rejected_with_a_reason(world: World) -> None:
+async def test_a_task_with_an_image_is_rejected_with_a_reason(world: RunnerRig) -> None:
     async with world.start():
         world.assign(task(spec=TaskSpec(container=b"\n\x05nginx")))
         await world.reached("REJECTED")
@@ -513,7 +519,7 @@ async def test_a_task_with_an_image_is_rejected_with_a_reason(world: World) -> N
         assert world.events == []
 
 
-async def test_a_task_whose_network_cannot_be_attached_is_rejected(world: World) -> None:
+async def test_a_task_whose_network_cannot_be_attached_is_rejected(world: RunnerRig) -> None:
     world.networks.error = ConflictError("10.0.1.7 belongs to container x")
     async with world.start():
         world.assign(task())
@@ -522,7 +528,7 @@ async def test_a_task_whose_network_cannot_be_attached_is_rejected(world: World)
         assert world.runtime.workloads == {}
 
 
-async def test_a_command_that_cannot_be_executed_fails_with_its_exit_code(world: World) -> None:
+async def test_a_command_that_cannot_be_executed_fails_with_its_exit_code(world: RunnerRig) -> None:
     world.runtime.start_error = CommandError("serve: not found", 127)
     async with world.start():
         world.assign(task())
@@ -534,7 +540,7 @@ async def test_a_command_that_cannot_be_executed_fails_with_its_exit_code(world:
         assert "serving" not in world.events
 
 
-async def test_a_task_waits_in_ready_until_the_manager_starts_it(world: World) -> None:
+async def test_a_task_waits_in_ready_until_the_manager_starts_it(world: RunnerRig) -> None:
     async with world.start():
         world.assign(task(desired_state=TaskState.READY))
         await world.reached("READY")
@@ -543,7 +549,7 @@ async def test_a_task_waits_in_ready_until_the_manager_starts_it(world: World) -
         await world.reached("RUNNING")
 
 
-async def test_a_task_that_is_stopped_in_ready_never_starts(world: World) -> None:
+async def test_a_task_that_is_stopped_in_ready_never_starts(world: RunnerRig) -> None:
     async with world.start():
         world.assign(task(desired_state=TaskState.READY))
         await world.reached("READY")
@@ -553,7 +559,7 @@ async def test_a_task_that_is_stopped_in_ready_never_starts(world: World) -> Non
         assert world.runtime.workloads == {}
 
 
-async def test_a_restarted_agent_takes_over_running_tasks(world: World) -> None:
+async def test_a_restarted_agent_takes_over_running_tasks(world: RunnerRig) -> None:
     async with world.start():
         world.assign(task())
         await world.reached("RUNNING")
@@ -566,7 +572,7 @@ async def test_a_restarted_agent_takes_over_running_tasks(world: World) -> None:
         assert [each for each in world.events if each != "detach"] == events
 
 
-async def test_a_restarted_agent_prepares_unstarted_tasks_again(world: World) -> None:
+async def test_a_restarted_agent_prepares_unstarted_tasks_again(world: RunnerRig) -> None:
     async with world.start():
         world.assign(task(desired_state=TaskState.READY))
         await world.reached("READY")
@@ -577,7 +583,7 @@ async def test_a_restarted_agent_prepares_unstarted_tasks_again(world: World) ->
         assert world.events[-6:] == ["create", "remove", "create", "attach", "start", "serving"]
 
 
-async def test_a_task_that_did_not_survive_a_reboot_has_failed(world: World) -> None:
+async def test_a_task_that_did_not_survive_a_reboot_has_failed(world: RunnerRig) -> None:
     async with world.start():
         world.assign(task(status=TaskStatus(state=TaskState.RUNNING)))
         await world.reached("FAILED")
@@ -586,7 +592,7 @@ async def test_a_task_that_did_not_survive_a_reboot_has_failed(world: World) -> 
 
 
 async def test_a_task_waits_until_a_replaced_one_of_its_service_has_stopped(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: RunnerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with world.start():
         world.assign(task())
@@ -644,7 +650,7 @@ async def test_a_task_waits_for_one_that_was_given_up_while_the_node_was_away(
         assert world.session.states.index("SHUTDOWN") < world.session.states.index("STARTING")
 
 
-async def test_workloads_of_unknown_tasks_are_removed(world: World) -> None:
+async def test_workloads_of_unknown_tasks_are_removed(world: RunnerRig) -> None:
     async with world.start():
         world.assign(task())
         await world.reached("RUNNING")
@@ -659,7 +665,7 @@ async def test_workloads_of_unknown_tasks_are_removed(world: World) -> None:
         assert "stop" in world.events, "it has had its grace period"
 
 
-async def test_leaving_stops_all_tasks(world: World) -> None:
+async def test_leaving_stops_all_tasks(world: RunnerRig) -> None:
     async with world.start() as runner:
         world.assign(task())
         await world.reached("RUNNING")

@@ -1,7 +1,7 @@
 """Simulates the built-in scheduler and the task reaper on a real store, in virtual time.
 
-- ``world``: the store, its leader, and the passing of time; ``agents``: the nodes and their
-  containers.
+- ``simulated_swarm``: the store, its leader, and the passing of time; ``agents``: the nodes and
+  their containers.
 - ``services``: the specs that users deploy; ``scenario``: what users and faults do for a seed.
 - ``queries``: helpers for the tests of single rules.
 - ``checks``: the rules, checked after every commit. They do not read the scheduler's own state.

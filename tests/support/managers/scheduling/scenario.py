@@ -14,7 +14,7 @@ from support.managers.scheduling.services import (
     scaled,
     with_token,
 )
-from support.managers.scheduling.world import running_world
+from support.managers.scheduling.simulated_swarm import running_world
 from swarm.contract import AGENT_VERSION_LABEL, SCHEDULE_LABEL, STICKY_LABEL, TIMEOUT_LABEL
 from swarm.model import EngineDescription, NodeAvailability, NodeRole, PluginDescription
 

@@ -56,14 +56,14 @@ def running_world(seed=0, **options):
         patch.object(scheduler, "log", _Log()),
         patch.object(task_reaper, "log", _Log()),
     ):
-        world = World(seed, **options)
+        world = SimulatedSwarm(seed, **options)
         try:
             yield world
         finally:
             world.close()
 
 
-class World:
+class SimulatedSwarm:
     """A cluster with nodes ``n1``, ``n2`` and so on, each with one GPU and the label ``ok=yes``.
 
     Attributes:

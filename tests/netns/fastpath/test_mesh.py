@@ -8,8 +8,8 @@ import socket
 from dataclasses import replace
 
 import pytest
-from netns.balancer.test_fast_path import _reset, _timeouts
 from netns.dataplane.test_fast_path import ERRORS
+from netns.fastpath.test_balancer import _reset, _timeouts
 from support.namespaces import dataplanes
 from support.namespaces.balanced import Nodes
 from support.namespaces.conversations import Conversation, forwarded, set_offloads, statistics

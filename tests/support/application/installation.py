@@ -18,7 +18,7 @@ from swarmctl.lab.faults import Partition
 
 
 @dataclass(frozen=True)
-class Site:
+class Installation:
     lab: Lab
     stack: Stack
     client: Client
@@ -86,7 +86,7 @@ class Site:
 
 
 @contextmanager
-def site_on(lab: Lab, *, root: bool = False, **overrides: dict) -> Iterator[Site]:
+def site_on(lab: Lab, *, root: bool = False, **overrides: dict) -> Iterator[Installation]:
     """Provide a site that is ready to install. The lab has engines, and ``m1`` is a manager.
 
     The client is on the lab's gateway. It uses the managers' proxies and the workers' mesh ports.
@@ -97,4 +97,4 @@ def site_on(lab: Lab, *, root: bool = False, **overrides: dict) -> Iterator[Site
     nodes = [host for host in state.hosts.values() if host.role in ports]
     client = Client(state.underlay_netns, [f"{node.address}:{ports[node.role]}" for node in nodes])
     with Registry(state) as registry, Operator(socket, root=root) as operator:
-        yield Site(lab, Stack(operator, registry, **overrides), client)
+        yield Installation(lab, Stack(operator, registry, **overrides), client)

@@ -7,8 +7,8 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 from support.namespaces import port_hosts, service_traffic
+from support.namespaces.overlay import Overlay, Proxy, network_of
 from support.namespaces.port_hosts import REFUSED, SILENT, probe
-from support.namespaces.world import Proxy, World, network_of
 
 from agent.gossip.records import EndpointRecord, RestrictedPorts
 from swarm import model
@@ -23,7 +23,7 @@ TASKS = {"open": "10.0.1.11", "guarded": "10.0.1.12", "restricted": "10.0.1.13"}
 """``guarded`` admits only FRIEND, and ``restricted`` is published only on NODE."""
 
 
-class Site:
+class PublishingNode:
     """One node with a container for each service, and a machine for outside clients."""
 
     def __init__(self, world):
@@ -52,9 +52,9 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path):
-    world = World(tmp_path / "w")
+    world = Overlay(tmp_path / "w")
     try:
-        made = Site(world)
+        made = PublishingNode(world)
         yield made
         made.host.close()
     finally:

@@ -23,7 +23,7 @@ P = TypeVar("P", bound=SimulatedProcess)
 TICK_MS = 100
 
 
-class World(abc.ABC, Generic[P]):
+class SimulatedGroup(abc.ABC, Generic[P]):
     """A group of managers and the network between them.
 
     Attributes:

@@ -11,7 +11,7 @@ import pytest
 from support.namespaces import balancers, service_traffic, shell
 from support.namespaces.balanced import Nodes
 from support.namespaces.ingress import CLIENT, Ingress
-from support.namespaces.world import network_of
+from support.namespaces.overlay import network_of
 
 from agent.dataplane import RemoteEndpoint
 from agent.dataplane.names import vxlan_mac

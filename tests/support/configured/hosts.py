@@ -27,7 +27,7 @@ def check_configurations(lab, worker, configurations):
     addresses = (paths.CLIENT, paths.STRANGER, paths.SERVER, paths.BEHIND_WORKER)
     internet = "".join(f"ip address add {address} dev lo; " for address in addresses) + HTTPD
     with outside.running(gateway, internet), outside.name_server(gateway), ExitStack() as stack:
-        site = Site(lab, worker, stack)
+        site = ConfiguredHosts(lab, worker, stack)
         site.deploy()
         site.check("without a configuration")
         for configuration in configurations:
@@ -40,7 +40,7 @@ def check_configurations(lab, worker, configurations):
         assert site.firewall_findings() == []
 
 
-class Site:
+class ConfiguredHosts:
     def __init__(self, lab, worker, until_boot):
         self._lab, self._state, self._worker = lab, lab.state, worker
         self._until_boot = until_boot

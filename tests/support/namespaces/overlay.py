@@ -179,7 +179,7 @@ class Node(Child):
         return self.sh(f"nsenter --net={self.router(net)} sh -c {shlex.quote(command)}")
 
 
-class World:
+class Overlay:
     """The nodes and containers of a test, and the records about them that gossip would deliver."""
 
     def __init__(self, directory: Path, *, fast_path: bool = True, watching: bool = False) -> None:
