@@ -57,7 +57,7 @@ FILTERS: Final = (
     *("name", "id", "label", "role", "membership", "node", "service", "mode", "desired-state"),
     *("driver", "scope", "type", "dangling", "node.label", "runtime"),
 )
-GOLDEN: Final = Path(__file__).parents[1] / "unit/engineapi/golden"
+GOLDEN: Final = Path(__file__).parents[1] / "unit/docker/golden"
 _STREAMS: Final = {events.follow, logs.service_logs, logs.task_logs}
 _ROUTES: Final = [(*key, handler) for key, handler in ROUTES.items() if handler not in _STREAMS]
 

@@ -10,7 +10,7 @@ import pytest
 
 pytestmark = pytest.mark.long  # needs binutils
 
-problems = runpy.run_path(str(Path(__file__).parents[2] / "deploy/packaging/portability.py"))[
+problems = runpy.run_path(str(Path(__file__).parents[3] / "deploy/packaging/portability.py"))[
     "problems"
 ]
 

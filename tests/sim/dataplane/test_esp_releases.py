@@ -9,7 +9,7 @@ import sys
 from types import ModuleType
 
 import pytest
-from sim.test_esp_links import Cluster, simulate
+from sim.dataplane.test_esp_links import Cluster, simulate
 from support.lab.releases import PROJECT
 from unit.dataplane.conftest import make_key
 

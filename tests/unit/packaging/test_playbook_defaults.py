@@ -4,7 +4,7 @@ from pathlib import Path
 
 from swarm.release import VERSION
 
-DEFAULTS = Path(__file__).parents[2] / "deploy/ansible/roles/overswarm/defaults/main.yml"
+DEFAULTS = Path(__file__).parents[3] / "deploy/ansible/roles/overswarm/defaults/main.yml"
 
 
 def test_the_playbooks_install_this_release():

@@ -9,7 +9,7 @@ import click
 
 from swarmctl.cli.tree import swarm
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
 UNITS = {"": 1, " s": 1, " KiB": 1 << 10, " MiB": 1 << 20}
 
