@@ -13,11 +13,26 @@ import pytest
 from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
 from support.lab.mesh_connections import open_connections
-from support.lab.releases import FIRST, FOURTH, LAST, SECOND, THIRD, Release, source_of, upgrade
+from support.lab.releases import (
+    FIFTH,
+    FIRST,
+    FOURTH,
+    LAST,
+    SECOND,
+    THIRD,
+    Release,
+    source_of,
+    upgrade,
+)
 
 from swarmctl.lab.processes import processes_of, wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(400)]
+
+LOG_FORMATS = {FIRST: 0, SECOND: 0, THIRD: 1, FOURTH: 2, FIFTH: 3, LAST: 4}
+"""The highest log format that the tests make each release write."""
+EARLIER = (SECOND, THIRD, FOURTH, FIFTH)
+"""The releases before the last one that have backups."""
 
 SERVER = (
     "--",
@@ -32,10 +47,10 @@ def first(tmp_path_factory):
     return Release.extract(FIRST, tmp_path_factory.mktemp("release") / FIRST)
 
 
-def stored(swarm) -> dict:
+def stored(swarm, node_name: str = "w1") -> dict:
     """Return what the managers store, as far as every release shows it."""
     (service,) = json.loads(swarm("service", "inspect", "web"))
-    (node,) = json.loads(swarm("node", "inspect", "w1"))
+    (node,) = json.loads(swarm("node", "inspect", node_name))
     networks = json.loads(swarm("network", "inspect", "ingress", "blue"))
     return {
         "service": [
@@ -95,33 +110,29 @@ def example(release: Release, lab, service: str) -> tuple[str, ...]:
     )
 
 
+def create_objects(release: Release, lab, node: str, *, replicas: int) -> None:
+    """Store a network, a node's label, and a service with the settings that the release has."""
+    old = partial(release.swarm, lab, "m1")
+    log_format = LOG_FORMATS[release.commit]
+    old("network", "create", "--attachable", "--ipv6", "--label", "a=b", "blue")
+    old("node", "update", "--label-add", "zone=a", node)
+    options = ["--name=web", f"--replicas={replicas}", "--network=blue", "-p8000", "-lx=y"]
+    if log_format >= 1:
+        old("network", "update", "--policy", "audit", "blue")
+        options.append("--allow=8000 from any")
+    if log_format >= 3:
+        options.append("--label=overswarm.clients=192.0.2.0/24")
+    if log_format >= 4:
+        options += ["-p7000-7001:7000-7001", "-loverswarm.clients.7000-7001=192.0.2.0/25"]
+    old("service", "create", *options, *SERVER)
+
+
 def populate(release: Release, lab) -> dict:
     """Create a cluster with a release; return what it has stored."""
     old = partial(release.swarm, lab, "m1")
     lab.form(["m1", "w1"])
     assert source_of(lab, "m1") == source_of(lab, "w1") == release.source
-    old("network", "create", "--attachable", "--ipv6", "--label", "a=b", "blue")
-    old("node", "update", "--label-add", "zone=a", "w1")
-    old(
-        "service",
-        "create",
-        "--name",
-        "web",
-        "--replicas",
-        "2",
-        "--network",
-        "blue",
-        "-p",
-        "8000",
-        "-l",
-        "x=y",
-        *SERVER,
-    )
-    if release.commit in {THIRD, FOURTH, LAST}:  # these settings change the log to format 1
-        old("network", "update", "--policy", "audit", "blue")
-        old("service", "update", "--detach", "--allow-add", "8000 from any", "web")
-    if release.commit == LAST:  # an allowlist changes the log to format 3
-        old("service", "update", "--detach", "--label-add", "overswarm.clients=192.0.2.0/24", "web")
+    create_objects(release, lab, "w1", replicas=2)
     release.swarm(
         lab, "w1", "run", "-d", "--name", "box", "--network", "blue", "-p", "9000:8000", *SERVER
     )
@@ -190,64 +201,95 @@ def shims(lab) -> list[int]:
     return [pid for host in ("m1", "w1") for pid in processes_of(lab.state, host) if is_shim(pid)]
 
 
-def use_scheduling(old, file: Path) -> None:
+def use_scheduling(release: Release, lab, node: str, file: Path) -> None:
     """Store what changes the log to format 2: a home, a schedule and a retired config."""
+    old = partial(release.swarm, lab, "m1")
+    if LOG_FORMATS[release.commit] < 2:  # these labels meant nothing yet
+        labels = ("-l", "overswarm.sticky=perhaps", "-l", "overswarm.schedule=never")
+        old("service", "create", "--name", "db", "--replicas", "0", *labels, "sleep", "600")
+        return
     file.write_text("first")
     old("config", "create", "--updatable", "conf", str(file))
     job = ("--mode", "replicated-job", "--schedule", "0 3 29 2 *", "--config", "conf")
     old("service", "create", "--name", "job", *job, "--image", "absent")
     file.write_text("second")
     old("config", "update", "conf", str(file))
-    on_worker = ("--constraint", "node.role==worker")
-    old("service", "create", "--name", "db", "--sticky", *on_worker, "--", "sleep", "600")
+    on_node = ("--constraint", f"node.hostname=={node}")
+    old("service", "create", "--name", "db", "--sticky", *on_node, "--", "sleep", "600")
     await_running(old, "db", 1)
 
 
-def check_scheduling(swarm) -> None:
+def check_scheduling(release: Release, swarm, node: str) -> None:
+    if LOG_FORMATS[release.commit] < 2:
+        swarm("service", "scale", "--detach", "db=1")
+        return
     (job,) = json.loads(swarm("service", "inspect", "job"))
     assert job["JobStatus"]["NextExecution"].endswith("-02-29T03:00:00Z")
     for spec, content in ((job["PreviousSpec"], "first"), (job["Spec"], "second")):
         (config,) = spec["TaskTemplate"]["ContainerSpec"]["Configs"]
         assert content in swarm("config", "inspect", "--pretty", config["ConfigID"])
-    assert "w1" in swarm("service", "homes", "db")
+    assert node in swarm("service", "homes", "db")
 
 
-@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH, LAST])
-def test_state_and_backup(commit, tmp_path):
-    release = Release.extract(commit, tmp_path / commit)
+@pytest.fixture
+def backup(tmp_path):
+    """The arguments of ``swarm backup`` and ``swarm restore``."""
     (tmp_path / "passphrase").write_text("correct horse battery\n")
-    backup = (str(tmp_path / "backup"), "--passphrase-file", str(tmp_path / "passphrase"))
+    return str(tmp_path / "backup"), "--passphrase-file", str(tmp_path / "passphrase")
+
+
+@pytest.mark.parametrize("commit", EARLIER)
+def test_the_state_and_the_backup_of_a_single_manager_open(commit, backup, tmp_path):
+    release = Release.extract(commit, tmp_path / commit)
+    with clean_lab("rel3") as lab:
+        with release.daemons():
+            lab.build(["m1"])
+        lab.form(["m1"])
+        assert source_of(lab, "m1") == release.source
+        old, new = partial(release.swarm, lab, "m1"), partial(Cluster(lab).swarm, "m1")
+        create_objects(release, lab, "m1", replicas=0)
+        use_scheduling(release, lab, "m1", tmp_path / "config")
+        before = stored(old, "m1")
+        old("backup", *backup)
+
+        upgrade(lab, "m1")
+        lab.await_ready("m1", 1)
+        assert stored(new, "m1") == before
+        check_scheduling(release, new, "m1")
+
+        new("leave", "--force")
+        new("restore", *backup)
+        assert stored(new, before["node"][0]) == before
+        check_scheduling(release, new, "m1")
+
+
+@pytest.mark.parametrize(
+    "commit", [*(pytest.param(commit, marks=pytest.mark.release) for commit in EARLIER), LAST]
+)
+def test_a_running_cluster_is_upgraded_and_restored(commit, backup, tmp_path):
+    release = Release.extract(commit, tmp_path / commit)
     with clean_lab("rel2") as lab:
         with release.daemons():
-            lab.build(["m1", "w1", "new"])
+            lab.build(["m1", "w1"])
             before = populate(release, lab)
-        old = partial(release.swarm, lab, "m1")
-        if commit in {FOURTH, LAST}:
-            use_scheduling(old, tmp_path / "config")
-        else:  # these labels meant nothing yet
-            labels = ("-l", "overswarm.sticky=perhaps", "-l", "overswarm.schedule=never")
-            old("service", "create", "--name", "db", "--replicas", "0", *labels, "sleep", "600")
-        old("backup", *backup)
+        use_scheduling(release, lab, "w1", tmp_path / "config")
+        release.swarm(lab, "m1", "backup", *backup)
         cluster = Cluster(lab)
+        new = partial(cluster.swarm, "m1")
         # The routing mesh of 0.3.0 translated connections differently.
         mesh_hosts = ("m1", "w1") if commit == FOURTH else ()
         with open_connections(lab, mesh_hosts, before["ports"][0]):
-            for host in ("m1", "w1", "new"):
+            for host in ("m1", "w1"):
                 upgrade(lab, host)
             lab.await_ready("m1", 2)
         assert cluster.eventually_fetches("m1", "blue", "http://box:8000/hostname")
-        assert stored(partial(cluster.swarm, "m1")) == before
+        assert stored(new) == before
         if commit == SECOND:  # it has no fast path, and starting one could drop packets
             assert "that ran before the upgrade" in cluster.swarm("w1", "info")
-        cluster.swarm("m1", "service", "scale", "db=1")
-        if commit in {FOURTH, LAST}:
-            check_scheduling(partial(cluster.swarm, "m1"))
+        check_scheduling(release, new, "w1")
 
-        lab.kill("m1")
-        cluster.swarm("new", "restore", *backup)
-        restored = stored(partial(cluster.swarm, "new"))
-        assert restored | {"tasks": []} == before | {
-            "tasks": []
-        }  # that of the lost manager is replaced
-        if commit in {FOURTH, LAST}:
-            check_scheduling(partial(cluster.swarm, "new"))
+        new("leave", "--force")
+        new("restore", *backup)
+        # The task of the former manager is replaced.
+        assert stored(new) | {"tasks": []} == before | {"tasks": []}
+        check_scheduling(release, new, "w1")

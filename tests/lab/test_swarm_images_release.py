@@ -11,7 +11,7 @@ from support.application.images import Blob
 from support.docker.image_stores import engine_with, large_layer, load
 from support.docker.mixed import engine_lab
 from support.lab.cluster import Cluster
-from support.lab.releases import LAST, Release, upgrade
+from support.lab.releases import FIFTH, Release, upgrade
 from support.waiting import eventually
 
 from swarmctl.lab import processes
@@ -65,8 +65,8 @@ def test_memory_stays_flat_with_an_image_of_two_gigabytes(tmp_path, record_prope
     assert max(growth.values()) <= MAX_GROWTH_MIB
 
 
-def test_a_leader_with_the_last_release_avoids_the_nodes_with_that_release(tmp_path):
-    release = Release.extract(LAST, tmp_path / "release")
+def test_a_leader_without_images_avoids_the_nodes_with_its_release(tmp_path):
+    release = Release.extract(FIFTH, tmp_path / "release")
     with engine_lab("oimg") as lab:
         cluster = Cluster(lab)
         with release.daemons():
