@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 
@@ -15,7 +16,8 @@ def _python(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_an_old_path_is_the_same_module_and_warns():
-    old = [name.replace("swarmctl.", "swarm.") for name in aliases.MOVED]
+    # The package "compat" has never been part of "swarm".
+    old = [re.sub(r"^swarmctl\.(?!compat\.)", "swarm.", name) for name in aliases.MOVED]
     old += ["swarm.cli.main", "swarm.lab.cluster"]
     program = """if True:
         import importlib, sys, warnings
