@@ -26,10 +26,15 @@ SHARED_LABS = ("cluster", "joined", "guests")
 
 LONGEST = (
     *("kernel", "package", "cluster", "tests/conformance/test_scenarios.py", "joined"),
-    *("tests/interop/test_migrate.py", "tests/lab/test_managers.py", "tests/lab/test_gossip.py"),
-    "tests/endurance/test_endurance.py",
+    *("tests/endurance/test_endurance.py", "tests/conformance/test_outcomes.py"),
+    *("tests/lab/test_application.py", "tests/hosts/test_systemd.py"),
+    *("tests/interop/test_migrate.py", "tests/lab/test_task_containers.py"),
+    *("tests/lab/test_upgrade.py", "tests/lab/test_managers.py", "tests/lab/test_gossip.py"),
 )
-"""The groups of tests that start first, so that no worker ends long after the others."""
+"""The groups of tests that start first, so that no worker ends long after the others.
+
+``test_systemd.py`` comes late enough to find the packages built.
+"""
 
 _FAILURES = pytest.StashKey[int]()
 

@@ -60,7 +60,7 @@ def test_its_certificate_is_refused_and_its_keys_are_rotated(
     )
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_after_a_minute_no_node_accepts_its_keys(cluster: Cluster, removed: list[str]) -> None:
     def common() -> set[str]:
         return {key for host in ("m1", "w1", "w2") for key in keys(cluster, host)} & set(removed)

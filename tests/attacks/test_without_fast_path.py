@@ -24,7 +24,7 @@ from agent.linux.rtnetlink import RouteSocket
 from swarm.linux.netns import in_netns
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.lab, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.release]
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""A short run of the endurance test, for CI.
+"""A short run of the endurance test, before a release.
 
 ``make endure`` runs it for longer, and with other seeds.
 """
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800), pytest.mark.release]
 
 PROJECT = Path(__file__).parents[2]
 

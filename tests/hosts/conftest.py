@@ -1,11 +1,13 @@
 """Builds the packages once for all tests, in the bare first stage of the container image.
 
-The tests that need them are in the xdist group ``package``. ``OVERSWARM_PACKAGE`` names a .deb that
-is already built, with the other formats beside it.
+The first worker that needs them builds them, and others wait for it. ``OVERSWARM_PACKAGE`` names a
+.deb that is already built, with the other formats beside it.
 """
 
 from __future__ import annotations
 
+import fcntl
+import json
 import os
 import shutil
 import subprocess
@@ -33,7 +35,20 @@ def output_of(*command, **options):
 
 @pytest.fixture(scope="session")
 def image_run(tmp_path_factory):
-    share = tmp_path_factory.mktemp("package")
+    directory = tmp_path_factory.getbasetemp()
+    if "PYTEST_XDIST_WORKER" in os.environ:
+        directory = directory.parent  # common to the workers of this run
+    share, outcome = directory / "packages", directory / "packages.json"
+    with (directory / "packages.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not outcome.exists():
+            share.mkdir(exist_ok=True)
+            outcome.write_text(json.dumps(build_image(share)))
+    return Run(*json.loads(outcome.read_text()), share)
+
+
+def build_image(share):
+    """Return whether the script has passed, and the end of its output."""
     done = subprocess.run(
         [PROJECT / "deploy/testing/fresh.sh", "bash", "tests/support/image.sh"],
         env=os.environ | {"FRESH_SHARE": str(share)},
@@ -42,7 +57,7 @@ def image_run(tmp_path_factory):
         check=False,
     )
     passed = done.returncode == 0 and "==> passed" in done.stdout
-    return Run(passed, done.stdout[-3000:] + done.stderr[-3000:], share)
+    return passed, done.stdout[-3000:] + done.stderr[-3000:]
 
 
 @pytest.fixture(scope="session")

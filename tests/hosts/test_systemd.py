@@ -18,7 +18,6 @@ pytestmark = [
     pytest.mark.interop,
     pytest.mark.long,
     pytest.mark.timeout(1200),
-    pytest.mark.xdist_group("package"),
 ]
 
 DOCKER = "docker -H unix:///run/swarm/docker.sock"
@@ -166,6 +165,7 @@ def test_a_power_cut(machines):
     manager.run(f"swarm network rm {network}")
 
 
+@pytest.mark.release
 def test_docker_restarts(machines):
     for host in machines:
         host.run("systemctl restart docker")
@@ -233,6 +233,7 @@ def test_plain_docker_sees_the_swarm_until_that_is_undone(machines):
     assert_working(manager, worker)
 
 
+@pytest.mark.release
 def test_docker_starts_although_the_daemon_cannot(machines):
     manager, worker = machines
     worker.run("mkdir -p /etc/swarm; echo 'loglevel = \"debug\"' > /etc/swarm/daemon.toml")

@@ -108,6 +108,7 @@ def test_leave_rotate_rejoin(spare: Mixed) -> None:
     assert node not in {each.id for each in _all(spare)}
 
 
+@pytest.mark.release
 def test_a_removed_engine_stays_out(spare: Mixed, network: str) -> None:
     """Removing a Ready engine needs --force, revokes its certificate and frees its addresses."""
     address = spare.idle("d2", "doomed", network)

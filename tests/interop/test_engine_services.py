@@ -128,6 +128,7 @@ def test_a_task_of_ours_is_reached_from_an_engine_by_the_names_of_its_tasks(
         )
 
 
+@pytest.mark.release
 def test_a_task_that_goes_leads_nobody_astray(
     mixed: Mixed, network: str, services: list[Service]
 ) -> None:
@@ -201,6 +202,7 @@ def test_a_published_port_of_tasks_on_engines_answers_on_our_nodes(
         wait_until(everyone, seconds=30, what=lambda node=node, seen=seen: f"{node}: {seen}")  # type: ignore[misc]
 
 
+@pytest.mark.release
 def test_tasks_follow_their_engine_through_a_restart(
     mixed: Mixed, network: str, services: list[Service]
 ) -> None:
@@ -229,6 +231,7 @@ def test_tasks_follow_their_engine_through_a_restart(
         stub.Release(scheduler_pb2.ReleaseRequest(task_ids=[task]), timeout=10)
 
 
+@pytest.mark.release
 def test_a_drained_engine_is_left_and_another_takes_over(
     mixed: Mixed, network: str, services: list[Service]
 ) -> None:

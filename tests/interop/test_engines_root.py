@@ -65,6 +65,7 @@ def test_engines_follow_our_root(mixed: Mixed, network: str) -> None:
     mixed.await_state("d2", types_pb2.NODE_STATE_READY)
 
 
+@pytest.mark.release
 def test_an_engine_that_is_away_holds_the_rotation_open(mixed: Mixed, network: str) -> None:
     """Its old certificate gets it in when it is back, and the rotation ends."""
     old = mixed.cluster.swarm("m1", "ca")

@@ -34,6 +34,7 @@ def test_manager_killed_and_back(mixed: Mixed, network: str) -> None:
     }  # fmt: skip
 
 
+@pytest.mark.release
 def test_manager_frozen_for_longer_than_the_heartbeats(mixed: Mixed, network: str) -> None:
     """After a manager is suspended and resumed, engines work with it again without a restart."""
     mixed.idle("d1", "sleeper", network)
@@ -52,6 +53,7 @@ def test_manager_frozen_for_longer_than_the_heartbeats(mixed: Mixed, network: st
     mixed.eventually_pings("d2", "waker", "sleeper")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "stopped"])
 def test_engine_restarted(mixed: Mixed, network: str, number: signal.Signals) -> None:
     """After an engine restart, containers reattach, names are updated, and nothing leaks."""

@@ -88,6 +88,7 @@ def test_tables_are_equal_after_churn(mixed: Mixed, network: str) -> None:
     print(side_by_side({host: mixed.table(host, identifier) for host in ALL}))  # noqa: T201  # with -s
 
 
+@pytest.mark.release
 def test_tables_are_equal_after_our_daemon_was_killed(mixed: Mixed, network: str) -> None:
     identifier = network_id(mixed, network)
     names = fill(mixed, network, "k") | fill(mixed, network, "short", ("d1", "m1"))
@@ -101,6 +102,7 @@ def test_tables_are_equal_after_our_daemon_was_killed(mixed: Mixed, network: str
     mixed.await_equal_tables(identifier, ALL, wanted)
 
 
+@pytest.mark.release
 def test_tables_are_equal_after_key_rotations(mixed: Mixed, network: str) -> None:
     identifier = network_id(mixed, network)
     names = fill(mixed, network, "r")
@@ -133,6 +135,7 @@ def test_tables_are_equal_after_key_rotations(mixed: Mixed, network: str) -> Non
         )
 
 
+@pytest.mark.release
 def test_an_engine_that_missed_rotations_can_follow(mixed: Mixed, network: str) -> None:
     """It can only replace one key at a time, so the leader repeats the steps."""
     identifier = network_id(mixed, network)

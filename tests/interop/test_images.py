@@ -184,6 +184,7 @@ def test_nobody_connects_before_a_task_is_healthy_and_a_sick_one_is_replaced(fle
     fleet.cluster.remove_network("ward")
 
 
+@pytest.mark.release
 def test_tasks_survive_the_agent_and_are_replaced_after_the_engine(fleet: Fleet) -> None:
     fleet.cluster.network("calm")
     fleet.create(
@@ -245,6 +246,7 @@ def test_ends_are_reported_with_their_reasons(fleet: Fleet) -> None:
     fleet.remove("absent")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("label", ["overswarm.sticky=true", "overswarm.address.1=10.77.0.50"])
 def test_a_task_keeps_its_port_and_address_until_the_new_image_is_there(fleet, label):
     def swarm(*words):

@@ -67,6 +67,7 @@ def test_everybody_knows_every_member(mixed: Mixed) -> None:
     wait_until(all_known, seconds=GOSSIP_SECONDS, what=lambda: f"not everybody is known: {seen}")
 
 
+@pytest.mark.release
 def test_rows_of_a_killed_engine_go(mixed: Mixed, network: str) -> None:
     """A killed engine's names disappear everywhere; the tables converge after it returns."""
     names = fill(mixed, network) | {"row-m1"}
@@ -95,6 +96,7 @@ def test_rows_of_a_killed_engine_go(mixed: Mixed, network: str) -> None:
         mixed.eventually_pings(host, f"row-{host}", "row-d2")
 
 
+@pytest.mark.release
 def test_rows_of_our_killed_agent_go_and_come_back(mixed: Mixed, network: str) -> None:
     """Engines drop the names of our killed agent, and restore them when it returns."""
     names = fill(mixed, network)

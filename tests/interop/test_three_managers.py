@@ -132,6 +132,7 @@ def test_the_leader_dies_and_engines_go_on(trio: Mixed, overlay: str) -> None:
     )
 
 
+@pytest.mark.release
 def test_an_engine_restarts_while_its_manager_is_away(trio: Mixed, overlay: str) -> None:
     """With the leader dead an engine that starts anew finds another manager in what it stored."""
     lab = trio.cluster.lab

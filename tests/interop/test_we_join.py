@@ -145,6 +145,7 @@ def test_what_a_worker_may_not_do(theirs: Mixed) -> None:
         boss.docker("network", "rm", "shut")
 
 
+@pytest.mark.release
 def test_the_engine_restarts_and_we_follow(theirs: Mixed, overlay: str) -> None:
     """When Docker's only manager restarts, our traffic continues and our nodes reconnect."""
     target = theirs.idle("w1", "left", overlay)
@@ -226,6 +227,7 @@ def test_drain_and_labels_of_our_node(theirs: Mixed, overlay: str) -> None:
     eventually(refusal, "")
 
 
+@pytest.mark.release
 def test_leave_and_come_again(theirs: Mixed, overlay: str) -> None:
     """After ``swarm leave``, the node is Down, can be removed, and rejoins with a new id."""
     boss = theirs["d1"]

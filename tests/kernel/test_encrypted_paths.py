@@ -73,6 +73,7 @@ def check_probes(world, network, match, name, *, in_udp, v6):
     assert not one.plane.peers()[0].encrypted_silent
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("watching")
 def test_packets_pass_through_the_hosts_tunnel(world, network):
     check_host_ipsec(world, network, "tunnel", in_udp=True, v6=False)

@@ -174,6 +174,7 @@ def test_without_common_keys_nothing_passes(world: Overlay, network: Any) -> Non
     assert kinds[f"vxlan {SECRET}"] == 0
 
 
+@pytest.mark.release
 def test_a_trace_recognises_different_keys(world: Overlay, network: Any) -> None:
     """By what the kernel of each node has, without the keys themselves."""
     site = EncryptedNodes(world, network, in_udp=False)
@@ -273,6 +274,7 @@ def mac_of(node: Any) -> str:
     return text.strip()
 
 
+@pytest.mark.release
 def test_packets_in_esp_of_another_program_are_dropped(world: Overlay, network: Any) -> None:
     site = EncryptedNodes(world, network, nodes=3)
     (third,) = site.others
@@ -313,6 +315,7 @@ DAMAGE = {
 }
 
 
+@pytest.mark.release
 def test_each_layer_protects_without_the_other(
     world: Overlay, network: Any, record_property: Any
 ) -> None:
@@ -338,6 +341,7 @@ def test_each_layer_protects_without_the_other(
         assert site.a.ping("10.0.1.3", timeout=SLOW) == 1, what
 
 
+@pytest.mark.release
 def test_removed_rules_are_restored_at_once(watching: None, world: Overlay, network: Any) -> None:
     """Without waiting for the next check, which is an hour away."""
     site = EncryptedNodes(world, network)
@@ -353,6 +357,7 @@ def test_removed_rules_are_restored_at_once(watching: None, world: Overlay, netw
     assert site.one.plane.check().drift == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("keys_first", [True, False])
 def test_a_killed_agent_loses_no_packet(
     world: Overlay, network: Any, keys_first: bool, record_property: Any
@@ -402,6 +407,7 @@ def test_a_network_changes_between_plain_and_encrypted(world: Overlay, network: 
     assert site.one.sh("ip xfrm state; ip xfrm policy; nft list tables") == ""
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("short", [False, True])
 def test_a_docker_engine_and_a_node_understand_each_other(
     world: Overlay, network: Any, short: bool
@@ -468,6 +474,7 @@ def docker_ipsec(ours: Any, theirs: Any, *, short: bool) -> str:
     return "; ".join(lines)
 
 
+@pytest.mark.release
 def test_nodes_behind_one_to_one_nat(world: Overlay, network: Any) -> None:
     """First one of them, then both. NAT cannot correct the checksum of the encrypted UDP header."""
     site = EncryptedNodes(world, network)

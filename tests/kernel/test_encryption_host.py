@@ -86,6 +86,7 @@ def test_only_members_reach_the_esp_socket(world, network):
     eventually(lambda: ipsec_errors(site.one, "XfrmInNoStates"), 1)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("watching")
 def test_the_hosts_tunnel_may_use_the_same_source_ports(world, network):
     site = EncryptedNodes(world, network, nodes=3)
@@ -108,6 +109,7 @@ def test_the_hosts_tunnel_may_use_the_same_source_ports(world, network):
     assert ipsec_errors(site.one, "XfrmOutPolBlock") > blocked
 
 
+@pytest.mark.release
 def test_a_pair_switches_only_if_esp_in_udp_passes_both_ways(world, network):
     check_switch(EncryptedNodes(world, network, in_udp=False), "udp dport 4789 @th,64,8 != 8")
 

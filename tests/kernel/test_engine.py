@@ -355,6 +355,7 @@ def theirs(ours: Sides) -> Sides:
     return ours
 
 
+@pytest.mark.release
 def test_encrypted_on_an_engines_network(theirs: Sides) -> None:
     """Docker's keys: our worker on an encrypted network of a swarm that an engine made."""
     boss = theirs.engines["d1"]

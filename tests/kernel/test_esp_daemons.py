@@ -140,6 +140,7 @@ def test_a_fault_of_the_encrypted_path_moves_only_its_own_tcp_and_sctp_clients(l
         clients.dial_server("w1", tasks["m1"], private)
 
 
+@pytest.mark.release
 def test_only_the_documented_ports_are_needed(lab):
     """Through counter overflow, duplicates, a rotation, a flush, and a daemon's restart."""
     lab.build(PAIR)

@@ -41,20 +41,22 @@ def test_an_encrypted_network_never_takes_it(world: Overlay, network: Any) -> No
 
 
 def test_connections(world: Overlay, network: Any, supported: None) -> None:
-    site = dataplane.EncryptedNodes(world, network)
+    site = dataplane.FastPathNodes(world, network)
     dataplane.test_packets_look_like_those_of_the_ordinary_path(site)
     site.a.call(shell.set_checksum_offload, "eth0", on=True)
     dataplane.test_the_counters_include_it_and_survive_a_restart(site)
     dataplane.test_an_entry_admits_nothing_else(site, network)
 
 
+@pytest.mark.release
 def test_offloads_and_changes(world: Overlay, network: Any, supported: None) -> None:
-    site = dataplane.EncryptedNodes(world, network)
+    site = dataplane.FastPathNodes(world, network)
     dataplane.test_connections_within_a_node(site)
     dataplane.test_connections_take_it_with_and_without_offloads(site)
     dataplane.test_every_change_takes_effect_at_once(site)
 
 
+@pytest.mark.release
 def test_an_engine_as_the_peer(world: Overlay, network: Any, supported: None) -> None:
     dataplane.test_an_engines_bridge_is_a_peer(world, network)
 
@@ -63,9 +65,11 @@ def test_virtual_addresses(nodes: Any, supported: None) -> None:
     balancer.test_virtual_addresses_are_translated_until_the_backend_is_removed(nodes)
 
 
+@pytest.mark.release
 def test_connection_tracking(nodes: Any, supported: None) -> None:
     balancer.test_connection_tracking_copes_with_the_packets_that_it_misses(nodes)
 
 
+@pytest.mark.release
 def test_the_routing_mesh(nodes: Any, supported: None) -> None:
     mesh.test_both_nodes_take_it_and_keep_the_clients_address(mesh.Mesh(nodes))

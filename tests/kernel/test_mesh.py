@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from support.namespaces import balancers, service_traffic
 from support.namespaces.ingress import CLIENT, SCTP, Ingress
 
@@ -34,6 +35,7 @@ def test_published_ports(nodes: Any) -> None:
     assert nodes.one.plane.check().drift == nodes.one.call(balancers.drift) == 0
 
 
+@pytest.mark.release
 def test_a_program_that_listens_for_sctp_keeps_its_port(nodes: Any) -> None:
     ingress = Ingress(nodes)
     nodes.one.call(service_traffic.sctp_listen, SCTP.published_port)

@@ -47,6 +47,7 @@ def test_worker_follows_its_host(cluster):
     await_traffic(cluster, "m1", "w1")
 
 
+@pytest.mark.release
 def test_worker_starts_at_a_new_address(cluster):
     cluster.lab.kill("w1")
     address = readdress(cluster, "w1")
@@ -67,6 +68,7 @@ def test_only_manager_follows_its_host_and_is_not_locked(cluster):
     cluster.swarm("m1", "update", "--autolock=false")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("saved", ["deleted by a reboot", "outdated"])
 def test_only_manager_starts_at_a_new_address(cluster, saved):
     cluster.lab.kill("m1")
@@ -100,6 +102,7 @@ def test_chosen_address_is_changed_with_one_command(cluster):
     await_active(cluster, "w1")
 
 
+@pytest.mark.release
 def test_a_new_cluster_is_forced_at_another_address(cluster):
     """The manager's host has two addresses, and the other node learns of the second."""
     first = ip_address(cluster.lab.state.hosts["m1"].address)
@@ -120,6 +123,7 @@ def test_a_new_cluster_is_forced_at_another_address(cluster):
         await_traffic(cluster, "m1", "w1")
 
 
+@pytest.mark.release
 def test_managers_on_etcd_get_new_addresses():
     with clean_lab("adre") as lab:
         lab.build(["m1", "m2"])
@@ -152,6 +156,7 @@ def test_managers_on_etcd_get_new_addresses():
             await_members()
 
 
+@pytest.mark.release
 def test_two_managers_with_only_ipv6_get_new_addresses():
     """Neither has a quorum without the other, so they cannot first commit the change."""
 

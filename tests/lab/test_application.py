@@ -72,6 +72,7 @@ def test_a_broken_release_rolls_back_and_fails_no_request(site):
     assert releases_served(site) == {stack.release}
 
 
+@pytest.mark.release
 def test_a_release_that_the_registry_refuses_rolls_back_and_fails_no_request(site):
     stack = site.stack
     with site.client.undisturbed(), stack.registry.refusing():
@@ -106,7 +107,11 @@ def test_a_drain_and_a_rebalance_fail_no_request(site):
     assert has_replica()
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=["stopped", "killed"])
+@pytest.mark.parametrize(
+    "number",
+    [signal.SIGTERM, pytest.param(signal.SIGKILL, marks=pytest.mark.release)],
+    ids=["stopped", "killed"],
+)
 def test_restarts_of_the_daemons_fail_no_request_and_the_proxy_still_finds_routes(site, number):
     stack, lab, route = site.stack, site.lab, number.name.lower()
     tasks = stack.running()
@@ -139,6 +144,7 @@ def test_a_dump_restores_with_all_rows_from_before_it(site):
     site.check_dumps()
 
 
+@pytest.mark.release
 def test_a_changed_config_reaches_the_database_and_loses_no_row(site):
     stack = site.stack
     database, web = stack.running("db"), stack.running("web")
@@ -186,6 +192,7 @@ def test_the_database_finds_its_rows_after_its_host_has_joined_again(site):
     site.check_dumps()
 
 
+@pytest.mark.release
 def test_a_crashed_database_returns_without_the_registry_and_loses_no_row(site):
     database = site.stack.running("db")
     with site.client.writing(), site.stack.registry.absent():
@@ -239,6 +246,7 @@ def exec_in_database(site, script):
             process.kill()
 
 
+@pytest.mark.release
 def test_an_interrupted_command_does_not_disturb_the_database(site):
     def pids(condition):
         query = f"SELECT pid FROM pg_stat_activity WHERE {condition}"
@@ -258,6 +266,7 @@ def test_an_interrupted_command_does_not_disturb_the_database(site):
     assert pids(checkpointer) == before != []
 
 
+@pytest.mark.release
 def test_the_readmes_command_restores_a_dump(site, tmp_path):
     readme = (EXAMPLE / "README.md").read_text()
     (restore,) = re.findall(r"(?m)^swarm service exec .*pg_restore.*", readme)

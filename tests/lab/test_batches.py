@@ -18,7 +18,7 @@ from swarm.errors import SwarmError
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.lab, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.release]
 
 MANAGERS = ("m1", "m2", "m3")
 BATCHES = 24

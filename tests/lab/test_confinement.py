@@ -21,7 +21,7 @@ from swarmctl.lab.engine import destroy_engines, require_engine, start_engines
 from swarmctl.lab.hosts import unmount_below
 from swarmctl.lab.image import IMAGE
 
-pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.release]
 
 PROGRAMS = [f"-v{path}:{path}:ro" for path in ("/usr", "/lib", "/lib64") if Path(path).exists()]
 NEWLY_FORBIDDEN = {f"socket {socket.AF_ALG}", "read /proc/interrupts"}

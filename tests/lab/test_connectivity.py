@@ -78,6 +78,7 @@ def test_a_node_that_others_do_not_reach(five: Cluster) -> None:
     assert_nothing_is_left(five)
 
 
+@pytest.mark.release
 def test_an_interrupted_command_cleans_up(five: Cluster) -> None:
     argv, environment = five.lab.argv("m1", ("swarm", "connectivity"))
     with subprocess.Popen(argv, env=environment, stderr=subprocess.PIPE, text=True) as command:
@@ -91,6 +92,7 @@ def test_an_interrupted_command_cleans_up(five: Cluster) -> None:
     assert_nothing_is_left(five)
 
 
+@pytest.mark.release
 def test_a_node_that_dies_meanwhile_does_not_hide_the_results() -> None:
     with clean_lab("dies") as lab:
         lab.up(managers=1, workers=1)

@@ -101,6 +101,7 @@ def test_only_manager_does_not_replace_a_lost_log_by_a_new_swarm(cluster):
     assert "kept" in cluster.swarm("m1", "network", "ls")
 
 
+@pytest.mark.release
 def test_unlocked_node_is_active_at_once(cluster):
     cluster.swarm("m1", "update", "--autolock=true")
     key = cluster.swarm("m1", "unlock-key", "-q")
@@ -127,6 +128,7 @@ def test_damaged_node_leaves_with_nothing_left_behind(cluster):
     lab.join("w1", lab.state.hosts["m1"].address, lab.tokens("m1")["worker"])
 
 
+@pytest.mark.release
 def test_first_manager_joins_the_others_again_without_its_damaged_log():
     with clean_lab("dmgl") as lab:
         lab.up(managers=3, workers=0)

@@ -160,7 +160,7 @@ def test_traffic_continues_while_agent_and_engine_are_killed(hosts: Engines, blu
     hosts.await_attachments("blue", 1)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_an_engine_that_restarts_its_containers(hosts: Engines, blue: str) -> None:
     hosts.run("m1", "web", "--restart", "always", network="blue")
     hosts.run("w1", "client", network="blue")
@@ -182,7 +182,7 @@ def test_a_node_that_leaves_takes_its_networks_from_the_engine(hosts: Engines, b
     hosts.await_network("w1", "blue")
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_an_engine_starts_without_a_manager_and_its_containers_follow(
     hosts: Engines, blue: str
 ) -> None:

@@ -81,6 +81,7 @@ def test_partition_heals_within_10_seconds(five: Cluster) -> None:
     report(f"names correct {took:.1f} s after a partition of {PARTITION_SECONDS:.0f} s")
 
 
+@pytest.mark.release
 def test_names_are_correct_after_churn(five: Cluster) -> None:
     """Containers are created and removed on all hosts at the same time."""
     names = [f"churn-{number}" for number in range(CHURN_CONTAINERS)]
@@ -151,6 +152,7 @@ def test_names_of_a_dead_host_are_removed_until_it_returns(five: Cluster) -> Non
     await_names(five, expected, SECONDS)
 
 
+@pytest.mark.release
 def test_host_that_missed_two_key_rotations_catches_up(five: Cluster) -> None:
     expected = probes(five)
     before = status(five, "w3")["Keys"]
@@ -200,6 +202,7 @@ def test_removed_kernel_entry_is_restored(five: Cluster) -> None:
     assert neighbour_device(netns, address) == device
 
 
+@pytest.mark.release
 def test_host_that_leaves_takes_its_names_and_kernel_entries_along() -> None:
     with clean_lab("gleav") as lab:
         lab.build(("m1", "w1"))
@@ -237,6 +240,7 @@ def test_seeds_are_the_managers_of_the_session(five: Cluster) -> None:
         assert status(five, host)["Seeds"] == [f"{five.lab.state.require('m1').address}:7946"]
 
 
+@pytest.mark.release
 def test_restarted_only_manager_joins_the_members_it_stored(five: Cluster) -> None:
     """It has no seeds, and the others have not missed it yet."""
     stored = five.lab.state.run_dir("m1") / "members.json"
@@ -283,6 +287,7 @@ def test_status_shows_members_networks_tables_and_keys(five: Cluster) -> None:
 # -- addresses ----------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 def test_hosts_with_ipv6_addresses() -> None:
     with clean_lab("gsix") as lab:
         lab.build(("m1", "w1"))

@@ -11,7 +11,7 @@ import pytest
 
 from swarmctl.lab.leftovers import find_leftovers
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(900), pytest.mark.release]
 
 PROJECT = Path(__file__).resolve().parents[2]
 

@@ -132,6 +132,7 @@ def test_kill_nine_of_the_leader_loses_nothing(managers: Cluster) -> None:
     assert ledger.failures == []
 
 
+@pytest.mark.release
 def test_kill_nine_of_all_managers_loses_nothing(managers: Cluster) -> None:
     """As after a power cut of the whole room."""
     lab = managers.lab
@@ -156,6 +157,7 @@ def test_kill_nine_of_all_managers_loses_nothing(managers: Cluster) -> None:
         check(lab, host, ledger)
 
 
+@pytest.mark.release
 def test_a_paused_leader_is_replaced_and_follows_when_it_wakes(managers: Cluster) -> None:
     """A leader that is suspended through an election cannot undo the others' writes."""
     lab = managers.lab
@@ -204,6 +206,7 @@ def test_a_leader_in_the_minority_stops_acknowledging(managers: Cluster) -> None
     assert "minority" not in managers.swarm(leader, "network", "ls")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("deaf", [True, False], ids=["hears-nobody", "is-heard-by-nobody"])
 def test_a_leader_that_is_cut_off_one_way_is_replaced(managers: Cluster, deaf: bool) -> None:
     """Only its frames pass, or only theirs: it steps down, or is not waited for."""
@@ -223,6 +226,7 @@ def test_a_leader_that_is_cut_off_one_way_is_replaced(managers: Cluster, deaf: b
         check(lab, host, ledger)
 
 
+@pytest.mark.release
 def test_a_bridge_node_keeps_the_swarm_going(managers: Cluster) -> None:
     """Two managers cannot see each other, the third sees both: writes go on, leadership settles."""
     lab = managers.lab
@@ -269,12 +273,14 @@ def demote_and_promote_unnoticed(managers: Cluster) -> None:
         processes.send_signal(agent, signal.SIGCONT)
 
 
+@pytest.mark.release
 def test_a_manager_that_missed_its_demotion_returns_when_promoted(managers: Cluster) -> None:
     """It never gets a worker's certificate, which would make it delete its log."""
     demote_and_promote_unnoticed(managers)
     await_managers(managers.lab, "m1", 3)
 
 
+@pytest.mark.release
 def test_a_locked_manager_that_missed_its_demotion_needs_no_unlock_key() -> None:
     """Like any promoted worker, it gets the key from the other managers."""
     with clean_lab("back") as lab:

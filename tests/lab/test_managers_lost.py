@@ -130,6 +130,7 @@ def test_a_manager_with_a_full_disk_says_so_and_recovers(managers: Cluster) -> N
         subprocess.run(["umount", "-l", directory], check=True)
 
 
+@pytest.mark.release
 def test_a_manager_restored_from_an_old_copy_is_refused(managers: Cluster, tmp_path: Path) -> None:
     """It would break what it confirmed: it is told, says so, and stays refused over restarts.
 

@@ -240,6 +240,7 @@ def test_a_service_is_the_gateway_of_a_prefix(hosts, cluster, tmp_path):
     reaches()
 
 
+@pytest.mark.release
 def test_none_of_them_is_a_way_around_a_policy(hosts, cluster):
     """Only ``friend`` may send to ``server``, and through it to the prefix."""
     options = ("--floating", "10.79.0.100", "--route", "192.168.60.0/24 via server")

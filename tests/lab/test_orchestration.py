@@ -182,6 +182,7 @@ def test_changed_files_are_deployed_and_rolled_back(hosts: DockerLab, tmp_path: 
     eventually(lambda: hosts.lab.run("m1", "docker", "config", "inspect", first).returncode, 1)
 
 
+@pytest.mark.release
 def test_a_drain_fails_no_request_and_a_rebalance_refills_the_node(
     hosts: DockerLab, tmp_path: Path
 ) -> None:

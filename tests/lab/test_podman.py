@@ -210,6 +210,7 @@ def test_containers_of_ctr_find_ours_and_are_found(run: Podman, tmp_path: Path) 
             engine.ctr("container", "rm", "theirs")
 
 
+@pytest.mark.release
 def test_a_killed_agent_interrupts_nothing(run: Podman) -> None:
     """A container keeps its connections; a new one waits for the next agent."""
     run("run", "-d", "--name", "staying", "--network", "blue", *SERVER)
@@ -240,6 +241,7 @@ def test_a_killed_agent_interrupts_nothing(run: Podman) -> None:
     run("rm", "-f", "-t0", "staying")
 
 
+@pytest.mark.release
 def test_restart_policies_work_once_a_manager_is_back(run: Podman) -> None:
     """As after a reboot, where podman-restart.service tries once.
 
@@ -331,6 +333,7 @@ def api(run: Podman) -> Iterator[Api]:
         api.kill()
 
 
+@pytest.mark.release
 def test_a_task_that_cannot_move_serves_through_a_long_outage(run: Podman, api: Api) -> None:
     def tasks() -> str:
         shown = ("--no-trunc", "--format", "{{.CurrentState}} {{.Error}}")

@@ -205,6 +205,7 @@ def test_ports_stay_closed_and_held_without_rules_or_daemon(lab):
         assert not run(lab, "w1", BIND, HELD)
 
 
+@pytest.mark.release
 def test_a_list_that_was_set_while_a_node_was_off_holds_from_its_start(lab):
     cluster, update = Cluster(lab), ("service", "update", "-d", "echo", "--clients")
     cluster.swarm("m1", *update, "any")

@@ -13,7 +13,7 @@ from support.lab.roots import await_root
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.lab, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.release]
 
 
 def test_one_that_is_away_and_a_leader_that_dies(tmp_path: Path) -> None:

@@ -111,6 +111,7 @@ def test_six_replicas_live_on_through_the_loss_of_a_worker(fleet: Cluster, tmp_p
         assert "revoked" in (process.communicate()[0])
 
 
+@pytest.mark.release
 def test_a_dead_host_costs_a_foreign_client_nothing_once_it_is_known(
     fleet: Cluster, tmp_path: Path
 ) -> None:
@@ -187,6 +188,7 @@ def test_a_dead_host_costs_a_foreign_client_nothing_once_it_is_known(
     fleet.swarm("m1", "client-cert", "revoke", "robot2")
 
 
+@pytest.mark.release
 def test_the_built_in_scheduler_scales_updates_and_removes(fleet: Cluster) -> None:
     """A service runs as soon as it is created; its end is its tasks' end."""
     fleet.swarm(

@@ -288,6 +288,7 @@ def running(hosts, service):
     return hosts.docker("m1", "service", "ps", "-q", "-f", "desired-state=running", service).split()
 
 
+@pytest.mark.release
 @pytest.mark.interop
 @pytest.mark.timeout(300)
 def test_a_fixed_address_leaves_a_lost_node(hosts):
@@ -317,6 +318,7 @@ def test_a_fixed_address_leaves_a_lost_node(hosts):
     cluster.swarm("m1", "service", "rm", "db")
 
 
+@pytest.mark.release
 @pytest.mark.timeout(400)
 def test_a_worker_that_lacks_the_features(tmp_path):
     release = Release.extract(SECOND, tmp_path / SECOND)

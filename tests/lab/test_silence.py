@@ -10,7 +10,7 @@ from support.waiting import eventually
 
 from swarm.api.overswarm.v1 import local_pb2
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(300), pytest.mark.release]
 
 SECONDS = 110
 """More than until gossip gives the host up (17) and a minute after that."""

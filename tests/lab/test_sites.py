@@ -29,6 +29,7 @@ def test_hosts_with_only_ipv6():
             assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.release
 def test_doctor_explains_nat_instead_of_blaming_the_firewall():
     with clean_lab("nat") as lab:
         lab.build(["m1", "w1"])

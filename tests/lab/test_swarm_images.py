@@ -110,6 +110,7 @@ def test_every_store_runs_an_image_and_fetches_only_the_new_layer_of_an_update(c
     assert "needed for a rollback" in cluster.attempt("m2", "image", "rm", first).stderr
 
 
+@pytest.mark.release
 def test_layers_of_an_image_that_was_loaded_in_part_are_not_fetched_again(cluster):
     layers = layers_of("growing")
     for release in ("1", "2", "3"):
@@ -123,6 +124,7 @@ def test_layers_of_an_image_that_was_loaded_in_part_are_not_fetched_again(cluste
     assert fetched_layers(cluster, "m1", reference) == 1
 
 
+@pytest.mark.release
 def test_the_reference_depends_only_on_the_content(cluster):
     load(cluster.lab, "m1", "example.com:5000/same:7", layers_of("same"))
     with cluster.lab.client("m1") as client:

@@ -191,6 +191,7 @@ def test_large_input_and_output(swarm: Swarm, task: str) -> None:
     assert process.returncode == 3
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("task", TASKS)
 def test_a_stalled_command_holds_up_nothing_and_ends_with_its_client(
     swarm: Swarm, task: str
@@ -207,6 +208,7 @@ def test_a_stalled_command_holds_up_nothing_and_ends_with_its_client(
     swarm.await_end_of(task, "/dev/zero")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("task", TASKS)
 @pytest.mark.parametrize("options", [(), ("-t",)], ids=["pipe", "terminal"])
 def test_a_slow_reader_gets_all_output(swarm: Swarm, task: str, options: tuple[str, ...]) -> None:
@@ -278,6 +280,7 @@ def test_a_terminal_follows_its_size_and_hangs_up(swarm: Swarm, task: str) -> No
     swarm.await_end_of(task, "watching")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("lost", ["daemon", "engine", "leader"])
 def test_a_client_learns_that_the_result_is_unknown(swarm: Swarm, lost: str) -> None:
     engine = swarm.engines["w1"]

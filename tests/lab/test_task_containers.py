@@ -137,7 +137,6 @@ def test_a_task_is_one_container_with_its_networks_ports_and_names(swarm: Swarm)
         assert "not manually attachable" in refused.stderr
 
 
-@pytest.mark.distribution
 def test_a_task_and_its_followed_log_outlast_restarts(swarm: Swarm, tmp_path: Path) -> None:
     """First its container is restarted, then its node's daemon, then the container again."""
     lab, log = swarm.hosts.lab, tmp_path / "log"
@@ -190,6 +189,7 @@ def test_running_tasks_follow_a_new_balancing_label(swarm: Swarm) -> None:
     eventually(backends, both)
 
 
+@pytest.mark.release
 def test_start_first_keeps_the_old_task_if_the_new_one_never_listens(swarm: Swarm) -> None:
     """The new one opens another port, and crashes after the time that other tasks get."""
     script = '[ "$TYPO" ] || exec httpd -f; httpd -p 9090; sleep 4; exit 1'
@@ -255,6 +255,7 @@ def test_networks_of_the_node(swarm: Swarm) -> None:
     }
 
 
+@pytest.mark.release
 def test_a_network_whose_name_is_taken_in_the_engine(swarm: Swarm) -> None:
     assert swarm.engine("w1", "network", "create", "taken").returncode == 0
     swarm.docker("network", "create", "-d", "overlay", "--subnet", "10.68.0.0/24", "taken")
@@ -285,6 +286,7 @@ def test_the_engines_socket_templates_and_logs(swarm: Swarm) -> None:
     assert "OS=linux 5000" in swarm.docker("service", "logs", "--details", "--tail", "1", "tool")
 
 
+@pytest.mark.release
 def test_a_stopped_container_starts_after_its_network_was_pruned(swarm: Swarm) -> None:
     swarm.docker(
         "network", "create", "-d", "overlay", "--attachable", "--subnet", "10.69.0.0/24", "open"
@@ -322,7 +324,6 @@ def on_w1(swarm: Swarm, name: str, *words: str) -> str:
     return swarm.docker("ps", "-q", "-f", f"name=^{name}\\.", host="w1")
 
 
-@pytest.mark.distribution
 def test_a_stopped_engine_loses_its_tasks_and_says_so(swarm: Swarm) -> None:
     """The command exits with 0 on SIGTERM, which on-failure must not treat as completion."""
     script = "trap 'exit 0' TERM; echo ready; sleep 1000 & wait"
@@ -343,6 +344,7 @@ def test_a_stopped_engine_loses_its_tasks_and_says_so(swarm: Swarm) -> None:
     swarm.eventually("^w1 Running", *TASKS, "web")
 
 
+@pytest.mark.release
 def test_only_replaceable_tasks_leave_an_engine_that_hangs(swarm: Swarm) -> None:
     engine = swarm.engines["w1"]
     engine.stop()
@@ -409,6 +411,7 @@ services:
 """
 
 
+@pytest.mark.release
 def test_etcd_finds_its_peers_by_hostname(swarm: Swarm) -> None:
     image = etcd_image()
     for host in HOSTS:
@@ -475,6 +478,7 @@ def test_tasks_use_a_subnet_that_was_added_later(swarm: Swarm) -> None:
     swarm.eventually("^hello", "exec", first, "wget", "-qO-", f"http://{newest}/")
 
 
+@pytest.mark.release
 def test_tasks_of_the_last_release_keep_running(swarm: Swarm, tmp_path: Path) -> None:
     lab = swarm.hosts.lab
     swarm.docker("swarm", "leave", host="w1")

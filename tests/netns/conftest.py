@@ -28,10 +28,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Run data plane and balancer tests with the fast path; in ``make test-all``, also without."""
+    """Run data plane and balancer tests with the fast path, and again without it.
+
+    The second run is ``long`` for the tests of ``make test``, and ``release`` for the others.
+    """
     path = metafunc.definition.path
     if "fast_path" in metafunc.fixturenames and ONLY_FAST.isdisjoint({path.stem, path.parent.name}):
-        ordinary = pytest.param(False, id="ordinary", marks=pytest.mark.long)
+        is_long = metafunc.definition.get_closest_marker("long")
+        mark = pytest.mark.release if is_long else pytest.mark.long
+        ordinary = pytest.param(False, id="ordinary", marks=mark)
         metafunc.parametrize("fast_path", [pytest.param(True, id="fast"), ordinary])
 
 

@@ -407,6 +407,19 @@ class Swarm:
         await self.stop()
 
 
+ABOUT_THE_LOG = frozenset(
+    {"test_lock", "test_managers", "test_repeated_create", "test_restore", "test_watch"}
+)
+"""The files that CI runs with both kinds of log. The others use etcd only before a release."""
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        parameters = item.callspec.params if hasattr(item, "callspec") else {}
+        if parameters.get("log_settings") == "etcd" and item.path.stem not in ABOUT_THE_LOG:
+            item.add_marker(pytest.mark.release)
+
+
 @pytest.fixture(scope="session")
 def etcd() -> Iterator[Etcd]:
     """An etcd cluster of one member. Every swarm in it has keys of its own."""
