@@ -1,0 +1,43 @@
+"""The state machine of a node's presence."""
+
+import re
+from dataclasses import astuple
+from pathlib import Path
+
+import pytest
+
+from swarm.contract import RESTART_NOTICE
+from swarm.model import Node, NodeStatus
+from swarm.presence import MASS_LOSS, MEANINGS, Presence, Signal, advance, presence_of
+
+MESSAGES = {Presence.STOPPED: RESTART_NOTICE, Presence.CUT_OFF: MASS_LOSS}
+
+
+@pytest.mark.parametrize("presence", [each for each in Presence if each is not Presence.GONE])
+def test_a_stored_state_is_read_back(presence):
+    status = NodeStatus(state=MEANINGS[presence].shown_as, message=MESSAGES.get(presence, "why"))
+    assert presence_of(Node(status=status)) is presence
+
+
+@pytest.mark.parametrize("signal", [Signal.TIMEOUT, Signal.DOUBT])
+@pytest.mark.parametrize("start", Presence)
+def test_silence_only_takes_away_until_a_node_is_gone(start, signal):
+    presence = start
+    for _ in Presence:
+        if presence is Presence.GONE:
+            return
+        before, presence = MEANINGS[presence], advance(presence, signal)
+        after = MEANINGS[presence]
+        assert after.loses_tasks >= before.loses_tasks
+        for column in ("takes_orders", "runs_tasks", "has_names", "has_mesh_route", "has_routes"):
+            assert getattr(after, column) <= getattr(before, column)
+    pytest.fail("the node is never gone")
+
+
+def test_the_manual_has_the_same_table():
+    page = (Path(__file__).parents[2] / "docs/internals/presence.md").read_text()
+    for presence, meaning in MEANINGS.items():
+        name = presence.name.lower().replace("_", " ")
+        shown, *cells = re.search(rf"^\| {name} \| (.*) \|$", page, re.MULTILINE)[1].split(" | ")
+        assert shown.startswith(f"`{meaning.shown_as.name.title()}`")
+        assert [cell not in {"no", "wait"} for cell in cells] == list(astuple(meaning)[2:])
