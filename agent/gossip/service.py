@@ -211,6 +211,10 @@ class Gossip:
         """Return the addresses of all living members."""
         return {ip_address(member.addr) for member in self._node.swim.members.living()}
 
+    def knows(self, name: str) -> bool:
+        """Return whether gossip has a record of a member, whether it is alive, failed or left."""
+        return self._node.db.state.nodes.get(name) is not None
+
     def failed_host(self, name: str) -> str | None:
         """Return a member's address if it is currently marked as failed, or None otherwise."""
         node = self._node.db.state.nodes.get(name)

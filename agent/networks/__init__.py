@@ -18,7 +18,9 @@ reading in ``networks``. Each step of an attach is one call in ``Networks._attac
 A detach does the same in reverse. A network is removed from the node with its last endpoint.
 
 Records from other nodes arrive in ``exchange``, which passes them through ``network`` into the same
-table. ``ingress`` keeps the node on the ingress network. ``records`` converts an endpoint into
+table. ``absent_peers`` decides how long they outlast their node.
+
+``ingress`` keeps the node on the ingress network. ``records`` converts an endpoint into
 gossip records, and ``operations`` shields changes from a client's disconnection. ``routes`` chooses
 the holders of floating addresses and gateway prefixes. ``route_updater`` watches the containers'
 addresses and applies that choice.

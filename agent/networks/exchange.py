@@ -4,56 +4,28 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Container, Mapping
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 
 import structlog
 
 from agent.dataplane import Dataplane
-from agent.gossip import LAN, ChangeKind, Gossip, TableChange
+from agent.gossip import ChangeKind, Gossip, TableChange
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE
+from agent.networks.absent_peers import AbsentPeer
 from agent.networks.attachment import Attachment
 from agent.networks.network import LocalNetwork
 from agent.networks.records import addresses_by_key, endpoint_records, peer_records
 from agent.networks.routes import CLAIM_TABLE
 from agent.supervision import RetryLoop
+from swarm.presence import MEANINGS, Meaning, Presence
 from swarm.util.ip import IPAddress
 
-NAME_EXPIRY: Final = 5.0
-"""Time for which the DNS names on a dead node stay in use, in seconds."""
-PEER_EXPIRY: Final = LAN.tombstone_age
-"""Time for which the endpoints on a dead node stay routed, in seconds."""
-INGRESS_PEER_EXPIRY: Final = 60.0
-"""Time for which a dead node's endpoints on the ingress network stay routed, in seconds.
-
-All three periods start at the node's last reply to a liveness probe, but no entry is kept for
-longer than ``PEER_EXPIRY`` after its death.
-
-Its containers may still run, for example while its agent restarts. Gossip itself restores the
-entries if the node returns within ``tombstone_age``. On the ingress network, clients that connected
-through the dead node can connect through another one only after its endpoint has been removed.
-"""
+_Entry: TypeAlias = tuple[str, str, str]
+"""Identifies a gossip entry by network ID, table and key."""
 
 RETRY: Final = 1.0
 
 log = structlog.get_logger(component="networks")
-
-
-@dataclass(slots=True)
-class _Kept:
-    """A gossip entry that is retained although its node is dead.
-
-    ``died`` and ``heard`` (the last reply to a liveness probe) are event loop times.
-    """
-
-    owner: str
-    expiry: float
-    died: float
-    heard: float
-
-    @property
-    def deadline(self) -> float:
-        return min(self.heard + self.expiry, self.died + PEER_EXPIRY)
 
 
 class EndpointExchange:
@@ -75,7 +47,10 @@ class EndpointExchange:
         self._dataplane = dataplane
         self._removed: frozenset[str] = frozenset()
         """Addresses of nodes that are no longer in the cluster."""
-        self._kept: dict[tuple[str, str, str], _Kept] = {}
+        self._kept: dict[_Entry, str] = {}
+        """The entries of absent nodes that are still in use, each with its owner's name."""
+        self._absent: dict[str, AbsentPeer] = {}
+        """The presence of those owners."""
         self.updates = RetryLoop("probing of silent nodes", "hosts.unasked", RETRY)
 
     # -- endpoints on this node ----------------------------------------------------------------
@@ -120,7 +95,7 @@ class EndpointExchange:
     def entry_changed(self, change: TableChange) -> None:
         """Apply a changed gossip entry.
 
-        A dead node's entries are retained for a while (see :data:`PEER_EXPIRY`).
+        The entries of a node that gossip has lost are kept for as long as its presence allows.
         """
         network = self._networks.get(change.network)
         if network is None or (self.gossip is not None and change.owner == self.gossip.node_name):
@@ -130,20 +105,17 @@ class EndpointExchange:
         if change.kind is not ChangeKind.DELETE:
             network.put_entry(change.table, change.key, change.value, change.owner)
         elif self._may_return(change.owner):
-            network.mark_stale(change.table, change.key)
-            delay = NAME_EXPIRY
-            if change.table in {PEER_TABLE, CLAIM_TABLE}:
-                delay = INGRESS_PEER_EXPIRY if network.network.spec.ingress else PEER_EXPIRY
-            now = asyncio.get_running_loop().time()
-            self._kept[entry] = _Kept(change.owner, delay, now, now)
-            self.updates.set()
+            self._keep(network, change.table, change.key, change.owner)
         else:
             network.remove_entry(change.table, change.key)
 
     def drop_unconfirmed(
         self, network_id: str | None = None, owners: Container[str] | None = None
     ) -> None:
-        """Delete entries that were read from disk and not received again.
+        """Deal with entries that were read from disk and not received again.
+
+        They are deleted if their node is alive or has left. Otherwise its daemon may only be
+        stopped, so it is treated like a node that gossip has just lost.
 
         Args:
             network_id: if given, limits the deletion to this network.
@@ -153,8 +125,14 @@ class EndpointExchange:
             if network_id not in {None, network.id}:
                 continue
             for table, key in tuple(network.cache.unconfirmed):
-                if owners is None or network.cache.entries[table, key].owner in owners:
+                owner = network.cache.entries[table, key].owner
+                if owners is not None and owner not in owners:
+                    continue
+                if self._is_unheard_of(owner) or self._may_return(owner):
+                    self._keep(network, table, key, owner)
+                else:
                     log.info("gossip.entry.unconfirmed", network=network.id, table=table, key=key)
+                    self._kept.pop((network.id, table, key), None)
                     network.remove_entry(table, key)
 
     def nodes_removed(self, addresses: frozenset[str]) -> None:
@@ -162,47 +140,98 @@ class EndpointExchange:
         self._removed = addresses
         self.updates.set()
 
-    # -- entries of dead nodes -----------------------------------------------------------------
+    # -- entries of absent nodes ---------------------------------------------------------------
 
-    async def check_dead_nodes(self) -> float | None:
-        """Expire the entries of dead nodes, except while their hosts answer liveness probes.
+    def _keep(self, network: LocalNetwork, table: str, key: str, owner: str) -> None:
+        network.mark_stale(table, key)
+        now = asyncio.get_running_loop().time()
+        self._kept[network.id, table, key] = owner
+        self._absent[owner] = AbsentPeer(lost_at=now, heard_at=now)
+        self.updates.set()
+
+    async def check_absent_nodes(self) -> float | None:
+        """Probe the hosts of absent nodes, and drop the entries that their presence rules out.
 
         Return the number of seconds until the next check, or None if there are no such entries.
         """
         now = asyncio.get_running_loop().time
         self._expire(now())
-        hosts = self._hosts()
+        hosts = self._hosts_to_probe()
         if not hosts:
-            return min((kept.deadline - now() for kept in self._kept.values()), default=None)
+            return min((peer.deadline - now() for peer in self._absent.values()), default=None)
         answering = await self._dataplane.answering(set(hosts.values()))  # takes a second
-        for entry, vtep in hosts.items():
-            if vtep in answering and entry in self._kept:
-                self._kept[entry].heard = now()
+        for owner, vtep in hosts.items():
+            if vtep in answering:
+                self._absent[owner].heard_at = now()
         return 0
 
-    def _hosts(self) -> dict[tuple[str, str, str], IPAddress]:
-        """Return the tunnel address for each entry that a liveness probe could keep alive."""
-        hosts = {}
-        for (network_id, table, key), kept in self._kept.items():
-            if kept.expiry < PEER_EXPIRY and self._may_return(kept.owner):
-                remote = self._networks[network_id].remote
-                peer = remote.by_key.get(key.partition("@")[0])  # a claim begins with its holder
-                if peer is not None and remote.get(peer.ip) is peer:  # nobody else has its address
-                    hosts[network_id, table, key] = peer.vtep
-        return hosts
-
     def _expire(self, now: float) -> None:
-        for (network_id, table, key), kept in tuple(self._kept.items()):
+        for entry, owner in self._kept.items():
+            if self._is_removed(owner, self._vtep_of(entry)):
+                self._absent[owner].remove()
+        for peer in self._absent.values():
+            peer.expire(now)
+        meanings = {owner: MEANINGS[peer.presence] for owner, peer in self._absent.items()}
+        for entry, owner in tuple(self._kept.items()):
+            network_id, table, key = entry
             network = self._networks.get(network_id)
-            if network is None or kept.deadline <= now or self._host(kept.owner) in self._removed:
-                del self._kept[network_id, table, key]
+            if network is None or not self._is_usable(entry, meanings[owner]):
+                del self._kept[entry]
                 if network is not None:
                     network.remove_entry(table, key)
+        self._absent = {owner: self._absent[owner] for owner in self._kept.values()}
+
+    def _is_usable(self, entry: _Entry, meaning: Meaning) -> bool:
+        network_id, table, _ = entry
+        if table not in {PEER_TABLE, CLAIM_TABLE}:
+            return meaning.has_names and self._vtep_of(entry) is not None
+        if self._networks[network_id].network.spec.ingress:
+            return meaning.has_mesh_route
+        return meaning.has_routes
+
+    def _hosts_to_probe(self) -> dict[str, IPAddress]:
+        """Return the tunnel address of each absent node whose answer would keep an entry."""
+        hosts = {}
+        for entry, owner in self._kept.items():
+            is_at_stake = not self._is_usable(entry, MEANINGS[Presence.DOWN])
+            if is_at_stake and owner not in hosts and (vtep := self._vtep_of(entry)):
+                hosts[owner] = vtep
+        return {owner: vtep for owner, vtep in hosts.items() if self._is_awaited(owner, vtep)}
+
+    def _vtep_of(self, entry: _Entry) -> IPAddress | None:
+        """Return the tunnel address of an entry's endpoint, unless another one has its address."""
+        network_id, _, key = entry
+        if network_id not in self._networks:
+            return None
+        remote = self._networks[network_id].remote
+        peer = remote.by_key.get(key.partition("@")[0])  # a claim begins with its holder
+        return peer.vtep if peer is not None and remote.get(peer.ip) is peer else None
+
+    def _is_awaited(self, owner: str, vtep: IPAddress) -> bool:
+        """Return whether a member is still away, and no other member has taken over its host."""
+        if self._is_unheard_of(owner):
+            return not self._has_live_endpoint(vtep)  # a reboot gives a node a new name
+        return self._failed_host(owner) is not None
+
+    def _has_live_endpoint(self, vtep: IPAddress) -> bool:
+        for network in self._networks.values():
+            for key, peer in network.remote.by_key.items():
+                if peer.vtep == vtep and not network.remote.is_stale(key):
+                    return True
+        return False
+
+    def _is_unheard_of(self, owner: str) -> bool:
+        return self.gossip is not None and not self.gossip.knows(owner)
+
+    def _is_removed(self, owner: str, vtep: IPAddress | None) -> bool:
+        if not self._removed:
+            return False
+        return (self._failed_host(owner) or str(vtep)) in self._removed
 
     def _may_return(self, owner: str) -> bool:
         """Return whether a member is dead, and its node is still in the cluster."""
-        host = self._host(owner)
+        host = self._failed_host(owner)
         return host is not None and host not in self._removed
 
-    def _host(self, owner: str) -> str | None:
+    def _failed_host(self, owner: str) -> str | None:
         return None if self.gossip is None else self.gossip.failed_host(owner)

@@ -93,7 +93,7 @@ class LocalNetworks:
         """Pass remote endpoints and routes on to the data plane until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._routes.run())
-            group.create_task(self.exchange.updates.run(self.exchange.check_dead_nodes))
+            group.create_task(self.exchange.updates.run(self.exchange.check_absent_nodes))
             await self.updates.run(self._update_all_remote)
 
     async def _update_all_remote(self) -> None:

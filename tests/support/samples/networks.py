@@ -170,6 +170,9 @@ class FakeGossip:
     joined: set[str] = field(default_factory=set)
     entries: dict[tuple[str, str, str], bytes] = field(default_factory=dict)
 
+    def knows(self, name: str) -> bool:
+        return name in self.states
+
     def failed_host(self, name: str) -> str | None:
         return "192.0.2.1" if self.states.get(name) is MemberState.DEAD else None
 

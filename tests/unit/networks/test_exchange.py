@@ -100,7 +100,7 @@ async def test_invalid_entries_are_rejected(world: SampleNode) -> None:
 async def test_entries_of_a_dead_node_expire(
     world: SampleNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agent.networks.exchange.PEER_EXPIRY", 0.02)
+    monkeypatch.setattr("agent.networks.absent_peers.GONE_AFTER", 0.02)
     async with world.start() as networks:
         await networks.attach(request())
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
@@ -140,7 +140,8 @@ async def test_remote_endpoints_expire_sooner_on_the_ingress_network(
     world: SampleNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Clients that connected through the dead node can then connect through another one."""
-    monkeypatch.setattr("agent.networks.exchange.INGRESS_PEER_EXPIRY", 0.02)
+    monkeypatch.setattr("agent.networks.absent_peers.CUT_OFF_AFTER", 0.01)
+    monkeypatch.setattr("agent.networks.absent_peers.DOWN_AFTER", 0.02)
     ordinary, ingress = network(2).id, network(1).id
     async with world.start() as networks:
         world.service.events.node_changed(ingress_node())
@@ -161,8 +162,8 @@ async def test_remote_endpoints_expire_sooner_on_the_ingress_network(
             networks.local.exchange.entry_changed(replace(change, kind=ChangeKind.DELETE))
         assert not remote_endpoints(kept)
         await until(lambda: {net for net, _ in world.dataplane.peers} == {ordinary})
-        (entry,) = networks.local.exchange._kept.values()
-        left = entry.deadline - asyncio.get_running_loop().time()
+        (peer,) = networks.local.exchange._absent.values()
+        left = peer.deadline - asyncio.get_running_loop().time()
         assert left == pytest.approx(LAN.tombstone_age, abs=30)
 
 
@@ -205,7 +206,7 @@ async def test_names_of_an_absent_agent_stay_while_its_host_answers(
     def resolved() -> list[str]:
         return list(map(str, world.names.lookup([network().id], "db", "A") or ()))
 
-    monkeypatch.setattr("agent.networks.exchange.NAME_EXPIRY", 0.01)
+    monkeypatch.setattr("agent.networks.absent_peers.CUT_OFF_AFTER", 0.01)
     world.dataplane.alive.add(ipaddress.ip_address("192.0.2.20"))
     changes = [peer_change("k1", "10.0.1.9/24"), name_change("k1", "db", "10.0.1.9")]
     async with world.start() as networks:
@@ -238,7 +239,7 @@ async def test_names_of_an_absent_agent_stay_while_its_host_answers(
                     peer_change("k3", "10.0.1.9/24", owner="third")
                 )
             case "too long":
-                monkeypatch.setattr("agent.networks.exchange.PEER_EXPIRY", 0.02)
+                monkeypatch.setattr("agent.networks.absent_peers.GONE_AFTER", 0.02)
         await until(lambda: not resolved())
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import json
 import socket
 from pathlib import Path
@@ -19,6 +20,7 @@ from support.samples.networks import (
 from support.waiting import until
 
 from agent.dataplane.model import ReconcileFailure
+from agent.gossip import MemberState
 from agent.networks import NetnsOwner
 from swarm.model import (
     TaskState,
@@ -94,9 +96,43 @@ async def test_saved_entries_are_dropped_if_gossip_does_not_repeat_them(world: S
     async with fresh.start() as networks:
         assert len(fresh.dataplane.peers) == 2
         networks.local.exchange.entry_changed(peer_change("k2", "10.0.1.9/24"))
+        fresh.gossip.states["other"] = MemberState.ALIVE
         networks.local.exchange.drop_unconfirmed()
         await fresh.dataplane.updated.wait()
         assert [str(ip) for _, ip in fresh.dataplane.peers] == ["10.0.1.9"]
+
+
+@pytest.mark.parametrize("end", ["host dies", "host reboots", "removed", "returns without them"])
+@pytest.mark.usefixtures("steady_clock")
+async def test_saved_entries_of_a_stopped_daemon_stay_while_its_host_answers(
+    world: SampleNode, monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    monkeypatch.setattr("agent.networks.absent_peers.CUT_OFF_AFTER", 0.01)
+    async with world.start() as networks:
+        await networks.attach(request())
+        networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
+        networks.local.exchange.entry_changed(name_change("k1", "db", "10.0.1.9"))
+        await world.dataplane.updated.wait()
+    fresh = world.restarted()
+    fresh.dataplane.alive.add(ipaddress.ip_address("192.0.2.20"))
+    async with fresh.start() as networks:
+        exchange = networks.local.exchange
+        exchange.drop_unconfirmed()
+        await until(lambda: fresh.dataplane.liveness_probes > 15)
+        assert fresh.names.lookup([network().id], "db", "A")
+        assert len(fresh.dataplane.peers) == 1
+
+        match end:
+            case "host dies":
+                fresh.dataplane.alive.clear()
+            case "host reboots":
+                exchange.entry_changed(peer_change("k2", "10.0.1.10/24", owner="new name"))
+            case "removed":
+                exchange.nodes_removed(frozenset({"192.0.2.20"}))
+                await until(lambda: not fresh.dataplane.peers)
+            case "returns without them":
+                fresh.gossip.states["other"] = MemberState.ALIVE
+        await until(lambda: not fresh.names.lookup([network().id], "db", "A"))
 
 
 async def test_a_damaged_file_is_deleted_and_its_attachment_released(
