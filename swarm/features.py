@@ -42,6 +42,8 @@ class Feature(StrEnum):
     """Support for services with more than 1,024 ports, and for allowlists that name a range."""
     HANDOVER = "handover"
     """Support, as a manager, for keeping a task until its replacement is prepared."""
+    WITNESS = "witness"
+    """Support for confirming to the leader that the host of a stopped daemon is alive."""
 
 
 SUPPORTED: Final = ",".join(sorted(Feature))

@@ -35,6 +35,7 @@ from swarm.reports.facts import (
     ContainerFacts,
     EndpointFacts,
     Facts,
+    HostsQuestion,
     NodeFacts,
     PathFacts,
     PathQuestion,
@@ -82,6 +83,8 @@ class Answers:
             return Facts(node=await self._node())
         if question.status is not None:
             return Facts(status=await self._status())
+        if question.hosts is not None:
+            return Facts(answering=await self._answering(question.hosts))
         if question.flows is not None:
             return await self._flows().answer(question.flows)
         raise InvalidArgumentError("this node does not support this query: update its agent")
@@ -174,6 +177,16 @@ class Answers:
         port = 0 if running is None else running.data_path_port
         probes = await self._dataplane().examine_tunnels(tuple(vteps))
         return tuple(replace(probe, port=port) for probe in probes)
+
+    async def _answering(self, question: HostsQuestion) -> tuple[str, ...]:
+        networks = self._member.networks().local.by_id
+        vteps = {}
+        for host in _limited(question.hosts):
+            network = networks.get(host.network_id)
+            if network is not None and (peer := network.remote.get(_address(host.address))):
+                vteps[host.node_id] = peer.vtep
+        answering = await self._dataplane().answering(set(vteps.values()))
+        return tuple(node_id for node_id, vtep in vteps.items() if vtep in answering)
 
     def _dataplane(self) -> Dataplane:
         self._member.networks()  # raises unless this node is in a cluster and ready

@@ -11,14 +11,14 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final
 
-from manager.cluster.nodes import has_stopped_daemon
 from manager.cluster.tasks import is_active, is_assigned
 from manager.store import Transaction, View, name_of
 from swarm.contract import STICKY_LABEL
 from swarm.docker.jobs import job_size
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
 from swarm.features import Feature
-from swarm.model import NodeAvailability, NodeState, Service, ServiceSpec, SlotHome, TaskState
+from swarm.model import NodeAvailability, Service, ServiceSpec, SlotHome, TaskState
+from swarm.presence import Presence, meaning_of, presence_of
 from swarm.settings.local_data import is_sticky
 
 MAX_STICKY_SLOTS: Final = 1000
@@ -112,8 +112,8 @@ def release_slot(
             task.status.state is TaskState.RUNNING
             and not force
             and node is not None
-            and node.status.state is not NodeState.DOWN
-            and not has_stopped_daemon(node)
+            and meaning_of(node).runs_tasks
+            and presence_of(node) is not Presence.STOPPED
             and node.spec.availability is not NodeAvailability.DRAIN
         ):
             raise PreconditionError(

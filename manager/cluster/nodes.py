@@ -20,7 +20,6 @@ from swarm.contract import (
     AGENT_VERSION_LABEL,
     ENGINE_PROBLEM_LABEL,
     PROCESS_KIND,
-    RESTART_NOTICE,
     RUNTIME_PLUGIN,
 )
 from swarm.errors import ExhaustedError, PreconditionError
@@ -43,14 +42,12 @@ from swarm.model import (
     Task,
     TaskState,
 )
+from swarm.presence import MEANINGS, Presence, advance, presence_of, signal_of
 from swarm.release import require_compatible
 
 TOO_MANY_MANAGERS: Final = (
     f"the swarm already has {MAX_VOTERS} managers; more would only slow down every write"
 )
-
-MASS_LOSS: Final = "heartbeat failure on many nodes at once; its tasks are not replaced yet"
-"""Status message of a node that is down, but is probably only cut off from the managers."""
 
 log = structlog.get_logger(__name__)
 
@@ -120,7 +117,7 @@ def register_node(
     ones. ``clones`` is as in :func:`report_clones`.
     """
     node = tx.nodes.require(node_id)
-    state = NodeState.DISCONNECTED if problem else NodeState.READY
+    state = MEANINGS[advance(presence_of(node), signal_of(problem))].shown_as
     message = problem or _ready_message(description, clones)
     status = NodeStatus(state=state, message=message, addr=address)
     if node.status != status or node.description != description:
@@ -131,7 +128,7 @@ def register_node(
 def report_clones(tx: Transaction, node_id: str, clones: str) -> None:
     """Set or clear the warning in a ready node's status that other hosts use its node ID."""
     node = tx.nodes.get(node_id)
-    if node is not None and node.status.state is NodeState.READY:
+    if node is not None and presence_of(node) is Presence.CONNECTED:
         set_node_state(tx, node_id, NodeState.READY, _ready_message(node.description, clones))
 
 
@@ -144,16 +141,6 @@ def set_node_state(tx: Transaction, node_id: str, state: NodeState, message: str
     node = tx.nodes.get(node_id)
     if node is not None:
         tx.update(replace(node, status=replace(node.status, state=state, message=message)))
-
-
-def has_stopped_daemon(node: Node) -> bool:
-    """Return whether a node's daemon has announced a planned stop, and has not returned yet."""
-    return node.status.message == RESTART_NOTICE
-
-
-def is_presumed_alive(node: Node) -> bool:
-    """Return whether a node is down, but its tasks must not be replaced yet."""
-    return node.status.state is NodeState.DOWN and node.status.message == MASS_LOSS
 
 
 def update_node(
@@ -190,8 +177,7 @@ def remove_node(
             f"node {node_id} is a cluster manager and is a member of the raft cluster. "
             "It must be demoted to worker before removal"
         )
-    is_up = node.status.state in {NodeState.READY, NodeState.DISCONNECTED}
-    if is_up and not has_stopped_daemon(node) and not force:
+    if MEANINGS[presence_of(node)].has_session and not force:
         raise PreconditionError(f"node {node_id} is not down and can't be removed")
     cluster = refuse_certificate(tx.clusters.only(), node, tx.now)
     tx.update(replace(cluster, exposed_key_clock=cluster.encryption_key_lamport_clock))

@@ -45,7 +45,6 @@ from swarm.model import (
     NetworkAttachment,
     NetworkAttachmentConfig,
     NodeAvailability,
-    NodeState,
     PortConfig,
     PublishMode,
     Service,
@@ -54,6 +53,7 @@ from swarm.model import (
     TaskState,
     TaskStatus,
 )
+from swarm.presence import meaning_of
 from swarm.scheduler.model import PlacedTask, PlacementResult, Refusal, RefusalReason, TaskPlacement
 from swarm.settings import balancing
 from swarm.specs import serialize_resources
@@ -461,7 +461,7 @@ def _check_node(tx: Transaction, node_id: str) -> bool:
         )
     hostname = node.description.hostname if node.description else ""
     name = hostname or node.id
-    if node.status.state is not NodeState.READY:
+    if not meaning_of(node).takes_orders:
         why = f" ({node.status.message})" if node.status.message else ""
         raise _refused(
             RefusalReason.NODE_NOT_READY,

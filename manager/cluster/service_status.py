@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from manager.cluster.tasks import is_current, is_on_down_node
+from manager.cluster.tasks import is_active, is_current, is_live, is_on_down_node, may_be_running
 from manager.store import View
 from swarm.docker.jobs import job_size
-from swarm.model import NodeState, Task, TaskState
+from swarm.model import Task, TaskState
 
 
 class TaskCounts(NamedTuple):
@@ -25,6 +25,17 @@ def is_up_to_date(view: View, task: Task) -> bool:
     """Return whether a task matches the spec of its service."""
     service = view.services.get(task.service_id)
     return service is not None and is_current(service, task, view.nodes.get(task.node_id))
+
+
+def desired_state_for_clients(view: View, task: Task) -> TaskState:
+    """Return the desired state that Docker's API shows for a task.
+
+    Docker shuts down the tasks of a node that is down, and tools such as Traefik rely on that to
+    skip them. We keep those tasks for the node's return, but must show them in the same way.
+    """
+    if is_active(task) and is_live(task) and is_on_down_node(view, task):
+        return TaskState.SHUTDOWN
+    return task.desired_state
 
 
 def count_tasks(view: View, service_id: str) -> TaskCounts:
@@ -51,10 +62,7 @@ def count_tasks(view: View, service_id: str) -> TaskCounts:
             and not is_on_down_node(view, task)
             for task in tasks
         )
-    running = 0
-    for task in tasks:
-        if task.status.state is TaskState.RUNNING:
-            node = view.nodes.get(task.node_id)
-            if node is not None and node.status.state is not NodeState.DOWN:
-                running += 1
+    running = sum(
+        task.status.state is TaskState.RUNNING and may_be_running(view, task) for task in tasks
+    )
     return TaskCounts(desired, running, completed)

@@ -37,7 +37,6 @@ from swarm.model import (
     NetworkAttachmentSpec,
     Node,
     NodeAvailability,
-    NodeState,
     Service,
     Task,
     TaskSpec,
@@ -45,6 +44,7 @@ from swarm.model import (
     TaskStatus,
     Version,
 )
+from swarm.presence import meaning_of
 from swarm.scheduler.constraints import satisfies
 from swarm.specs import container_of
 from swarm.util.caching import bytes_cache
@@ -125,7 +125,12 @@ def is_active(task: Task) -> bool:
 def is_on_down_node(view: View, task: Task) -> bool:
     """Return whether a task's node is down, so that the task's status may be out of date."""
     node = view.nodes.get(task.node_id)
-    return node is not None and node.status.state is NodeState.DOWN
+    return node is not None and not meaning_of(node).runs_tasks
+
+
+def may_be_running(view: View, task: Task) -> bool:
+    """Return whether a task has not ended, and is on a node whose tasks count as running."""
+    return is_live(task) and meaning_of(view.nodes.get(task.node_id)).runs_tasks
 
 
 def is_pull_only(task: Task) -> bool:

@@ -6,11 +6,12 @@ leadership ends, all streams end and the nodes find the new leader.
 
 Start with ``dispatcher``. It builds on these modules:
 
-- ``sessions``: heartbeats and deadlines.
-- ``mass_loss``: delays the replacement of tasks when most nodes are lost at once.
+- ``sessions``: heartbeats, and the deadlines of each node's presence (:mod:`swarm.presence`).
+- ``mass_loss``: detects that most nodes are lost at once.
 - ``assignments``: which tasks to send to a node, and in which order.
 - ``clones``: detects hosts that use the identity of another node.
 - ``admission``: limits how many sessions are opened at once.
+- ``grace``: extends or ends the grace period of a stopped daemon.
 
 The first four do no I/O and read no clock.
 """

@@ -23,9 +23,7 @@ from manager.cluster.changes import ChangeFeed, transact_in_batches
 from manager.cluster.cluster import removed_addresses
 from manager.cluster.network_keys import next_keys
 from manager.cluster.nodes import (
-    MASS_LOSS,
     check_version,
-    is_presumed_alive,
     register_node,
     report_clones,
     runs_own_agent,
@@ -44,10 +42,10 @@ from manager.dispatcher.assignments import (
     load_balancers,
 )
 from manager.dispatcher.clones import Clones
-from manager.dispatcher.mass_loss import HeldNodes, is_mass_loss
-from manager.dispatcher.sessions import SECOND, Phase, Sessions, heartbeat_period
+from manager.dispatcher.grace import AskWitness, GracePeriods
+from manager.dispatcher.mass_loss import is_drained, is_mass_loss
+from manager.dispatcher.sessions import SECOND, Sessions, heartbeat_period
 from manager.store import Change, Store, Transaction
-from swarm.contract import RESTART_NOTICE
 from swarm.errors import (
     InvariantError,
     NotFoundError,
@@ -63,7 +61,6 @@ from swarm.model import (
     ManagerStatus,
     Meta,
     Node,
-    NodeAvailability,
     NodeDescription,
     NodeState,
     NodeStatus,
@@ -76,6 +73,7 @@ from swarm.model import (
 )
 from swarm.net.pacer import Pacer
 from swarm.net.sockets import split_target
+from swarm.presence import MASS_LOSS, MEANINGS, Presence, Signal, presence_of, signal_of
 
 MANAGER_WEIGHT: Final = 10
 """The weight advertised for every manager, so that nodes choose among them evenly."""
@@ -158,7 +156,10 @@ class _Streams:
 
 
 class Dispatcher:
-    """Handles the nodes' sessions, heartbeats and tasks while this manager is the leader."""
+    """Handles the nodes' sessions, heartbeats and tasks while this manager is the leader.
+
+    Without ``ask_witness``, a stopped daemon gets no grace period.
+    """
 
     def __init__(
         self,
@@ -166,7 +167,9 @@ class Dispatcher:
         managers: Callable[[], Mapping[str, ManagerStatus]],
         clock: Clock,
         rng: random.Random,
+        ask_witness: AskWitness | None = None,
     ) -> None:
+        self._ask_witness = ask_witness
         self._store = store
         self._managers = managers
         self._now = clock.monotonic
@@ -174,13 +177,13 @@ class Dispatcher:
         self._rng = rng
         self._sessions = Sessions(rng)
         self._clones = Clones()
-        self._held = HeldNodes()
+        self._grace = GracePeriods(store, self._sessions, self._now, rng)
         self._admission = Admission(clock.monotonic, rng)
         self._streams: dict[str, _Streams] = {}
         self._all_changed = asyncio.Event()
         self.pacer = Pacer()
         """Paces the work done for nodes, so that it never delays Raft."""
-        self._expired: dict[str, Phase] = {}  # nodes whose new phase is not stored yet
+        self._expired: dict[str, Presence] = {}  # nodes whose new presence is not stored yet
         self._engine_keys: dict[str, tuple[EncryptionKey, ...]] = {}  # received by each engine
         self._running = False
         self.ready = asyncio.Event()
@@ -190,7 +193,7 @@ class Dispatcher:
         """Serve the nodes until cancelled, then close all their streams."""
         self._sessions = Sessions(self._rng)
         self._clones = Clones()
-        self._held = HeldNodes()
+        self._grace = GracePeriods(self._store, self._sessions, self._now, self._rng)
         self._expired = {}
         self._engine_keys = {}  # another leader may have sent newer ones
         self._running = True
@@ -203,6 +206,8 @@ class Dispatcher:
                 group.create_task(self._follow(changes))
                 group.create_task(self._wake_all())
                 group.create_task(self._expire())
+                if self._ask_witness is not None:
+                    group.create_task(self._grace.run(self._ask_witness))
         finally:
             self._running = False
             self.ready.clear()
@@ -285,7 +290,7 @@ class Dispatcher:
             self._check_clone(node_id, session_id, address)  # another host may have come first
             if self._clones.has_moved(node_id, address):
                 session_id = ""  # a host left at the old address must not share the session
-            streams = self._open_streams(node_id, session_id, description)
+            streams = self._open_streams(node_id, session_id, description, signal_of(problem))
             self._clones.opened(node_id, address, streams.session_id, self._overdue_at())
             streams.keys = streams.older_keys = self._engine_keys.get(node_id, ())
             try:
@@ -302,7 +307,7 @@ class Dispatcher:
             except BaseException:
                 self._end_session(streams)
                 raise
-        self._held.discard(node_id)
+        self._grace.forget(node_id)
         log.info("session.opened", node=node_id, address=address)
         return streams
 
@@ -435,9 +440,9 @@ class Dispatcher:
         return TermEndedError("dispatcher is stopped", retry_after=self.return_pause())
 
     def _open_streams(
-        self, node_id: str, session_id: str, description: NodeDescription
+        self, node_id: str, session_id: str, description: NodeDescription, signal: Signal
     ) -> _Streams:
-        session_id = self._sessions.open(node_id, session_id, self._now())
+        session_id = self._sessions.open(node_id, session_id, self._now(), signal)
         self._expired.pop(node_id, None)
         if node_id in self._streams:
             self._streams[node_id].close(StaleError("the node opened another session"))
@@ -546,7 +551,7 @@ class Dispatcher:
             case Node(id=node_id) if change.new is None:
                 self._apply_heartbeat_period()
                 self._sessions.forget(node_id)
-                self._held.discard(node_id)
+                self._grace.forget(node_id)
                 self._clones.forget(node_id)
                 self._expired.pop(node_id, None)
                 self._engine_keys.pop(node_id, None)
@@ -586,20 +591,10 @@ class Dispatcher:
         """Give all nodes time to connect to this manager."""
         self._apply_heartbeat_period()
         for node in self._store.view.nodes.all():
-            if node.status.state is NodeState.DOWN:
-                self._sessions.expect_down(node.id, self._now())
-                if is_presumed_alive(node):
-                    self._held.add(node.id, self._now())
-            else:
-                self._sessions.expect(node.id, self._now())
+            presence = presence_of(node)
+            self._sessions.expect(node.id, self._now(), presence)
+            if MEANINGS[presence].runs_tasks:
                 self._clones.restore(node.id, node.status.addr, node.status.message, self._now())
-
-    async def _set_state(self, node_ids: Sequence[str], state: NodeState, message: str) -> None:
-        def build(tx: Transaction, node_id: str) -> None:
-            if node_id not in self._streams:  # it may have connected meanwhile
-                set_node_state(tx, node_id, state, message)
-
-        await transact_in_batches(self._store, node_ids, build)
 
     async def _expire(self) -> None:
         loop = asyncio.get_running_loop()
@@ -609,16 +604,15 @@ class Dispatcher:
             delay = max(loop.time() - due, self.pacer.delay)
             if self._admission.busy or delay > MAX_DELAY:
                 self.postpone()
-            for node_id, phase in self._sessions.expire(self._now(), self._is_restarting):
-                self._expired[node_id] = phase
+            expired = self._sessions.expire(self._now(), self._is_mass_loss, self._is_drained)
+            for node_id, presence in expired:
+                self._expired[node_id] = presence
                 self._close(node_id, NotFoundError(f"node {node_id}: heartbeat failure"))
-                if phase is Phase.DOWN:
+                if not MEANINGS[presence].runs_tasks:
                     self._clones.forget(node_id)
             self._clones.expire(self._now())
             try:
                 await self._store_expired()
-                for node_id in self._held.due(self._store.view, self._now()):
-                    await self._release_held(node_id)
                 await self._store_clones()
             except InvariantError:
                 raise
@@ -628,12 +622,8 @@ class Dispatcher:
             due = loop.time() + EXPIRY_SECONDS
             await asyncio.sleep(EXPIRY_SECONDS)
 
-    def _is_restarting(self, node_id: str) -> bool:
-        """Return whether a node has announced a restart. Draining it ends its grace period."""
-        node = self._store.view.nodes.get(node_id)
-        if node is None or node.spec.availability is NodeAvailability.DRAIN:
-            return False
-        return node.status.message == RESTART_NOTICE
+    def _is_drained(self, node_id: str) -> bool:
+        return is_drained(self._store.view.nodes.get(node_id))
 
     async def _store_clones(self) -> None:
         """Store the clone reports that have changed."""
@@ -646,44 +636,37 @@ class Dispatcher:
                 log.warning("node.cloned", node=node_id, detail=report)
 
     def _is_mass_loss(self) -> bool:
-        silent = self._sessions.silent(self._now())
-        unexplained = {node_id for node_id in silent if not self._is_restarting(node_id)}
-        return is_mass_loss(self._store.view.nodes, unexplained)
-
-    async def _release_held(self, node_id: str) -> None:
-        """Let the scheduler replace the tasks of a node that a mass loss has held back."""
-
-        def build(tx: Transaction) -> None:
-            node = tx.nodes.get(node_id)
-            if node is not None and is_presumed_alive(node):
-                set_node_state(tx, node_id, NodeState.DOWN, HEARTBEAT_FAILURE)
-
-        await self._store.transact(build)
-        self._held.discard(node_id)
+        return is_mass_loss(self._store.view.nodes, self._sessions.silent(self._now()))
 
     async def _store_expired(self) -> None:
-        """Mark expired nodes as unknown or down, and orphan the tasks of long-dead nodes."""
-        absent = [node_id for node_id, phase in self._expired.items() if phase is Phase.ABSENT]
-        await self._set_state(
-            absent, NodeState.UNKNOWN, "waiting for the node after a change of leader"
-        )
-        for node_id in absent:
+        """Store the new presence of silent nodes, and orphan the tasks of those that are gone."""
+
+        def build(tx: Transaction, node_id: str) -> None:
+            presence = self._expired.get(node_id)
+            if presence is not None:  # otherwise, it has connected meanwhile
+                message = self._status_message(node_id, presence)
+                set_node_state(tx, node_id, MEANINGS[presence].shown_as, message)
+
+        expired = dict(self._expired)
+        silent = [node_id for node_id, state in expired.items() if state is not Presence.GONE]
+        await transact_in_batches(self._store, silent, build)
+        for node_id, presence in expired.items():
+            if presence is Presence.GONE and node_id in self._expired:
+                task_ids = [task.id for task in self._store.view.tasks.by_node(node_id)]
+                await transact_in_batches(self._store, task_ids, give_up_task)
+                log.warning("node.tasks_given_up", node=node_id)
+            elif presence is not Presence.AWAITED:
+                log.warning("node.down", node=node_id)
             self._expired.pop(node_id, None)
-        down = [node_id for node_id, phase in self._expired.items() if phase is Phase.DOWN]
-        message = HEARTBEAT_FAILURE
-        if down and self._is_mass_loss():
-            message = MASS_LOSS
-            for node_id in down:
-                self._held.add(node_id, self._now())
-        await self._set_state(down, NodeState.DOWN, message)
-        for node_id in down:
-            self._expired.pop(node_id, None)
-            log.warning("node.down", node=node_id)
-        for node_id in tuple(self._expired):
-            task_ids = [task.id for task in self._store.view.tasks.by_node(node_id)]
-            await transact_in_batches(self._store, task_ids, give_up_task)
-            self._expired.pop(node_id, None)
-            log.warning("node.tasks_given_up", node=node_id)
+
+    def _status_message(self, node_id: str, presence: Presence) -> str:
+        if presence is Presence.AWAITED:
+            return "waiting for the node after a change of leader"
+        if presence is Presence.CUT_OFF:
+            return MASS_LOSS
+        if reason := self._sessions.why_grace_ended(node_id):
+            return f"{HEARTBEAT_FAILURE}: its daemon is stopped or locked, and {reason}"
+        return HEARTBEAT_FAILURE
 
 
 def _is_newer_status(task: Task, status: TaskStatus) -> bool:

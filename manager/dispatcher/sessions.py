@@ -1,4 +1,4 @@
-"""Tracks the nodes' sessions, and decides when a node is considered down.
+"""Tracks the nodes' sessions, and drives the state machine of :mod:`swarm.presence` for them.
 
 This module does no I/O. Times are monotonic nanoseconds.
 
@@ -11,11 +11,12 @@ import random
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from enum import Enum, auto
+from functools import cache
 from typing import Final
 
 from swarm.errors import InvalidArgumentError, NotFoundError, UnavailableError
 from swarm.identity.ids import new_id
+from swarm.presence import MEANINGS, Presence, Signal, advance
 
 SECOND: Final = 1_000_000_000
 DEFAULT_PERIOD: Final = 5 * SECOND
@@ -55,26 +56,20 @@ Without this limit, a connection flood could hide a node's failure indefinitely.
 MAX_HOLD: Final = 300 * SECOND
 """How long a node may be silent during a migration or a planned restart, in nanoseconds."""
 
+MIN_CONFIRMED: Final = 10 * SECOND
+"""Least time for which a confirmation keeps a stopped node from going down, in nanoseconds.
+
+It covers a few rounds of witnesses, however short the heartbeat period is.
+"""
+
+CUT_OFF_HOLD: Final = 120 * SECOND
+"""How long a node stays cut off after a mass loss before it is down, in nanoseconds."""
+
+RELEASE_INTERVAL: Final = 10 * SECOND
+"""Minimum interval between giving up two nodes that are cut off, in nanoseconds."""
+
 ORPHAN_AFTER: Final = 24 * 3600 * SECOND
 """How long a node must be down before its tasks are orphaned, in nanoseconds."""
-
-
-class Phase(Enum):
-    """The state of a node's session."""
-
-    JOINED = auto()
-    """The node has not had a session yet."""
-    EXPECTED = auto()
-    """The node was connected to the previous leader."""
-    ABSENT = auto()
-    """The node was connected to the previous leader, and is late in reconnecting."""
-    REGISTERED = auto()
-    DOWN = auto()
-    ORPHANED = auto()
-    """The node has been down for so long that its tasks were orphaned."""
-
-
-_RETURNING: Final = frozenset({Phase.EXPECTED, Phase.ABSENT})
 
 
 def heartbeat_period(configured: int | None, nodes: int) -> int:
@@ -84,14 +79,21 @@ def heartbeat_period(configured: int | None, nodes: int) -> int:
 
 @dataclass(slots=True, kw_only=True)
 class _Entry:
-    phase: Phase
+    presence: Presence
     session_id: str = ""
+    """Empty unless the node has a session with this leader."""
+    is_expected: bool = False
+    """The node was connected to the previous leader, and has yet to find this one."""
     period: int = 0
     """The heartbeat period last sent to the node."""
     deadline: int | None = None
-    """The time at which the node moves to its next phase, or None if it never does."""
+    """The time at which the node moves to its next state, or None if it never does."""
     held_until: int = 0
     """The earliest time at which the node may be declared down. A new session resets it."""
+    confirmed_until: int = 0
+    """The time until which witnesses have extended a stopped node's grace period."""
+    needed: str = ""
+    """Why a stopped node's grace period has ended early, or empty."""
     registrations: deque[int] = field(default_factory=lambda: deque(maxlen=RATE_LIMIT))
     """The start times of the node's recent sessions, for rate limiting."""
 
@@ -113,21 +115,28 @@ class Sessions:
         self._return_until = 0
         """The earliest time at which a node of the previous leader may be declared down."""
         self._expected_until = 0
-        """The earliest time at which a node of the previous leader may be declared absent."""
+        """The earliest time at which a node of the previous leader may be declared late."""
+        self._next_release = 0
+        """The earliest time at which the next node that is cut off may be declared down."""
 
-    def expect(self, node_id: str, now: int) -> None:
-        """Set a reconnection deadline for a node that was connected to the previous leader."""
-        deadline = now + ABSENT_PERIODS * self.period
-        self._entries.setdefault(node_id, _Entry(phase=Phase.EXPECTED, deadline=deadline))
+    def expect(self, node_id: str, now: int, presence: Presence = Presence.CONNECTED) -> None:
+        """Track a node in the state in which the previous leader has left it."""
+        waits = {
+            Presence.STOPPED: RECONNECT_PERIODS * self.period,  # its witnesses must reconnect
+            Presence.CUT_OFF: CUT_OFF_HOLD,
+            Presence.DOWN: ORPHAN_AFTER,
+        }
+        deadline = now + waits.get(presence, ABSENT_PERIODS * self.period)
+        is_expected = presence not in waits
+        if presence is Presence.AWAITED:
+            deadline = now + RECONNECT_PERIODS * self.period
+        entry = _Entry(presence=presence, is_expected=is_expected, deadline=deadline)
+        self._entries.setdefault(node_id, entry)
 
     def expect_new(self, node_id: str, now: int) -> None:
         """Set a deadline for the first session of a new node, unless it is already tracked."""
         deadline = now + RECONNECT_PERIODS * self.period
-        self._entries.setdefault(node_id, _Entry(phase=Phase.JOINED, deadline=deadline))
-
-    def expect_down(self, node_id: str, now: int) -> None:
-        """Add a node that was already down under the previous leader."""
-        self._entries.setdefault(node_id, _Entry(phase=Phase.DOWN, deadline=now + ORPHAN_AFTER))
+        self._entries.setdefault(node_id, _Entry(presence=Presence.AWAITED, deadline=deadline))
 
     def postpone(self, now: int) -> None:
         """Extend all deadlines, because this manager is too busy to receive every heartbeat."""
@@ -139,40 +148,73 @@ class Sessions:
         if entry is not None:
             entry.held_until = now + MAX_HOLD
 
+    def stopped(self) -> list[str]:
+        """Return the nodes that are in the grace period of a stopped daemon."""
+        return [
+            node_id
+            for node_id, entry in self._entries.items()
+            if entry.presence is Presence.STOPPED and not entry.needed
+        ]
+
+    def confirm(self, node_id: str, now: int) -> None:
+        """Count a sign of life from a stopped node's host like a heartbeat, up to the limit."""
+        entry = self._entries.get(node_id)
+        if entry is not None and entry.presence is Presence.STOPPED and not entry.needed:
+            until = now + max(MISSED_HEARTBEATS * self.period, MIN_CONFIRMED)
+            entry.confirmed_until = min(until, (entry.deadline or 0) + MAX_HOLD)
+
+    def end_grace(self, node_id: str, reason: str) -> None:
+        """Give a stopped node no more time than one that has fallen silent."""
+        entry = self._entries[node_id]
+        entry.needed = reason
+        entry.confirmed_until = 0
+
+    def why_grace_ended(self, node_id: str) -> str:
+        """Return the reason that was given to :meth:`end_grace` since the node's last session."""
+        entry = self._entries.get(node_id)
+        return "" if entry is None else entry.needed
+
     def forget(self, node_id: str) -> None:
         """Forget a node that was removed from the cluster."""
         self._entries.pop(node_id, None)
 
-    def phase(self, node_id: str) -> Phase | None:
-        """Return the phase of a node's session, or None if the node is unknown."""
+    def presence(self, node_id: str) -> Presence | None:
+        """Return a node's presence, or None if the node is unknown."""
         entry = self._entries.get(node_id)
-        return None if entry is None else entry.phase
+        return None if entry is None else entry.presence
 
     def silent(self, now: int) -> set[str]:
-        """Return the nodes that have no session, or are at least halfway to being declared down."""
+        """Return the nodes that have no session, or are at least halfway to being declared down.
+
+        Nodes that have announced their silence do not count.
+        """
         node_ids = set()
         for node_id, entry in self._entries.items():
             overdue_at = (entry.deadline or 0) - MISSED_HEARTBEATS * entry.period // 2
-            is_silent = entry.phase is not Phase.REGISTERED or now >= overdue_at
-            if is_silent and now >= entry.held_until:
+            is_silent = not entry.session_id or now >= overdue_at
+            if is_silent and now >= entry.held_until and entry.presence is not Presence.STOPPED:
                 node_ids.add(node_id)
         return node_ids
 
-    def open(self, node_id: str, session_id: str, now: int) -> str:
+    def open(self, node_id: str, session_id: str, now: int, signal: Signal = Signal.CONTACT) -> str:
         """Open a session or resume the node's current one, and return its ID."""
-        entry = self._entries.setdefault(node_id, _Entry(phase=Phase.JOINED))
-        if entry.phase is not Phase.REGISTERED or session_id != entry.session_id:
+        entry = self._entries.setdefault(node_id, _Entry(presence=Presence.AWAITED))
+        if not entry.session_id or session_id != entry.session_id:
             recent = entry.registrations
             if len(recent) == RATE_LIMIT and now - recent[0] < RATE_WINDOW:
                 raise UnavailableError(f"node {node_id} attempted registration too recently")
             recent.append(now)
             entry.session_id = new_id()
             entry.held_until = 0
-        if entry.phase in _RETURNING:
+        if entry.is_expected:
             self._return_until = now + MISSED_HEARTBEATS * self.period
             self._expected_until = now + RETURN_GAP
-        entry.phase = Phase.REGISTERED
+        entry.is_expected = False
+        entry.presence = advance(entry.presence, signal)
+        entry.needed = ""
+        entry.confirmed_until = 0
         self._extend(entry, now)
+        self.confirm(node_id, now)  # the announcement of a stop is the first sign of life
         return entry.session_id
 
     def require(self, node_id: str, session_id: str) -> None:
@@ -186,47 +228,73 @@ class Sessions:
         return entry.period
 
     def expire(
-        self, now: int, is_restarting: Callable[[str], bool] = lambda _: False
-    ) -> list[tuple[str, Phase]]:
-        """Advance the nodes whose deadline has passed, and return them with their new phase.
+        self,
+        now: int,
+        is_mass_loss: Callable[[], bool] = bool,
+        is_drained: Callable[[str], bool] = lambda _: False,
+    ) -> list[tuple[str, Presence]]:
+        """Advance the nodes whose deadline has passed, and return them with their new presence.
 
-        A node for which ``is_restarting`` returns true gets :data:`MAX_HOLD` longer.
+        If ``is_mass_loss`` returns true, silent nodes are only cut off at first. That protects
+        their tasks, so it does not apply to drained nodes.
         """
+        is_mass_loss = cache(is_mass_loss)
         expired = []
-        shortest = self.period - self.period // JITTER
         for node_id, entry in self._entries.items():
-            if entry.phase is Phase.REGISTERED and entry.deadline and entry.period < shortest:
-                # Apply a longer period at once, so that an operator who raises it before
-                # maintenance need not wait for the next heartbeat.
-                entry.deadline += MISSED_HEARTBEATS * (shortest - entry.period)
-                entry.period = shortest
-            if entry.deadline is None or now < max(entry.deadline, entry.held_until):
+            self._apply_longer_period(entry)
+            is_released = entry.presence is Presence.CUT_OFF and is_drained(node_id)
+            signal = Signal.TIMEOUT if is_released else self._due_signal(entry, now)
+            if signal is None:
                 continue
-            if now < entry.deadline + MAX_HOLD and is_restarting(node_id):
-                continue
-            if entry.phase is Phase.DOWN:
-                entry.phase = Phase.ORPHANED
-                entry.deadline = None
-            elif entry.phase is Phase.EXPECTED:
-                latest = entry.deadline + (MISSED_HEARTBEATS - ABSENT_PERIODS) * self.period
-                if now < min(self._expected_until, latest):
-                    continue
-                left = RECONNECT_PERIODS - ABSENT_PERIODS
-                entry.phase = Phase.ABSENT
-                entry.deadline = entry.deadline + left * self.period
-            elif now < min(self._postponed_to, entry.deadline + MAX_POSTPONED) or (
-                entry.phase is Phase.ABSENT and now < self._return_until
-            ):
-                continue
-            else:
-                entry.phase = Phase.DOWN
-                entry.deadline = now + ORPHAN_AFTER
-            expired.append((node_id, entry.phase))
+            if entry.presence is Presence.CUT_OFF and not is_released:
+                self._next_release = now + RELEASE_INTERVAL
+            is_first_timeout = signal is Signal.TIMEOUT and MEANINGS[entry.presence].runs_tasks
+            if is_first_timeout and not is_drained(node_id) and is_mass_loss():
+                signal = Signal.DOUBT
+            self._enter(entry, advance(entry.presence, signal), now)
+            expired.append((node_id, entry.presence))
         return expired
+
+    def _apply_longer_period(self, entry: _Entry) -> None:
+        """Apply a raised period at once, so that an operator need not wait for a heartbeat."""
+        shortest = self.period - self.period // JITTER
+        if entry.session_id and entry.deadline and entry.period < shortest:
+            entry.deadline += MISSED_HEARTBEATS * (shortest - entry.period)
+            entry.period = shortest
+
+    def _due_signal(self, entry: _Entry, now: int) -> Signal | None:
+        """Return the signal of a node whose deadline and all its extensions have passed."""
+        if entry.deadline is None:
+            return None
+        signal = Signal.TIMEOUT
+        due = max(entry.deadline, entry.held_until, entry.confirmed_until)
+        if entry.presence is Presence.CUT_OFF:
+            due = max(due, self._next_release)
+        elif entry.is_expected and entry.presence is not Presence.AWAITED:
+            signal = Signal.LATE
+            latest = entry.deadline + (MISSED_HEARTBEATS - ABSENT_PERIODS) * self.period
+            due = max(due, min(self._expected_until, latest))
+        elif entry.presence is not Presence.DOWN:
+            due = max(due, min(self._postponed_to, entry.deadline + MAX_POSTPONED))
+            if entry.is_expected:
+                due = max(due, self._return_until)
+        return signal if now >= due else None
+
+    def _enter(self, entry: _Entry, presence: Presence, now: int) -> None:
+        """Move a silent node to its next state, and set that state's deadline."""
+        entry.presence = presence
+        entry.session_id = ""
+        if presence is Presence.AWAITED:
+            left = RECONNECT_PERIODS - ABSENT_PERIODS
+            entry.deadline = (entry.deadline or now) + left * self.period
+            return
+        entry.is_expected = False
+        wait = {Presence.CUT_OFF: CUT_OFF_HOLD, Presence.DOWN: ORPHAN_AFTER}.get(presence)
+        entry.deadline = None if wait is None else now + wait
 
     def _registered(self, node_id: str, session_id: str) -> _Entry:
         entry = self._entries.get(node_id)
-        if entry is None or entry.phase is not Phase.REGISTERED:
+        if entry is None or not entry.session_id:
             raise NotFoundError(f"node {node_id} not registered")
         if entry.session_id != session_id:
             raise InvalidArgumentError("session invalid")

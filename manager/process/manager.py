@@ -49,6 +49,7 @@ from manager.process.task_reaper import TaskReaper
 from manager.raft import StateLostError
 from manager.replication import Log, LogStatus
 from manager.rpc.access import authorize_by_certificate, authorize_locally
+from manager.rpc.diagnostics import Diagnostics
 from manager.rpc.forwarding import Forwarder
 from manager.rpc.images import Images, ImageTransfer
 from manager.rpc.leader import LeaderTracker
@@ -262,7 +263,10 @@ class Manager:
         await autolock.try_apply()
 
         client = StoreClient(store=self.store, read_barrier=replication.read_barrier)
-        dispatcher = Dispatcher(self.store, self.managers, self.clock, self._rng)
+        diagnostics = Diagnostics(client)
+        dispatcher = Dispatcher(
+            self.store, self.managers, self.clock, self._rng, diagnostics.ask_witness
+        )
         forwarder = Forwarder(self._leader, self._dialer, dispatcher.return_pause)
         listener = self._listener(
             directory=self._control_socket.parent,
@@ -275,6 +279,7 @@ class Manager:
             replication=replication,
             raft=opened.receiver,
             dispatcher=dispatcher,
+            diagnostics=diagnostics,
             clock=self.clock,
             root=credentials.root_pem,
             managers=self.managers,

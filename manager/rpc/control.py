@@ -22,7 +22,7 @@ from manager.cluster.networks import create_network, prepare_networks, remove_ne
 from manager.cluster.nodes import assign_ingress_address, engine_of, remove_node, update_node
 from manager.cluster.requirements import needs_nothing_new, require_features
 from manager.cluster.service_spec import MAX_SPEC, check_docker_settings, check_own_settings
-from manager.cluster.service_status import count_tasks, is_up_to_date
+from manager.cluster.service_status import count_tasks, desired_state_for_clients, is_up_to_date
 from manager.cluster.services import (
     create_service,
     remove_service,
@@ -47,6 +47,7 @@ from manager.rpc.secrets import FileCalls
 from manager.store import TooLargeError, Transaction, View
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2 as pb
+from swarm.api.docker.swarmkit import types_pb2
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
 from swarm.model import (
@@ -239,19 +240,27 @@ class Control(FileCalls):
         filters = request.filters
         view = await self._client.read()
 
+        def desired_state(task: Task) -> int:
+            return (
+                desired_state_for_clients(view, task) if filters.as_docker else task.desired_state
+            )
+
         def matches(task: Task) -> bool:
             labels = {**task.service_annotations.labels, **task.annotations.labels}
             return (
                 has_labels(labels, filters.labels)
                 and one_of(task.service_id, filters.service_ids)
                 and one_of(task.node_id, filters.node_ids)
-                and one_of(int(task.desired_state), filters.desired_states)
+                and one_of(int(desired_state(task)), filters.desired_states)
                 and one_of(runtime_of(task.spec), filters.runtimes)
                 and (not filters.up_to_date or is_up_to_date(view, task))
             )
 
-        tasks = filter(matches, select(view.tasks, filters, _indexed_tasks(view, filters)))
+        tasks = list(filter(matches, select(view.tasks, filters, _indexed_tasks(view, filters))))
+        states = list(map(desired_state, tasks))  # the view may change during the encoding
         answer = pb.ListTasksResponse(tasks=await self._encoder.encode(tasks))
+        for message, state in zip(answer.tasks, states, strict=True):
+            message.desired_state = types_pb2.TaskState.ValueType(state)
         hide_passwords(answer.tasks, caller)
         return answer
 

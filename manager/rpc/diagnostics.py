@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncGenerator, Iterable, Iterator
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
+from contextlib import aclosing, suppress
 from typing import Final, NamedTuple
 
 from manager.cluster.nodes import runs_own_agent
 from manager.rpc.access import Caller
 from manager.rpc.requests import MAX_ID, StoreClient, required_field
 from manager.store import View
+from swarm.api import codec
 from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
 from swarm.errors import InvalidArgumentError
-from swarm.model import NodeState
+from swarm.presence import meaning_of
+from swarm.reports.facts import HostAddress, HostsQuestion, Question
 
 MAX_TIMEOUT: Final = 60.0
 CONNECT_TIMEOUT: Final = 3.0
 """Seconds to wait for an agent to reconnect, for example after a leader change."""
+
+WITNESS_TIMEOUT: Final = 3.0
+"""Seconds to wait for a witness, whose probes take one."""
 
 MAX_UNREAD: Final = 64
 """Maximum number of diagnostic queries queued for one agent."""
@@ -97,6 +102,18 @@ class Diagnostics:
             for node_id in node_ids:
                 self._waiting.pop((node_id, message.id), None)
 
+    async def ask_witness(self, node_id: str, hosts: Sequence[HostAddress]) -> Sequence[str]:
+        """Have a node probe hosts, and return the IDs of the nodes that have answered it."""
+        question = codec.encode(Question(hosts=HostsQuestion(hosts=tuple(hosts))))
+        message = pb.ListenResponse(id=secrets.token_hex(16), question=question)
+        try:
+            with suppress(TimeoutError):
+                answer = await asyncio.wait_for(self._send(node_id, message), WITNESS_TIMEOUT)
+                return answer.facts.answering
+            return ()
+        finally:
+            del self._waiting[node_id, message.id]
+
     def _send(self, node_id: str, message: pb.ListenResponse) -> asyncio.Future[pb.AskResponse]:
         """Queue a query for a node's agent and return a future for the answer.
 
@@ -144,7 +161,7 @@ def _not_answering(view: View, node_ids: Iterable[str]) -> Iterator[tuple[str, s
         node = view.nodes.get(node_id)
         if node is None:
             yield node_id[:MAX_ID], "there is no such node"
-        elif node.status.state is NodeState.DOWN:
+        elif not meaning_of(node).runs_tasks:
             yield node_id, SILENT
         elif not runs_own_agent(node.description):
             yield node_id, "it runs a Docker engine, which cannot be queried"

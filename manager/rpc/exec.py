@@ -26,7 +26,8 @@ from swarm.errors import (
     UnavailableError,
 )
 from swarm.features import Feature
-from swarm.model import NodeState, Task
+from swarm.model import Task
+from swarm.presence import meaning_of
 
 MAX_COMMANDS: Final = 32
 """Maximum number of concurrent exec commands on one node.
@@ -226,7 +227,7 @@ class Exec:
             node = view.nodes.get(node_id)
             if any(caller.node_id in cluster.blacklisted_certificates for cluster in view.clusters):
                 command.fail("your certificate was revoked")
-            elif node is None or node.status.state is NodeState.DOWN:
+            elif not meaning_of(node).runs_tasks:
                 command.fail(_lost(command))
             elif not command.is_accepted and now() > deadline:
                 command.fail(
@@ -253,7 +254,7 @@ def _require_exec_host(view: View, task: Task) -> str:
     node = view.nodes.require(task.node_id)
     hostname = (node.description and node.description.hostname) or node.id
     where = f"task {task_name(task)} is on node {hostname}"
-    if node.status.state is NodeState.DOWN:
+    if not meaning_of(node).runs_tasks:
         raise UnavailableError(f"{where}, which is down")
     if reason := lacks(node.description, Feature.EXEC):
         raise PreconditionError(

@@ -28,7 +28,8 @@ from swarm.errors import (
     SwarmError,
 )
 from swarm.identity.ids import new_id
-from swarm.model import NodeState, Task, TaskState
+from swarm.model import Task, TaskState
+from swarm.presence import meaning_of
 
 MAX_SUBSCRIPTIONS: Final = 256
 MAX_UNREAD: Final = 16
@@ -276,15 +277,14 @@ class LogBroker:
 
 
 def _is_down(view: View, node_id: str) -> bool:
-    node = view.nodes.get(node_id)
-    return node is None or node.status.state is NodeState.DOWN
+    return not meaning_of(view.nodes.get(node_id)).runs_tasks
 
 
 def _unavailable(view: View, node_id: str) -> str:
     node = view.nodes.get(node_id)
     if node is None:
         return f"node {node_id} is not available (it was removed)"
-    state = "is down" if node.status.state is NodeState.DOWN else "does not answer"
+    state = "is down" if _is_down(view, node_id) else "does not answer"
     return f"node {node_id} is not available ({name_of(node) or 'it'} {state})"
 
 

@@ -12,6 +12,7 @@ Start with ``scheduler``, then read ``planner``.
 - ``executor``: applies plans in store transactions.
 - ``restarts``, ``updates``: restart policies and rolling updates.
 - ``handover``, ``deadlock``: decide when a task stops for its replacement.
+- ``absent_nodes``, ``returns``: the waits for nodes that are away or have just come back.
 - ``rebalance``: selects slots to move to less busy nodes.
 - ``runs``: starts and ends the runs of scheduled jobs.
 - ``drain``: previews the effects of draining a node.

@@ -24,7 +24,8 @@ from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import Slot, SlotKey
 from manager.scheduler.updates import Update
 from manager.store import View, name_of
-from swarm.model import NodeState, Service, Task, TaskState
+from swarm.model import Service, Task, TaskState
+from swarm.presence import meaning_of
 from swarm.specs import assigned_resources_of, resources_of
 
 
@@ -83,7 +84,7 @@ class Handover:
 
     def _is_observed(self, task: Task) -> bool:
         node = self._view.nodes.get(task.node_id)
-        if node is None or node.status.state is NodeState.DOWN:
+        if node is None or not meaning_of(node).runs_tasks:
             return False
         return not has_lost_engine(node, task)
 
@@ -138,8 +139,7 @@ class Handover:
             head.status.state is TaskState.READY
             and is_active(slot.planned(head))
             and (slot.state.start_at or 0) <= self._now
-            and node is not None
-            and node.status.state is NodeState.READY
+            and meaning_of(node).takes_orders
         )
 
     @cached_property

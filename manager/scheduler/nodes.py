@@ -29,13 +29,13 @@ from swarm.model import (
     Network,
     Node,
     NodeAvailability,
-    NodeState,
     Resources,
     Service,
     Task,
     TaskSpec,
     TaskState,
 )
+from swarm.presence import meaning_of
 from swarm.scheduler.constraints import has_platform, satisfies, spread_keys, value_of
 from swarm.specs import container_of, placement_of, resources_of
 
@@ -92,10 +92,14 @@ def lacks_resources(explanation: str) -> bool:
     return _TOO_SMALL.format("") in explanation
 
 
+def is_engine_lost(node: Node) -> bool:
+    """Return whether a node reports that its container engine has been down for a long time."""
+    return ENGINE_LOST_LABEL in engine_of(node.description).labels
+
+
 def has_lost_engine(node: Node, task: Task) -> bool:
     """Return whether a task needs a container engine that has been down for a long time."""
-    labels = engine_of(node.description).labels
-    return ENGINE_LOST_LABEL in labels and runtime_of(task.spec) == "container"
+    return is_engine_lost(node) and runtime_of(task.spec) == "container"
 
 
 class NodeChooser:
@@ -318,7 +322,7 @@ class NodeChooser:
         """
         spec = self._service.spec.task
         if (
-            node.status.state is not NodeState.READY
+            not meaning_of(node).takes_orders
             or node.spec.availability is not NodeAvailability.ACTIVE
         ):
             return _NOT_AVAILABLE

@@ -8,7 +8,7 @@ Source: SwarmKit ``manager/orchestrator``.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import cached_property
 from itertools import chain, count, islice
@@ -28,6 +28,7 @@ from manager.cluster.tasks import (
     is_live,
     runtime_of,
 )
+from manager.scheduler.absent_nodes import awaited_node
 from manager.scheduler.capacity import Capacity
 from manager.scheduler.handover import Handover
 from manager.scheduler.nodes import (
@@ -38,6 +39,7 @@ from manager.scheduler.nodes import (
 )
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.restarts import SECOND, after_restart, delay_start, ended_unstarted
+from manager.scheduler.returns import last_change
 from manager.scheduler.runs import Runs
 from manager.scheduler.slots import Slot, SlotKey, group_by_slot, is_global
 from manager.scheduler.starts import Starter
@@ -45,7 +47,16 @@ from manager.scheduler.updates import Update
 from manager.store import View
 from swarm.docker.jobs import job_size
 from swarm.features import Feature
-from swarm.model import Node, NodeAvailability, NodeState, Service, SlotState, Task, TaskState
+from swarm.model import (
+    Node,
+    NodeAvailability,
+    Service,
+    SlotState,
+    Task,
+    TaskState,
+    UpdateStatus,
+)
+from swarm.presence import Presence, is_disconnected, meaning_of, presence_of
 from swarm.reports.writers import must_stop_first
 from swarm.scheduler.constraints import is_well_formed, satisfies
 from swarm.settings.local_data import is_sticky
@@ -70,6 +81,7 @@ def plan_service(
     now: int,
     refused: Mapping[str, str] | None = None,
     only: Collection[int] | None = None,
+    returned_at: Callable[[Node], int] = last_change,
 ) -> ServicePlan:
     """Return the changes that bring a service's tasks in line with its spec.
 
@@ -80,8 +92,9 @@ def plan_service(
         refused: why tasks of the service could not be placed on some nodes recently, by node id.
         only: slots among the last plan's :attr:`~ServicePlan.steady` ones, if nothing but their
             tasks has changed.
+        returned_at: returns when a node or its engine last came back.
     """
-    planner = _Planner(view, service, now, refused or {})
+    planner = _Planner(view, service, now, refused or {}, returned_at)
     if only:
         partial_plan = planner.plan_slots(only)
         if partial_plan is not None:
@@ -92,7 +105,15 @@ def plan_service(
 class _Planner:
     """Builds a single plan for one service."""
 
-    def __init__(self, view: View, service: Service, now: int, refused: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        view: View,
+        service: Service,
+        now: int,
+        refused: Mapping[str, str],
+        returned_at: Callable[[Node], int],
+    ) -> None:
+        self._returned_at = returned_at
         self._view = view
         self._service = service
         self._now = now
@@ -130,7 +151,7 @@ class _Planner:
     def _awaits_nodes(self) -> bool:
         """Whether some nodes have not yet reconnected after a change of leader."""
         return any(
-            node.status.state is NodeState.UNKNOWN and node.description for node in self._view.nodes
+            presence_of(node) is Presence.AWAITED and node.description for node in self._view.nodes
         )
 
     @cached_property
@@ -190,9 +211,8 @@ class _Planner:
         handover.stop_predecessors(plan, start_first=self._start_first)
         self._roll(wanted, handover)
         self._start([*wanted, *frozen])
-        plan.status = self._update.completion(wanted, plan)
-        if plan.status is None and self._update.is_active:
-            plan.status = self._update.waiting_for(handover.obstacle())
+        if self._update.is_active:
+            plan.status = self._update_status(wanted, frozen, handover)
         if self._runs.is_running:
             self._runs.plan_end(slots.values(), awaits_nodes=self._awaits_nodes)
         if (
@@ -318,7 +338,7 @@ class _Planner:
             key = SlotKey(node_id=node.id)
             if (
                 node.spec.availability is NodeAvailability.PAUSE
-                or node.status.state is NodeState.DISCONNECTED
+                or is_disconnected(node)
                 # If no node can run the service, create pending tasks to show why.
                 or (able and node.id not in able)
                 or not is_well_formed(self._service.spec.task.placement)
@@ -392,9 +412,9 @@ class _Planner:
 
     def _end_return_grace(self, slot: Slot, head: Task) -> None:
         """Trust a task's status again once its node has been back for long enough."""
-        changed_at = self._view.nodes.require(head.node_id).meta.updated_at or 0
-        if abs(self._now - changed_at) < RETURN_GRACE:  # the clock may have been set back
-            self._plan.wake(changed_at + RETURN_GRACE)
+        returned_at = self._returned_at(self._view.nodes.require(head.node_id))
+        if abs(self._now - returned_at) < RETURN_GRACE:  # the clock may have been set back
+            self._plan.wake(returned_at + RETURN_GRACE)
         else:
             slot.remember(vacated=False)
 
@@ -546,6 +566,25 @@ class _Planner:
 
     # Updates
 
+    def _update_status(
+        self, wanted: list[Slot], frozen: list[Slot], handover: Handover
+    ) -> UpdateStatus | None:
+        """Return the update's new status if it has completed, or now waits for something else."""
+        slots = wanted + [slot for slot in frozen if self._is_postponed(slot)]
+        obstacle = awaited_node(self._view, slots)
+        completed = None if obstacle else self._update.completion(slots, self._plan)
+        return completed or self._update.waiting_for(obstacle or handover.obstacle())
+
+    def _is_postponed(self, slot: Slot) -> bool:
+        """Return whether a frozen slot has a task that an update must wait for.
+
+        As in Docker, an update leaves out the nodes that are paused.
+        """
+        node = self._view.nodes.require(slot.key.node_id)
+        is_paused = node.spec.availability is NodeAvailability.PAUSE
+        is_involved = slot.is_running if slot.is_outdated else slot.is_occupied
+        return is_disconnected(node) and not is_paused and is_involved
+
     def _roll(self, slots: list[Slot], handover: Handover) -> None:
         """Update as many outdated slots as the parallelism allows, starting with idle ones."""
         outdated = [slot for slot in slots if slot.is_outdated and self._may_update(slot)]
@@ -601,7 +640,7 @@ class _Planner:
 
     def _is_reachable(self, slot: Slot) -> bool:
         node = self._view.nodes.get(slot.head.node_id) if slot.head else None
-        return node is not None and node.status.state is NodeState.READY
+        return meaning_of(node).takes_orders
 
     def _is_serving(self, task: Task) -> bool:
         return (
@@ -620,7 +659,7 @@ class _Planner:
         return (
             _is_started(task)
             and node is not None
-            and (node.status.state is NodeState.DOWN or has_lost_engine(node, task))
+            and (not meaning_of(node).runs_tasks or has_lost_engine(node, task))
             and node.spec.availability is not NodeAvailability.DRAIN
             and self._can_hand_over
         )
@@ -645,7 +684,7 @@ class _Planner:
             self._start_first
             and node is not None
             and node.spec.availability is NodeAvailability.DRAIN
-            and node.status.state is not NodeState.DOWN
+            and meaning_of(node).runs_tasks
             and self._service.spec.replicated is not None
             and not (self._is_sticky or self._has_old_manager)
         )
@@ -692,7 +731,7 @@ def _shortage(node: Node, task: Task) -> str:
 
 
 def _is_gone(node: Node) -> bool:
-    return node.status.state is NodeState.DOWN or node.spec.availability is NodeAvailability.DRAIN
+    return not meaning_of(node).runs_tasks or node.spec.availability is NodeAvailability.DRAIN
 
 
 def _is_started(task: Task) -> bool:

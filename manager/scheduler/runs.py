@@ -6,13 +6,13 @@ from collections.abc import Collection
 from typing import Final
 
 from manager.cluster.schedules import end_run, start_run, time_limit
-from manager.cluster.tasks import is_active, is_assigned, is_live, status_time
+from manager.cluster.tasks import is_active, is_assigned, may_be_running, status_time
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import Slot, is_global
 from manager.store import View, name_of
 from swarm.contract import TIMEOUT_LABEL
 from swarm.docker.jobs import job_size
-from swarm.model import JobStatus, NodeState, Service, SlotState, Task, TaskState
+from swarm.model import JobStatus, Service, SlotState, Task, TaskState
 from swarm.reports.job_health import is_scheduled
 from swarm.settings.cron import SECOND
 from swarm.specs import restart_policy_of
@@ -118,8 +118,7 @@ class Runs:
             self._plan.wake(min(time, self._now + MAX_SLEEP))
 
     def _has_live_task(self, slot: Slot) -> bool:
-        nodes = (self._view.nodes.get(task.node_id) for task in slot.tasks if is_live(task))
-        return any(node is not None and node.status.state is not NodeState.DOWN for node in nodes)
+        return any(may_be_running(self._view, task) for task in slot.tasks)
 
 
 def _is_pending(slot: Slot) -> bool:

@@ -25,6 +25,7 @@ from manager.scheduler.executor import (
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.planner import plan_service
 from manager.scheduler.restarts import SECOND
+from manager.scheduler.returns import Returns
 from manager.store import Change, Store, StoreObject
 from swarm.errors import InvariantError, SwarmError
 from swarm.identity.ids import new_id
@@ -65,6 +66,7 @@ class Scheduler:
         self._due: dict[str, dict[int | None, int]] = {}
         """The next planning times, by service ID and slot. The slot None means all slots."""
         self._caches: dict[str, _Cache] = {}
+        self._returns = Returns()
         self._waiting: dict[str, None] = {}
         """IDs of the services that have an unassigned task."""
 
@@ -76,6 +78,7 @@ class Scheduler:
             started = loop.time()
             await self._follow_clock()
             if batch is None:
+                self._returns = Returns()  # changes were missed
                 self._plan_all()
             else:
                 self._note(batch)
@@ -102,6 +105,7 @@ class Scheduler:
             self._latest = max(latest, now)
             return
         self._latest = None
+        self._returns = Returns()
         self._caches = {service_id: _Cache() for service_id in self._caches}
         self._plan_all()
         try:
@@ -159,6 +163,11 @@ class Scheduler:
                 case Cluster() if _has_same_annotations(change):  # so only homes have changed
                     for service in self._store.view.services.sticky():
                         self._plan_at(service.id)
+                case Node() as node:
+                    concerns_all = True
+                    self._returns.observe(node)
+                    if change.new is None:
+                        self._returns.forget(node.id)
                 case _:
                     concerns_all = True
         if concerns_all:
@@ -195,7 +204,7 @@ class Scheduler:
                     refused[node_id] = reason
                 else:
                     del cache.refused[node_id]
-            plan = plan_service(view, service, now, refused, only)
+            plan = plan_service(view, service, now, refused, only, self._returns.observe)
             if plan.is_waiting:
                 self._waiting[service_id] = None
                 for end, _ in cache.refused.values():

@@ -8,15 +8,22 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, replace
 
-from manager.cluster.nodes import is_presumed_alive
-from manager.cluster.tasks import is_active, is_assigned, is_live, is_on_down_node, is_pull_only
+from manager.cluster.tasks import (
+    is_active,
+    is_assigned,
+    is_live,
+    is_on_down_node,
+    is_pull_only,
+    may_be_running,
+)
 from manager.scheduler.handover import needs_predecessors_room
 from manager.scheduler.nodes import Choice, NodeChooser
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import NewTask, Slot
 from manager.scheduler.volumes import why_not_home, why_wait
 from manager.store import View, name_of
-from swarm.model import NodeState, Service, Task, TaskState
+from swarm.model import Service, Task, TaskState
+from swarm.presence import is_disconnected, meaning_of
 from swarm.specs import placement_of
 
 
@@ -86,8 +93,7 @@ class Starter:
         if slot.kept is None or slot.is_outdated or slot.key.node_id:
             return False
         node = self.view.nodes.get(head.node_id)
-        is_disconnected = node is not None and node.status.state is NodeState.DISCONNECTED
-        return is_disconnected and head.desired_state is TaskState.READY
+        return is_disconnected(node) and head.desired_state is TaskState.READY
 
     def _why_unconfirmed(self, slot: Slot) -> str:
         """Name a disconnected node that has yet to discard an earlier replacement, if any.
@@ -100,7 +106,7 @@ class Starter:
             if task is slot.kept or not self._may_be_running(task):
                 continue
             node = self.view.nodes.require(task.node_id)
-            if node.status.state is NodeState.DISCONNECTED:
+            if is_disconnected(node):
                 name = name_of(node) or node.id
                 return f"waiting for node {name} to discard task {task.id}: {node.status.message}"
         return ""
@@ -122,7 +128,7 @@ class Starter:
         if slot.kept is None or slot.home or not is_on_down_node(self.view, slot.kept):
             return ""
         node = self.view.nodes.require(slot.kept.node_id)
-        if is_presumed_alive(node):
+        if not meaning_of(node).loses_tasks:
             cause = "the managers lost many nodes at once"
         elif are_returning:
             cause = "other nodes are just returning"
@@ -149,10 +155,7 @@ class Starter:
         return not is_prepared or all(is_active(slot.planned(task)) for task in earlier)
 
     def _may_be_running(self, task: Task) -> bool:
-        if is_pull_only(task):
-            return False
-        node = self.view.nodes.get(task.node_id)
-        return is_live(task) and node is not None and node.status.state is not NodeState.DOWN
+        return not is_pull_only(task) and may_be_running(self.view, task)
 
     def _assign(self, slot: Slot, new: NewTask, obstacle: str) -> None:
         pending = slot.head if new.task_id else None

@@ -73,6 +73,18 @@ class StatusQuestion:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class HostAddress:
+    node_id: str = ""
+    network_id: str = ""
+    address: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostsQuestion:
+    hosts: tuple[HostAddress, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Question:
     find: FindQuestion | None = None
     path: PathQuestion | None = None
@@ -82,6 +94,7 @@ class Question:
     status: StatusQuestion | None = None
     flows: FlowsQuestion | None = None
     policy: PolicyQuestion | None = None
+    hosts: HostsQuestion | None = None
 
 
 # Answers
@@ -260,3 +273,4 @@ class Facts:
     flows: tuple[FlowFacts, ...] = ()
     recordings: tuple[RecordingFacts, ...] = ()
     policy: PolicyFacts | None = None
+    answering: tuple[str, ...] = ()

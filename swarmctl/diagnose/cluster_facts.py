@@ -18,6 +18,7 @@ from swarm.model import (
     Task,
     TaskState,
 )
+from swarm.presence import meaning_of
 from swarm.reports.facts import NodeFacts, ProbeFacts
 from swarm.settings.local_data import is_sticky
 from swarmctl.policy.findings import Finding
@@ -130,7 +131,7 @@ class ClusterFacts:
 
     @cached_property
     def _reporting(self) -> Collection[str]:
-        return {node.id for node in self.nodes.values() if node.status.state is not NodeState.DOWN}
+        return {node.id for node in self.nodes.values() if meaning_of(node).runs_tasks}
 
     @cached_property
     def _tasks_by_service(self) -> Mapping[str, Sequence[Task]]:

@@ -154,6 +154,7 @@ async def list_tasks(call: Call) -> Response:
         desired_states=[_RUNNING if state == _COMPLETE else state for state in states],
         up_to_date="_up-to-date" in filters,
         runtimes=filters.get("runtime", _RUNTIMES),
+        as_docker=True,
     )
     await add_stack_problems(call, filters.get("label", ()), tasks)
     shown = map(_with_completion, tasks)
@@ -163,7 +164,10 @@ async def list_tasks(call: Call) -> Response:
 
 
 async def inspect_task(call: Call) -> Response:
-    return answer(to_json(_with_completion(await call.daemon.find("task", call.name))))
+    task = await call.daemon.find("task", call.name)
+    listed = await call.daemon.list("task", id_prefixes=[task.id], as_docker=True)
+    shown = next((other for other in listed if other.id == task.id), task)
+    return answer(to_json(_with_completion(shown)))
 
 
 def _job_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:

@@ -21,6 +21,7 @@ from swarm.model import (
     Task,
     TaskState,
 )
+from swarm.presence import meaning_of
 from swarm.scheduler import ClusterState
 from swarm.settings.policy import ALLOW, OUTBOUND, STACK_LABEL, Mode, mode_of
 from swarm.util.port_ranges import show_ranges
@@ -182,7 +183,7 @@ def _service(service: Service, facts: ClusterFacts, ingress: Container[str]) -> 
 
 def _shown_tasks(tasks: Iterable[Task], facts: ClusterFacts) -> list[Task]:
     """Leave out the service tasks on nodes that are down, because their state is unknown."""
-    down = {node.id for node in facts.nodes.values() if node.status.state is NodeState.DOWN}
+    down = {node.id for node in facts.nodes.values() if not meaning_of(node).runs_tasks}
     return [task for task in tasks if not (task.service_id and task.node_id in down)]
 
 

@@ -34,6 +34,7 @@ from manager.dispatcher.sessions import RATE_WINDOW
 from manager.process.new_swarm import create_swarm
 from manager.process.task_reaper import TaskReaper
 from manager.rpc.access import Access, Caller, access_of
+from manager.rpc.diagnostics import Diagnostics
 from manager.rpc.requests import StoreClient
 from manager.rpc.server import RpcService
 from manager.rpc.services import manager_services
@@ -147,6 +148,7 @@ class Manager:
             replication=log,
             raft=None,
             dispatcher=dispatcher,
+            diagnostics=Diagnostics(client),
             clock=clock,
             root=b"",
             managers=dict,

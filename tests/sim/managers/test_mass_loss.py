@@ -1,82 +1,21 @@
 """The managers lose many nodes at once: the real dispatcher and scheduler in virtual time."""
 
-import asyncio
-from contextlib import aclosing
 from dataclasses import replace
 
 import pytest
-from support.managers.scheduling.queries import deploy, running, seconds_until
+from support.managers.scheduling.dispatched import DispatchedSwarm
+from support.managers.scheduling.queries import seconds_until
 from support.managers.scheduling.simulated_swarm import running_world
 
-from manager.clock import Clock
-from manager.dispatcher.dispatcher import Dispatcher
 from manager.dispatcher.mass_loss import is_mass_loss
-from manager.dispatcher.sessions import SECOND
-from swarm.model import NodeAvailability, NodeRole, NodeState, TaskState
-
-
-class Swarm:
-    """Five nodes that send heartbeats, each with one replica."""
-
-    def __init__(self, world):
-        self.world = world
-        clock = Clock(wall=world.now, monotonic=world.now)
-        self._dispatcher = Dispatcher(world.store, dict, clock, world.rng)
-        self._sessions = {}
-        self.lead()
-        deploy(world, world.spec("web", replicas=5))
-        self._original = {task.id for task in running(world)}
-
-    def lead(self):
-        self._leader = self.world.loop.spawn(self._dispatcher.run())
-        for node in self.world.store.view.nodes:
-            self.world.run(0.9)  # so that their deadlines differ
-            if node.id not in self.world.agents.cut_off:
-                self.connect(node.id)
-
-    def resign(self):
-        for task in (*self._sessions.values(), self._leader):
-            task.cancel()
-        self.world.loop.turn()
-        self.world.run(0.1)
-
-    def connect(self, node_id):
-        self._sessions[node_id] = self.world.loop.spawn(self._send_heartbeats(node_id))
-        self.world.agents.reconnect(node_id)
-
-    def lose(self, *node_ids):
-        """Cut nodes off, and check that they are declared down as quickly as ever."""
-        for node_id in node_ids:
-            self._sessions[node_id].cancel()
-            self.world.agents.cut_off.add(node_id)
-        self.world.run(18)
-        for node_id in node_ids:
-            assert self.world.store.view.nodes.require(node_id).status.state is NodeState.DOWN
-
-    def drain(self, *node_ids):
-        for node_id in node_ids:
-            self.world.set_availability(node_id, NodeAvailability.DRAIN)
-        self.world.run(5)
-
-    def replaced(self):
-        tasks = map(self.world.store.view.tasks.require, self._original)
-        return sum(task.desired_state is not TaskState.RUNNING for task in tasks)
-
-    async def _send_heartbeats(self, node_id):
-        node = self.world.store.view.nodes.require(node_id)
-        stream = self._dispatcher.session(node_id, "", node.description, node.status.addr)
-        async with aclosing(stream):
-            session_id = (await anext(stream)).session_id
-            while True:
-                period = self._dispatcher.heartbeat(node_id, session_id)
-                await asyncio.sleep(period / SECOND)
+from swarm.model import NodeRole
 
 
 @pytest.fixture
 def swarm():
     with running_world(nodes=5) as world:
         world.run(0.1)
-        made = Swarm(world)
+        made = DispatchedSwarm(world)
         yield made
         made.resign()
 

@@ -12,17 +12,18 @@ from manager.dispatcher.sessions import (
     ABSENT_PERIODS,
     MAX_HOLD,
     MAX_POSTPONED,
+    MIN_CONFIRMED,
     MISSED_HEARTBEATS,
     ORPHAN_AFTER,
     RATE_LIMIT,
     RATE_WINDOW,
     RECONNECT_PERIODS,
     SECOND,
-    Phase,
     Sessions,
     heartbeat_period,
 )
 from swarm.errors import InvalidArgumentError, NotFoundError, UnavailableError
+from swarm.presence import Presence, Signal
 
 
 def table(seed: int = 7, period: int = 5 * SECOND) -> Sessions:
@@ -49,7 +50,7 @@ class TestHeartbeat:
         sessions.open("a", "", 0)
         sessions.period = 60 * SECOND
         assert sessions.expire(MISSED_HEARTBEATS * 54 * SECOND - 1) == []
-        assert sessions.expire(MISSED_HEARTBEATS * 54 * SECOND) == [("a", Phase.DOWN)]
+        assert sessions.expire(MISSED_HEARTBEATS * 54 * SECOND) == [("a", Presence.DOWN)]
 
     def test_three_missed_periods_make_a_node_down_once(self) -> None:
         sessions = table()
@@ -57,9 +58,9 @@ class TestHeartbeat:
         period = sessions.heartbeat("a", session, 10)
         deadline = 10 + MISSED_HEARTBEATS * period
         assert sessions.expire(deadline - 1) == []
-        assert sessions.expire(deadline) == [("a", Phase.DOWN)]
+        assert sessions.expire(deadline) == [("a", Presence.DOWN)]
         assert sessions.expire(deadline + 1) == []
-        assert sessions.phase("a") is Phase.DOWN
+        assert sessions.presence("a") is Presence.DOWN
 
     def test_a_node_that_sends_heartbeats_never_expires(self) -> None:
         sessions = table()
@@ -76,15 +77,15 @@ class TestHeartbeat:
         with pytest.raises(NotFoundError):
             sessions.heartbeat("a", session, 100 * SECOND)
         assert sessions.open("a", session, 101 * SECOND) != session
-        assert sessions.phase("a") is Phase.REGISTERED
+        assert sessions.presence("a") is Presence.CONNECTED
 
     def test_tasks_are_given_up_once_after_a_day_down(self) -> None:
         sessions = table()
         sessions.open("a", "", 0)
         down = 60 * SECOND
-        assert sessions.expire(down) == [("a", Phase.DOWN)]
+        assert sessions.expire(down) == [("a", Presence.DOWN)]
         assert sessions.expire(down + ORPHAN_AFTER - 1) == []
-        assert sessions.expire(down + ORPHAN_AFTER) == [("a", Phase.ORPHANED)]
+        assert sessions.expire(down + ORPHAN_AFTER) == [("a", Presence.GONE)]
         assert sessions.expire(down + 3 * ORPHAN_AFTER) == []
 
     def test_unknown_and_wrong_sessions_are_told_apart(self) -> None:
@@ -145,13 +146,13 @@ class TestTakeover:
             sessions.expect(node, 0)
         sessions.open("c", "old", 1)
         assert sessions.expire(ABSENT_PERIODS * 5 * SECOND - 1) == []
-        absent = [("a", Phase.ABSENT), ("b", Phase.ABSENT)]
+        absent = [("a", Presence.AWAITED), ("b", Presence.AWAITED)]
         assert sessions.expire(ABSENT_PERIODS * 5 * SECOND) == absent
         beat(sessions, "c", 29)
         assert sessions.expire(RECONNECT_PERIODS * 5 * SECOND - 1) == []
         sessions.open("a", "old", 12 * SECOND)
         beat(sessions, "a", 29)
-        assert sessions.expire(RECONNECT_PERIODS * 5 * SECOND) == [("b", Phase.DOWN)]
+        assert sessions.expire(RECONNECT_PERIODS * 5 * SECOND) == [("b", Presence.DOWN)]
 
     @pytest.mark.parametrize(("last_return", "absent_at"), [(8, 9), (100, MISSED_HEARTBEATS * 5)])
     def test_no_node_is_absent_while_others_return_in_quick_succession(
@@ -164,7 +165,7 @@ class TestTakeover:
             if second <= last_return:
                 sessions.open(str(second), "", second * SECOND)
             expired = sessions.expire(second * SECOND)
-            assert (("0", Phase.ABSENT) in expired) == (second == absent_at)
+            assert (("0", Presence.AWAITED) in expired) == (second == absent_at)
 
     def test_no_node_is_down_while_others_still_return(self) -> None:
         sessions = table()
@@ -174,9 +175,9 @@ class TestTakeover:
         for number in range(99):
             now = (number + 1) * 2 * SECOND
             sessions.open(str(number), "", now)
-            down = [node for node, phase in sessions.expire(now) if phase is Phase.DOWN]
+            down = [node for node, state in sessions.expire(now) if state is Presence.DOWN]
             assert "99" not in down
-        assert ("99", Phase.DOWN) in sessions.expire((99 * 2 + 15) * SECOND)
+        assert ("99", Presence.DOWN) in sessions.expire((99 * 2 + 15) * SECOND)
 
     def test_joining_nodes_do_not_give_a_dead_one_more_time(self) -> None:
         sessions = table()
@@ -185,7 +186,7 @@ class TestTakeover:
         for second in range(6, 30):
             sessions.expect_new(str(second), second * SECOND)
             sessions.open(str(second), "", second * SECOND)
-        assert ("dead", Phase.DOWN) in sessions.expire(30 * SECOND)
+        assert ("dead", Presence.DOWN) in sessions.expire(30 * SECOND)
 
     def test_no_node_is_down_while_the_manager_is_too_busy_to_hear_it(self) -> None:
         sessions = table()
@@ -193,7 +194,7 @@ class TestTakeover:
         for second in range(10, 60, 10):
             sessions.postpone(second * SECOND)
             assert sessions.expire(second * SECOND + 9) == []
-        assert sessions.expire(65 * SECOND) == [("a", Phase.DOWN)]
+        assert sessions.expire(65 * SECOND) == [("a", Presence.DOWN)]
 
     def test_a_manager_that_is_busy_for_ever_does_not_hide_dead_nodes(self) -> None:
         """Anybody who reaches its port can keep it busy."""
@@ -213,8 +214,8 @@ class TestTakeover:
 
     def test_nodes_that_were_already_down_expire_after_a_day(self) -> None:
         sessions = table()
-        sessions.expect_down("a", 0)
-        assert sessions.expire(ORPHAN_AFTER) == [("a", Phase.ORPHANED)]
+        sessions.expect("a", 0, Presence.DOWN)
+        assert sessions.expire(ORPHAN_AFTER) == [("a", Presence.GONE)]
 
     def test_a_removed_node_is_forgotten(self) -> None:
         sessions = table()
@@ -246,7 +247,7 @@ def test_a_node_is_down_exactly_when_its_last_heartbeat_is_too_old(
     for kind, node, seconds in steps:
         now += seconds * SECOND
         expected = {each for each, when in deadlines.items() if when <= now}
-        assert {each for each, phase in sessions.expire(now) if phase is Phase.DOWN} == expected
+        assert {each for each, state in sessions.expire(now) if state is Presence.DOWN} == expected
         for each in expected:
             del deadlines[each], held[each]
         if kind == "open":
@@ -271,25 +272,49 @@ def test_a_held_node_may_be_silent_until_its_next_session_or_the_limit() -> None
         sessions.hold(node, 0)
     assert sessions.expire(100 * SECOND) == []
     beat(sessions, "a", 100)
-    assert sessions.expire(MAX_HOLD - 1) == [("a", Phase.DOWN)]
-    assert sessions.expire(MAX_HOLD) == [("b", Phase.DOWN)]
+    assert sessions.expire(MAX_HOLD - 1) == [("a", Presence.DOWN)]
+    assert sessions.expire(MAX_HOLD) == [("b", Presence.DOWN)]
 
 
-def test_a_restarting_node_gets_a_bounded_grace_period() -> None:
-    sessions = table()
-    for node in ("crashed", "drained", "stopped"):
-        beat(sessions, node, 0)
-    restarting = {"drained", "stopped"}
-    is_restarting = restarting.__contains__
-    assert sessions.expire(20 * SECOND, is_restarting) == [("crashed", Phase.DOWN)]
-    restarting.remove("drained")
-    assert sessions.expire(21 * SECOND, is_restarting) == [("drained", Phase.DOWN)]
-    assert sessions.expire(MAX_HOLD, is_restarting) == []
-    assert sessions.expire(MAX_HOLD + 20 * SECOND, is_restarting) == [("stopped", Phase.DOWN)]
+def down_at(sessions: Sessions, *, confirmed_until: int) -> int:
+    """Return the second in which node ``a`` goes down, if witnesses confirm it for a while."""
+    for second in range(1000):
+        if second < confirmed_until:
+            sessions.confirm("a", second * SECOND)
+        if expired := sessions.expire(second * SECOND):
+            assert expired == [("a", Presence.DOWN)]
+            return second
+    raise AssertionError("it never goes down")
 
 
-def test_a_new_leader_honors_the_grace_period() -> None:
-    sessions = table()
-    sessions.expect("a", 0)
-    assert sessions.expire(MAX_HOLD, lambda _: True) == []
-    assert sessions.expire(MAX_HOLD + 5 * SECOND, lambda _: True) == [("a", Phase.ABSENT)]
+class TestStoppedDaemon:
+    @pytest.mark.parametrize(("confirmed", "down"), [(0, 15), (100, 114), (1000, 315)])
+    def test_a_confirmation_counts_like_a_heartbeat_up_to_the_limit(self, confirmed, down) -> None:
+        sessions = table()
+        sessions.open("a", "", 0, Signal.STOP)
+        assert down_at(sessions, confirmed_until=confirmed) == pytest.approx(down, abs=2)
+
+    def test_witnesses_have_time_to_answer_if_the_period_is_short(self) -> None:
+        sessions = table(period=SECOND)
+        sessions.open("a", "", 0, Signal.STOP)
+        assert down_at(sessions, confirmed_until=0) == MIN_CONFIRMED // SECOND
+
+    @pytest.mark.parametrize("signal", [Signal.CONTACT, Signal.PROBLEM])
+    def test_a_daemon_that_crashes_gets_no_grace_period(self, signal) -> None:
+        sessions = table()
+        session = sessions.open("a", "", 0, Signal.STOP)
+        sessions.open("a", session, 0, signal)
+        assert down_at(sessions, confirmed_until=1000) == pytest.approx(15, abs=2)
+
+    def test_a_node_that_is_needed_gets_as_much_time_as_a_silent_one(self) -> None:
+        sessions = table()
+        sessions.open("a", "", 0, Signal.STOP)
+        sessions.end_grace("a", "it is needed")
+        assert down_at(sessions, confirmed_until=1000) == pytest.approx(15, abs=2)
+
+    @pytest.mark.parametrize(("confirmed", "down"), [(0, 30), (1000, 330)])
+    def test_a_new_leader_asks_witnesses_too(self, confirmed, down) -> None:
+        sessions = table()
+        sessions.expect("a", 0, Presence.STOPPED)
+        assert sessions.stopped() == ["a"]
+        assert down_at(sessions, confirmed_until=confirmed) == down

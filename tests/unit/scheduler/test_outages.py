@@ -16,13 +16,14 @@ from support.managers.scheduling.queries import (
 from support.managers.scheduling.services import labelled
 
 from manager.cluster.networks import allocate_network
-from manager.cluster.nodes import MASS_LOSS, set_node_state
+from manager.cluster.nodes import set_node_state
 from manager.cluster.service_status import count_tasks
 from manager.cluster.services import roll_back_service
 from swarm import model
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import STICKY_LABEL
 from swarm.model import NodeAvailability, NodeState, TaskState
+from swarm.presence import MASS_LOSS
 
 
 def make(world, kind, **settings):

@@ -3,6 +3,8 @@
 - ``simulated_swarm``: the store, its leader, and the passing of time; ``agents``: the nodes and
   their containers.
 - ``services``: the specs that users deploy; ``scenario``: what users and faults do for a seed.
+- ``dispatched``: adds the real dispatcher, for the tests of its deadlines.
 - ``queries``: helpers for the tests of single rules.
 - ``checks``: the rules, checked after every commit. They do not read the scheduler's own state.
+- ``waits``: liveness, which is that every wait has a reason and an end.
 """

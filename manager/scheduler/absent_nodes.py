@@ -1,0 +1,51 @@
+"""Names the node that holds up an update by not following orders. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from manager.cluster.nodes import engine_of
+from manager.cluster.tasks import is_active, is_pull_only, may_be_running, runtime_of
+from manager.scheduler.slots import Slot
+from manager.store import View, name_of
+from swarm.contract import ENGINE_PROBLEM_LABEL
+from swarm.model import Node, Task, TaskState
+from swarm.presence import meaning_of
+
+
+def awaited_node(view: View, slots: Iterable[Slot]) -> str:
+    """Describe the first node that must act before an update can complete, but cannot.
+
+    Its tasks still count as running, so the update is not complete while one of them is outdated,
+    or has yet to start or stop. Return an empty string if there is no such node.
+    """
+    for slot in slots:
+        for task in slot.tasks:
+            if not may_be_running(view, task) or is_pull_only(task):
+                continue
+            node = view.nodes.require(task.node_id)
+            problem = _why_unable(node, task)
+            if problem and _needs_node(slot, slot.planned(task), node):
+                return f"node {name_of(node) or node.id}: {problem}"
+    return ""
+
+
+def _why_unable(node: Node, task: Task) -> str:
+    """Return why a node cannot start or stop a task, or an empty string if it can."""
+    if not meaning_of(node).takes_orders:
+        return node.status.message or "it has not connected yet"
+    if runtime_of(task.spec) != "container":
+        return ""
+    return engine_of(node.description).labels.get(ENGINE_PROBLEM_LABEL, "")
+
+
+def _needs_node(slot: Slot, task: Task, node: Node) -> bool:
+    if slot.key.node_id and slot.is_outdated and is_active(task):
+        return True  # the slot of a global service cannot move
+    if slot.state.update is None:
+        return False
+    if slot.state.settled_at is None:
+        return task.status.state < task.desired_state
+    # With start-first, the new task runs already.
+    is_old_code = task.status.state is TaskState.RUNNING and not is_active(task)
+    return is_old_code and not meaning_of(node).takes_orders
