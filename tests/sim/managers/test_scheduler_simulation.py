@@ -1,11 +1,13 @@
 """The scheduler under random updates and faults; ``make soak SCHEDULER=1`` runs more seeds."""
 
+import subprocess
 from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
 from support.harness import seeds
-from support.managers.scheduling import outages, scenario
+from support.lab.releases import PROJECT, Release
+from support.managers.scheduling import outages, scenario, waits
 from support.managers.scheduling.queries import deploy
 from support.managers.scheduling.simulated_swarm import running_world
 
@@ -13,6 +15,7 @@ from manager.cluster import file_versions, schedules
 from manager.process import task_reaper
 from manager.scheduler import planner, slots, starts, updates
 from manager.scheduler.handover import Handover
+from manager.scheduler.returns import Returns
 from manager.scheduler.runs import Runs
 from manager.scheduler.slots import Slot
 from manager.scheduler.starts import Starter
@@ -39,7 +42,7 @@ def test_the_scheduler_keeps_its_rules(block):
         (Handover, "_is_prepared", lambda *_: True, outages.UNPREPARED),
         (Handover, "reserve", lambda *_: True, outages.TOO_FEW),
         (Update, "failure", lambda *_: None, "completed although a task has failed"),
-        (Update, "completion", lambda *_: None, "an update never ends"),
+        (Update, "completion", lambda *_: None, f"an update never ends|{waits.SILENT}"),
         (planner, "after_restart", lambda _, state, now: state, "restart|too fast"),
         (planner, "ended_unstarted", lambda _: False, "tasks are created too fast"),
         (Slot, "stick", lambda self, home: setattr(self, "stored_home", home), "leaves its data"),
@@ -62,6 +65,24 @@ def test_the_checks_find_a_bug(owner, name, bug, rule):
         run_seeds()
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("owner", "name", "bug", "rule"),
+    [
+        (Returns, "observe", lambda _, node: node.meta.updated_at, "an update never ends"),
+        (planner, "awaited_node", lambda *_: "", f"{waits.SILENT}|{waits.UNTRUE}"),
+        (planner._Planner, "_is_postponed", lambda *_: False, waits.UNTRUE),
+    ],
+)
+def test_the_checks_find_a_wrong_wait(owner, name, bug, rule):
+    def run_seeds():
+        for seed in range(8, 1000, 10):  # the seeds with long outages
+            scenario.simulate(seed)
+
+    with patch.object(owner, name, bug), pytest.raises(AssertionError, match=rule):
+        run_seeds()
+
+
 def test_the_checks_find_a_task_that_is_never_evicted():
     """Few seeds exclude a task's node and then leave the task alone, so this test does it."""
 
@@ -78,3 +99,24 @@ def test_the_checks_find_a_task_that_is_never_evicted():
         pytest.raises(AssertionError, match="a task stays on an excluded node"),
     ):
         exclude_node()
+
+
+_COLLECT_FAILURES = """
+import sys
+sys.path.append(sys.argv[1])
+from support.managers.scheduling import scenario
+for seed in range(8, 1000, 10):
+    try:
+        scenario.simulate(seed)
+    except AssertionError as error:
+        print(error)
+"""
+
+
+@pytest.mark.release
+def test_the_checks_find_the_waits_of_release_0_5(tmp_path):
+    release = Release.extract("30a853f2", tmp_path / "release")
+    command = [*release.python, "-c", _COLLECT_FAILURES, PROJECT / "tests"]
+    failures = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    for rule in ("an update never ends", waits.SILENT, waits.UNTRUE):
+        assert rule in failures

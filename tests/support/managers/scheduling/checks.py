@@ -13,6 +13,7 @@ from support.managers.scheduling.moves import RACE, MoveRules
 from support.managers.scheduling.outages import OutageRules
 from support.managers.scheduling.runs import RunRules
 from support.managers.scheduling.services import SECOND, constraints_of
+from support.managers.scheduling.waits import WaitRules
 from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskState, UpdateState
 
 CONSTRAINTS = {
@@ -102,6 +103,8 @@ class Checker:
         self._last_stop = {}
         self._spec_changed = {}
         self._nodes_changed = {}
+        self._returned_at = {}
+        """When the return of each node began, as far as the leader can know."""
         self._updated = []
         self._stranded = set()
         self._creations = defaultdict(list)
@@ -111,6 +114,7 @@ class Checker:
         self.moves = MoveRules(world, self)
         self.files = FileRules(world, self)
         self._outages = OutageRules(world, self, allows)
+        self.waits = WaitRules(world, self)
         self._runs = RunRules(world, self)
 
     def require(self, condition, rule, *about):
@@ -132,6 +136,7 @@ class Checker:
             self.files.check(old, new)
             self._runs.check(old, new)
             self.moves.check(old, new)
+            self.waits.check(old, new)
             self._outages.check(old, new)
             if isinstance(new, Node):
                 self._node_changed(old, new)
@@ -152,7 +157,15 @@ class Checker:
 
     # Nodes
 
+    def leader_changed(self):
+        """A new leader takes a node's last write for the time of its return."""
+        for node_id, time in self._returned_at.items():
+            if self._world.now() - time < RETURN_GRACE:
+                self._returned_at[node_id] = self._view.nodes.require(node_id).meta.updated_at
+
     def _node_changed(self, old, node):
+        if old is not None and old.certificate != node.certificate:
+            return  # it is only busy
         self._nodes_changed[node.id] = self._world.now()
         for container in self._world.agents.containers.values():
             if container.task.node_id == node.id and node.status.state is NodeState.DOWN:
@@ -164,6 +177,7 @@ class Checker:
                 record.taken &= place != node.id  # it is unavailable for another reason now
 
         if old is not None and old.status.state is NodeState.DOWN != node.status.state:
+            self._returned_at[node.id] = self._world.now()
             for task in filter(is_active, self._view.tasks.by_node(node.id)):
                 self._returned(task)
 
@@ -411,7 +425,7 @@ class Checker:
         if old.desired_state > RUNNING:
             return
         if state is not RUNNING and task.id in self._stranded:
-            is_returning = time - self._nodes_changed[task.node_id] < RETURN_GRACE
+            is_returning = time - self._returned_at.get(task.node_id, time) < RETURN_GRACE
             if is_returning and not (task.job_iteration and state is TaskState.COMPLETE):
                 return  # it counts as lost with its node
         record.first_ran_at = record.first_ran_at or time
@@ -490,6 +504,7 @@ class Checker:
         """Check that all is as specified, some time after the last fault."""
         self.files.check_converged()
         self._runs.check_converged()
+        self.waits.check_converged()
         for service in self._view.services:
             if service.job_status and service.job_status.next_execution:
                 continue  # it never comes to rest

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 from manager.cluster.services import roll_back_service
 from support.managers.scheduling.checks import CONSTRAINTS, Checker
@@ -45,6 +46,8 @@ def simulate(seed, checker=Checker):
             user.schedule("a")
         elif seed % 10 in {5, 7}:
             user.keep_data("a")
+        elif seed % 10 == 8:
+            user.lose_nodes("a")
         else:
             user.create("a")
         if seed % 4 == 0:
@@ -52,7 +55,10 @@ def simulate(seed, checker=Checker):
         world.run(world.rng.choice((0.2, 3, 3)))
         for _ in range(ACTIONS):
             user.act()
-            world.run(world.rng.choice(PAUSES))
+            world.run(world.rng.choice(user.pauses))
+            world.checker.waits.check_explained()
+        if seed % 8 == 0:
+            world.remove("b")
         world.agents.is_calm = True
         for node_id in sorted(world.agents.cut_off - world.left):
             world.reconnect(node_id)
@@ -93,6 +99,7 @@ class _User:
         self._choice = world.rng.choice
         self._modes = {}
         self._volume = ""
+        self.pauses = PAUSES
         extensions = (
             self._stick,
             self._release,
@@ -105,7 +112,7 @@ class _User:
             *[self._update] * 5,
             *[self._scale, self._availability, self._crash, self._leader] * 2,
             *(self._roll_back, self._resume, self._token, self._constrain, self._label),
-            *(self._connection, self._lost_answer),
+            *(self._connection, self._absence, self._lost_answer),
             *(extensions if has_extensions else ()),
         )
 
@@ -150,6 +157,23 @@ class _User:
         self._world.create(labelled(spec, {STICKY_LABEL: sticky}))
         self._actions += (self._rejoin, self._redeploy, self._connection) * 3
         self._actions += (self._stick, self._availability, self._release, self._advice) * 2
+
+    def lose_nodes(self, name):
+        """Update a service while busy nodes go away for long times, and come back."""
+        world, self._modes[name] = self._world, self._choice(("replicated", "replicated", "global"))
+        constraints = self._choice(((), ("Node.ID!=n1",), ("Node.ID!=n1",)))
+        world.create(self._spec(name, self._choice((2, 3, 4)), constraints, faulty=0.1))
+        for node in world.store.view.nodes:
+            world.keep_busy(node.id)
+        self._actions = (self._update, self._connection, self._absence) * 4 + self._actions[5:]
+        self.pauses = (*PAUSES, 6, 20, 50, 90)
+        steps = self._choice(((self._connection,) * 2, (self._absence,) * 2, (self._absence,)))
+        for step in (*steps, self._update):
+            world.run(8)
+            world.checker.last_action = world.now()
+            step(name, "n2")
+        world.run(self._choice((1, 90)))
+        world.checker.waits.check_explained()
 
     def act(self):
         action = self._choice(self._actions)
@@ -255,6 +279,14 @@ class _User:
             self._world.reconnect(node_id)
         else:
             self._world.cut_off(node_id)
+
+    def _absence(self, _, node_id):
+        world = self._world
+        if node_id in world.agents.cut_off:
+            world.reconnect(node_id)
+        else:
+            stop = partial(world.stop_daemon, grace=self._choice((15, 300)))
+            self._choice((stop, stop, world.impair, world.lose_with_others))(node_id)
 
     def _crash(self, *_):
         running = [it for it in self._world.agents.containers.values() if it.runs]

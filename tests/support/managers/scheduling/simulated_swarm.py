@@ -8,6 +8,7 @@ import itertools
 import random
 import re
 from dataclasses import replace
+from functools import partial
 from unittest.mock import patch
 
 from manager.clock import Clock
@@ -27,12 +28,15 @@ from support.managers.scheduling.checks import Checker
 from support.managers.scheduling.data import host_of
 from support.managers.scheduling.services import MS, SECOND, Revision, make_spec, with_configs
 from swarm import model
-from swarm.contract import UPDATABLE_LABEL
+from swarm.contract import RESTART_NOTICE, UPDATABLE_LABEL
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
 from swarm.model import NodeState
 from swarm.settings.policy import STACK_LABEL
 
 EPOCH = 1_700_000_000 * SECOND
+
+MASS_LOSS = "heartbeat failure on many nodes at once; its tasks are not replaced yet"
+"""A copy of the managers' text, so that the simulation also runs with the source of 0.5.0."""
 
 
 class _Log:
@@ -82,6 +86,7 @@ class SimulatedSwarm:
         self.checker = checker(self)
         self.revisions = {}
         self.left = set()
+        self._outages = {}
         self.latency = 0
         self.loses_answer = False
         self._watch = self.store.watch()
@@ -110,6 +115,7 @@ class SimulatedSwarm:
         """Start the scheduler and the reaper with empty memory, as on a new leader."""
         for task in self._duties:
             task.cancel()
+        self.checker.leader_changed()
         clock = Clock(wall=self.now)
         duties = scheduler.Scheduler(self.store, clock), task_reaper.TaskReaper(self.store, clock)
         self._duties = [self.loop.spawn(duty.run()) for duty in duties]
@@ -228,6 +234,9 @@ class SimulatedSwarm:
 
         self.write(build)
 
+    def remove(self, name):
+        self.write(lambda tx: remove_service(tx, tx.services.resolve(name).id))
+
     def rejoin(self, node_id):
         """Have a host leave, which ends its containers without a report, and join as a new node."""
         new_id = f"{host_of(node_id)}+{next(self._numbers)}"
@@ -261,20 +270,54 @@ class SimulatedSwarm:
         labels = model.Annotations(labels={"ok": value})
         self.edit_node(node_id, lambda n: replace(n, spec=replace(n.spec, annotations=labels)))
 
-    def set_state(self, node_id, state):
-        self.edit_node(node_id, lambda n: replace(n, status=replace(n.status, state=state)))
+    def set_state(self, node_id, state, message=""):
+        def change(node):
+            return replace(node, status=replace(node.status, state=state, message=message))
+
+        self.edit_node(node_id, change)
+
+    def _go_silent(self, node_id, *stages):
+        """Disconnect a node. Each stage has the seconds after which it gets a state and message."""
+        outage = self._outages[node_id] = object()
+
+        def enter(state, message):
+            if self._outages.get(node_id) is outage and node_id in self.agents.cut_off:
+                self.set_state(node_id, state, message)
+
+        self.agents.cut_off.add(node_id)
+        for seconds, *status in stages:
+            self.clock.after(seconds * 1000, partial(enter, *status))
 
     def cut_off(self, node_id):
         """Disconnect a node; the dispatcher notices it after a while."""
+        self._go_silent(node_id, (5, NodeState.DOWN, ""))
 
-        def expire():
-            if node_id in self.agents.cut_off:
-                self.set_state(node_id, NodeState.DOWN)
+    def lose_with_others(self, node_id):
+        """Disconnect a node as in a mass loss, which delays the replacement of its tasks."""
+        self._go_silent(node_id, (5, NodeState.DOWN, MASS_LOSS), (60, NodeState.DOWN, ""))
 
-        self.agents.cut_off.add(node_id)
-        self.clock.after(5000, expire)
+    def stop_daemon(self, node_id, grace):
+        """Stop a node's daemon, whose grace period then lasts for ``grace`` seconds."""
+        self.set_state(node_id, NodeState.DISCONNECTED, RESTART_NOTICE)
+        self._go_silent(node_id, (grace, NodeState.DOWN, ""))
+
+    def impair(self, node_id):
+        """Let a node report a problem. It keeps its session, but follows no orders."""
+        self.set_state(node_id, NodeState.DISCONNECTED, "its address is gone")
+        self._go_silent(node_id)
+
+    def keep_busy(self, node_id):
+        """Write a node object every 15 seconds, as a container that comes and goes would."""
+
+        def touch():
+            certificate = model.Certificate(csr=str(self.clock.now).encode())
+            self.edit_node(node_id, lambda node: replace(node, certificate=certificate))
+            self.clock.after(15_000, touch)
+
+        touch()
 
     def reconnect(self, node_id):
+        self._outages.pop(node_id, None)
         self.set_state(node_id, NodeState.READY)
         self.agents.reconnect(node_id)
 
