@@ -20,9 +20,10 @@ help:
 	@echo
 	@echo "  make test-unit       the tests that need neither root nor system packages"
 	@echo "  make test            the tests for every change (3 minutes); ARGS='-k name' is passed to pytest"
-	@echo "  make test-all        all other tests: failures, long partitions, the current Docker and Podman, stock kernel (50 minutes)"
+	@echo "  make test-all        the other tests of CI: failures, the current Docker and Podman, packages, a stock kernel"
 	@echo "  make test-distribution  a few of these with the distribution's Docker and Podman"
-	@echo "  make test-release    expensive variants, to run before a release; not part of CI"
+	@echo "  .ci/run [JOB...]     what CI runs: all of the above and make check; .ci/run --list names the jobs"
+	@echo "  make test-release    variants and the endurance test, to run before a release; not part of CI"
 	@echo "  make test-machines   the last part of these: the packages on emulated x86-64 and arm64 machines"
 	@echo "  make test-migration-kernel  a half-migrated swarm under a stock kernel in an emulated machine; not part of CI"
 	@echo "  make record          record the results of a real Docker swarm for tests/conformance again"
@@ -137,8 +138,8 @@ test-migration-kernel: runtime $(PROGRAMS)
 	$(BIN)/pytest tests/kernel/half_migrated.py $(ARGS)
 
 record: runtime
-	@bash deploy/packages.sh engine test
-	$(WITH_ENGINES) RECORD=1 $(BIN)/pytest tests/conformance/test_scenarios.py $(ARGS)
+	@bash deploy/packages.sh engine compose test kernel
+	$(WITH_ENGINES) RECORD=1 $(BIN)/pytest tests/conformance/test_scenarios.py tests/conformance/test_outcomes.py $(ARGS)
 
 SEEDS ?= 1000
 FIRST ?= 0

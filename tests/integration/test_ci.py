@@ -1,9 +1,11 @@
 """CI passes only if every test ran.
 
-Tests ``.ci/run``, ``.ci/tests`` and the plugin ``support.harness.ci``, on a small project.
+Tests ``.ci/run``, ``.ci/tests``, the Makefile's targets for tests and the plugins in
+``support.harness``, on a small project.
 """
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -14,6 +16,12 @@ import pytest
 pytestmark = pytest.mark.long
 
 PROJECT = Path(__file__).resolve().parents[2]
+FOLDERS = sorted(
+    {path.relative_to(PROJECT / "tests").parts[0] for path in PROJECT.glob("tests/**/test_*.py")}
+)
+KINDS = ("short", "long", "long_distribution", "release", "long_release")
+"""The markers of a test, joined by underscores."""
+
 FLAKY = """
 import pathlib, pytest
 @pytest.mark.parametrize("name", {names})
@@ -23,30 +31,36 @@ def test_flaky(name):
     assert ran
 """
 RECORDED = """
-import os
-def test_{0}():
+import os, pytest
+@pytest.mark.parametrize("name", [
+    pytest.param(f"{folder}:{{kind}}", marks=[getattr(pytest.mark, m) for m in kind.split("_")])
+    for kind in {kinds}
+])
+def test_it(name):
     with open("ran", "a") as file:
-        file.write("{0}\\n")
-    assert os.environ["BROKEN"] != "{0}"
+        print(name, file=file)
+    assert os.environ["BROKEN"] != name
 """
-MAKEFILE = f"""
-PYTEST = {sys.executable} -m pytest -p xdist.plugin -p pytest_randomly -p pytest_timeout -p support.harness.ci --import-mode=importlib
-demo test-tools check:
-\techo $@ >> ran; [ "$$BROKEN" != $@ ]
-test:
-\t$(PYTEST) -k "not distribution and not long" $(ARGS)
-test-distribution:
-\t$(PYTEST) -k distribution $(ARGS)
-test-all:
-\t$(PYTEST) -k long $(ARGS)
-"""  # noqa: E501
-FOLDERS = {
-    "short": "lab",
-    "distribution": "lab",
-    "long_lab": "lab",
-    "long_sim": "sim",
-    "long_unit": "unit",
+PLUGINS = (
+    *("xdist.plugin", "pytest_randomly", "pytest_timeout"),
+    *("support.harness.ci", "support.harness.costs"),
+)
+PROGRAMS = {
+    ".venv/bin/pytest": f'exec {sys.executable} -m pytest -p {" -p ".join(PLUGINS)} "$@" -n 0',
+    ".venv/bin/swarm": 'echo demo >> ran; [ "$BROKEN" != demo ]',
+    "deploy/testing/interpreters.sh": 'echo check >> ran; [ "$BROKEN" != check ]',
+    "deploy/packages.sh": 'case "$BROKEN $*" in tools*podman*) exit 1 ;; esac',
+    "deploy/prepare-programs.sh": "echo /engines",
+    # The small project needs no bare system, and the other tests leave no idle time.
+    "deploy/testing/fresh.sh": 'exec "$@"',
+    ".ci/when-idle": 'exec "$@"',
+    **{f".venv/bin/{name}": "" for name in ("ruff", "mypy", "lint-imports", "codespell")},
 }
+INSTALLED = (
+    *("pyproject.toml", "deploy/requirements.txt", "deploy/build_stubs.py", "deploy/prepare.sh"),
+    *("proto/README", "deploy/build_programs.py", ".venv/.installed", "agent/fastpath/router.o"),
+)
+"""In this order, make finds them up to date."""
 
 
 def ci(root: Path, source: str, reruns: int = 2, folder: str = "lab") -> tuple[int, str]:
@@ -54,40 +68,48 @@ def ci(root: Path, source: str, reruns: int = 2, folder: str = "lab") -> tuple[i
     return run(root / ".ci/tests", str(reruns), "test")
 
 
-def whole_ci(
-    root: Path, broken: str = "", flaky: dict[str, list[str]] | None = None
-) -> tuple[int, str]:
-    files = {f"{folder}/test_{name}.py": RECORDED.format(name) for name, folder in FOLDERS.items()}
-    for kind, names in (flaky or {}).items():
-        files[f"lab/test_flaky_{kind}.py"] = FLAKY.format(names=names)
-    create(root, files)
-    (root / "deploy/testing").mkdir(parents=True)
-    # The small project needs no bare system, and the other tests leave no idle time.
-    for wrapper in ("deploy/testing/fresh.sh", ".ci/when-idle"):
-        (root / wrapper).write_text('#!/bin/sh\nexec "$@"\n')
-        (root / wrapper).chmod(0o755)
-    return run(root / ".ci/run", BROKEN=broken)
+def create_suites(root: Path, more: dict[str, str] | None = None) -> None:
+    """Create a project with a test of each kind in each of the real project's folders."""
+    tests = {f"{name}/test_it.py": RECORDED.format(folder=name, kinds=KINDS) for name in FOLDERS}
+    create(root, tests | (more or {}))
 
 
 def create(root: Path, tests: dict[str, str]) -> None:
     shutil.copytree(PROJECT / ".ci", root / ".ci")
-    for name, source in tests.items():
-        (root / "tests" / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / "tests" / name).write_text(source)
-    (root / "pytest.ini").touch()
-    (root / "Makefile").write_text(MAKEFILE)
+    shutil.copy(PROJECT / "Makefile", root)
+    files = {name: f"#!/bin/sh\n{script}\n" for name, script in PROGRAMS.items()}
+    files |= dict.fromkeys(INSTALLED, "")
+    files |= {f"tests/{name}": source for name, source in tests.items()}
+    files["pytest.ini"] = "[pytest]\naddopts = --import-mode=importlib --disable-warnings"
+    files["conftest.py"] = "def pytest_addoption(parser): parser.addoption('--hypothesis-profile')"
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+        (root / name).chmod(0o755)
 
 
-def run(*command: Path | str, **variables: str) -> tuple[int, str]:
-    variables |= {"CI": "true", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "MAKEFLAGS": ""}
+def run(*command: Path | str, broken: str = "") -> tuple[int, str]:
+    variables = {"CI": "true", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "MAKEFLAGS": ""}
     done = subprocess.run(
         command,
-        env={**os.environ, **variables, "PYTHONPATH": str(PROJECT / "tests")},
+        env={**os.environ, **variables, "BROKEN": broken, "PYTHONPATH": str(PROJECT / "tests")},
         capture_output=True,
         text=True,
         check=False,
     )
     return done.returncode, done.stdout + done.stderr
+
+
+def ran(root: Path) -> list[str]:
+    return sorted((root / "ran").read_text().split())
+
+
+def names(*kinds: str) -> list[str]:
+    return [f"{folder}:{kind}" for folder in FOLDERS for kind in kinds]
+
+
+def jobs() -> list[str]:
+    return run(PROJECT / ".ci/run", "--list")[1].split()
 
 
 def test_two_flaky_tests_pass_and_are_named(tmp_path):
@@ -126,25 +148,76 @@ def test_a_listed_skip_passes(tmp_path):
     assert ci(tmp_path, source)[0] == 0
 
 
-def test_a_whole_run_does_everything_once(tmp_path):
-    status, output = whole_ci(tmp_path)
+@pytest.mark.parametrize("together", [True, False], ids=["together", "one by one"])
+def test_the_jobs_run_every_test_that_is_not_for_releases(tmp_path, together):
+    create_suites(tmp_path)
+    for chosen in [[]] if together else [[job] for job in jobs()]:
+        status, output = run(tmp_path / ".ci/run", *chosen)
+        assert status == 0, output
+        assert output.endswith(": passed\n")
+        times = output.partition("minutes that the jobs took")[2]
+        assert set(chosen or jobs()) <= set(times.split())
+    expected = names("short", "long", "long_distribution", "long_distribution")
+    assert ran(tmp_path) == sorted(["demo", "check", *expected])
+
+
+def test_a_release_runs_the_others(tmp_path):
+    create_suites(tmp_path)
+    status, output = run("make", "-C", tmp_path, "test-release", "ARGS=tests")
     assert status == 0, output
-    assert output.endswith(": passed\n")
-    ran = (tmp_path / "ran").read_text().split()
-    assert sorted(ran) == sorted(["demo", "test-tools", "check", *FOLDERS])
+    assert ran(tmp_path) == sorted(names("release", "long_release"))
+
+
+def test_the_workflow_has_every_job():
+    workflow = (PROJECT / ".github/workflows/test.yml").read_text()
+    assert re.findall(r"job: \[(.*)\]", workflow) == [", ".join(jobs())]
+
+
+def test_the_costs_of_each_test_are_kept(tmp_path):
+    create_suites(tmp_path)
+    _, output = run(tmp_path / ".ci/run", "hosts")
+    assert re.search(r"(?m)^ +\d+ +\d+  hosts$", output)
+    lines = (tmp_path / "build/ci/costs").read_text().splitlines()
+    assert sorted(line.split()[2] for line in lines) == [
+        f"tests/hosts/test_it.py::test_it[hosts:{kind}]" for kind in ("long", "long_distribution")
+    ]
+
+
+def test_an_unknown_job_is_refused(tmp_path):
+    create_suites(tmp_path)
+    status, output = run(tmp_path / ".ci/run", "check", "labs")
+    assert status != 0
+    assert output.startswith("error: there is no job 'labs'; choose from: check fresh ")
+    assert not (tmp_path / "ran").exists()
 
 
 @pytest.mark.parametrize(
-    "broken", ["test-tools", "check", "distribution", "short", "long_lab", "long_sim"]
+    ("broken", "job", "other"),
+    [
+        ("tools", "installation", "distribution"),
+        ("check", "check", "distribution"),
+        ("demo", "fresh", "check"),
+        ("unit:short", "fresh", "check"),
+        ("lab:long_distribution", "distribution", "check"),
+        ("lab:long", "lab", "simulations"),
+        ("sim:long", "simulations", "lab"),
+    ],
 )
-def test_a_failure_in_any_job_fails_the_run(tmp_path, broken):
-    status, output = whole_ci(tmp_path, broken)
-    assert broken in (tmp_path / "ran").read_text().split(), output
+def test_a_failure_in_any_job_fails_the_run(tmp_path, broken, job, other):
+    create_suites(tmp_path)
+    status, output = run(tmp_path / ".ci/run", *{job, other} - {"installation"}, broken=broken)
+    assert re.findall(r"FAILED  (.*)", output) == [job], output
     assert status != 0
     assert not output.endswith(": passed\n")
 
 
 def test_jobs_that_run_side_by_side_share_the_two_reruns(tmp_path):
-    status, output = whole_ci(tmp_path, flaky={"short": ["a", "b"], "distribution": ["c"]})
+    marked = "\npytestmark = [pytest.mark.long, pytest.mark.distribution]"
+    flaky = {
+        "lab/test_short.py": FLAKY.format(names=["a", "b"]),
+        "lab/test_distribution.py": FLAKY.format(names=["c"]) + marked,
+    }
+    create(tmp_path, flaky)
+    status, output = run(tmp_path / ".ci/run", "fresh", "distribution")
     assert status != 0
     assert "more than 2 tests needed a second run" in output

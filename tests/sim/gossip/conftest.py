@@ -1,4 +1,4 @@
-"""Each simulation runs with one seed in `make test`, and with more before a release."""
+"""Each simulation runs with one seed in `make test`, and with more in `make test-all`."""
 
 from __future__ import annotations
 
@@ -11,5 +11,5 @@ SEEDS = int(os.environ.get("OVERSWARM_SEEDS", "4"))
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "seed" in metafunc.fixturenames:
-        others = (pytest.param(seed, marks=pytest.mark.release) for seed in range(2, SEEDS + 1))
+        others = (pytest.param(seed, marks=pytest.mark.long) for seed in range(2, SEEDS + 1))
         metafunc.parametrize("seed", [1, *others])

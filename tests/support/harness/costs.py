@@ -1,6 +1,6 @@
 """A pytest plugin that reports the wall time and CPU time of each test file.
 
-``--costs N`` prints the N largest.
+``--costs N`` prints the N largest, and ``--costs-file FILE`` also records those of each test.
 
 CPU time is that of the test's process and its descendants, so it includes daemons and engines. It
 leaves out processes that have lost their parent, such as ``conmon`` and its container. A shared lab
@@ -39,8 +39,10 @@ def _children(thread: Path) -> list[int]:
 class Costs:
     """Measures in the process that runs a test, and adds up in the one that reports."""
 
-    def __init__(self, shown: int) -> None:
+    def __init__(self, shown: int, file: Path | None) -> None:
         self.shown = shown
+        self.file = file
+        self.test_wall: Counter[str] = Counter()
         self.wall: Counter[str] = Counter()
         self.cpu: Counter[str] = Counter()
         self.previous = 0.0
@@ -61,6 +63,11 @@ class Costs:
         path = report.nodeid.partition("::")[0]
         self.wall[path] += report.duration
         self.cpu[path] += getattr(report, "cpu", 0)
+        self.test_wall[report.nodeid] += report.duration
+        if self.file and hasattr(report, "cpu"):
+            wall = self.test_wall[report.nodeid]
+            with self.file.open("a", encoding="utf-8") as file:
+                file.write(f"{wall:.2f} {report.cpu:.2f} {report.nodeid}\n")
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.section("seconds of wall time and CPU time")
@@ -73,8 +80,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--costs", type=int, default=0, metavar="N", help="show the N test files that cost most"
     )
+    parser.addoption(
+        "--costs-file",
+        type=Path,
+        metavar="FILE",
+        help="append the wall time, CPU time and name of each test to FILE",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if shown := config.getoption("costs"):
-        config.pluginmanager.register(Costs(shown))
+    shown, file = config.getoption("costs"), config.getoption("costs_file")
+    if shown or file:
+        is_worker = hasattr(config, "workerinput")
+        config.pluginmanager.register(Costs(shown, None if is_worker else file))

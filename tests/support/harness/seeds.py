@@ -23,16 +23,16 @@ def _first() -> int:
 def blocks(quick: int, long: int, size: int) -> list[object]:
     """Return seed ranges as test parameters.
 
-    There are ``quick`` seeds for ``make test``, and ``long`` more in blocks of ``size``. CI runs
-    the first of these blocks, and ``make test-release`` the others.
+    There are ``quick`` seeds for ``make test``, and ``long`` more in blocks of ``size``.
     """
     start = _first() + quick
-    parameters = [pytest.param(range(_first(), start), id="quick")]
-    for offset in range(0, long, size):
-        block = range(start + offset, start + offset + size)
-        mark = pytest.mark.release if offset else pytest.mark.long
-        parameters.append(pytest.param(block, id=f"long{offset}", marks=mark))
-    return parameters
+    return [
+        pytest.param(range(_first(), start), id="quick"),
+        *(
+            pytest.param(range(start + n, start + n + size), id=f"long{n}", marks=pytest.mark.long)
+            for n in range(0, long, size)
+        ),
+    ]
 
 
 def run(simulate: Callable[[int], object], seeds: range, *options: str) -> None:
