@@ -187,6 +187,7 @@ def test_nftables_restarts(machines):
     assert_working(manager, worker)
 
 
+@pytest.mark.release
 def test_a_mounted_socket_survives_a_crash_and_an_upgrade(machines):
     manager, _ = machines
     task = manager.run(f"echo {TASK}")

@@ -77,6 +77,7 @@ def test_an_engine_is_never_made_a_manager(mixed: Mixed) -> None:
     assert node.role == types_pb2.NODE_ROLE_WORKER
 
 
+@pytest.mark.release
 def test_leave_rotate_rejoin(spare: Mixed) -> None:
     """After ``docker swarm leave``, the old token is rejected and the new one is accepted."""
     engine, cluster = spare["d2"], spare.cluster

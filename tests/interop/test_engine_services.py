@@ -154,6 +154,7 @@ def test_a_task_that_goes_leads_nobody_astray(
     eventually(lambda: pages(mixed, "w1", "asker", "http://pair:8080/", 8), {left})
 
 
+@pytest.mark.release
 def test_ends_are_reported_by_an_engine_as_they_were(mixed: Mixed, services: list[Service]) -> None:
     """A script that ends well, one that does not, and an image that is not there."""
     for name, script, state in (("well", "exit 0", "COMPLETE"), ("ill", "exit 7", "FAILED")):

@@ -87,6 +87,7 @@ def test_engine_restarted(mixed: Mixed, network: str, number: signal.Signals) ->
     )
 
 
+@pytest.mark.release
 def test_our_agent_restarted(mixed: Mixed, network: str) -> None:
     """Killing and restarting our agent disturbs neither an engine's pings nor name resolution."""
     target = mixed.serve("w1", "rock", network)

@@ -220,6 +220,7 @@ def test_tasks_survive_the_agent_and_are_replaced_after_the_engine(fleet: Fleet)
     fleet.cluster.remove_network("calm")
 
 
+@pytest.mark.release
 def test_ends_are_reported_with_their_reasons(fleet: Fleet) -> None:
     """A task without a network of ours is on the engine's own."""
     once = ("--image", IMAGE, "--restart-condition", "none")

@@ -13,7 +13,7 @@ from swarm.api.docker.swarmkit import control_pb2, types_pb2
 from swarm.errors import SwarmError
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.interop, pytest.mark.long]
+pytestmark = [pytest.mark.interop, pytest.mark.long, pytest.mark.release]
 
 MANAGERS = ("m1", "m2", "m3")
 ENGINES = ("d1", "d2")

@@ -40,6 +40,7 @@ def test_an_encrypted_network_never_takes_it(world: Overlay, network: Any) -> No
     assert ("Linux 5.14" if TOO_OLD else "on") in site.one.call(dataplanes.plane_fast_path)
 
 
+@pytest.mark.release
 def test_connections(world: Overlay, network: Any, supported: None) -> None:
     site = dataplane.FastPathNodes(world, network)
     dataplane.test_packets_look_like_those_of_the_ordinary_path(site)

@@ -76,7 +76,9 @@ def clients():
         yield clients
 
 
-@pytest.mark.parametrize(("source", "target"), [("w1", "w2"), ("w2", "w1")])
+@pytest.mark.parametrize(
+    ("source", "target"), [("w1", "w2"), pytest.param("w2", "w1", marks=pytest.mark.release)]
+)
 def test_handshakes_and_datagrams_move_to_reachable_tasks(site, clients, source, target):
     flows = site.connect_to_w2(clients, socket.SOCK_DGRAM)
     with dropping(site.cluster.lab, f"{leaving(source)} {entering(target)} {TUNNEL}"):

@@ -117,6 +117,7 @@ def test_chosen_addresses_and_ports_survive_a_restart(run: Podman) -> None:
     run("rm", "-f", "-t0", "fixed")
 
 
+@pytest.mark.release
 def test_networks_of_a_running_container_change(run: Podman) -> None:
     run.cluster.network("green", "--subnet", "10.6.0.0/24")
     run.await_network("green")

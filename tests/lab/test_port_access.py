@@ -220,6 +220,7 @@ def test_a_list_that_was_set_while_a_node_was_off_holds_from_its_start(lab):
         await_open(lab, "friend", ALL)
 
 
+@pytest.mark.release
 def test_a_port_changes_hands(lab):
     cluster, port = Cluster(lab), {"tcp/10.77.0.2/7100"}
     listen = "import socket; s = socket.create_server(('', 7100)); print(flush=True); input()"

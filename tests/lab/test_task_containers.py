@@ -200,6 +200,7 @@ def test_start_first_keeps_the_old_task_if_the_new_one_never_listens(swarm: Swar
     assert swarm.docker("ps", "-q", "-f", "name=^web") == good
 
 
+@pytest.mark.release
 def test_a_service_without_tasks_keeps_its_name(swarm: Swarm) -> None:
     swarm.docker(
         "service", "create", "-d", "--name", "idle", "--no-resolve-image", "--replicas", "0",
@@ -465,6 +466,7 @@ def test_a_name_server_on_the_overlay(swarm: Swarm) -> None:
     swarm.eventually("1 packets received", *ping, host="w1")
 
 
+@pytest.mark.release
 def test_tasks_use_a_subnet_that_was_added_later(swarm: Swarm) -> None:
     swarm.docker("network", "create", "-d", "overlay", "--subnet", "10.70.0.0/29", "small")
     first = swarm.create("many", "--network", "small", *WEB)

@@ -61,6 +61,7 @@ def check(outcomes: dict[bytes, str], managers: list[Manager]) -> None:
         )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("lease", [LEASE_SECONDS], indirect=True)
 async def test_members_of_etcd_that_hang_or_die(group: Group) -> None:
     """One to three members at once are killed or stopped for up to two seconds, again and again."""
@@ -121,6 +122,7 @@ async def test_a_lease_that_ends_in_the_middle_of_writes(group: Group) -> None:
     assert Counter(outcomes.values())["done"] > 200
 
 
+@pytest.mark.release
 async def test_compaction_while_a_manager_is_behind(group: Group) -> None:
     """Its watch begins at a revision that does not exist any more."""
     first, second = await group.start(1), await group.start(2)
@@ -192,6 +194,7 @@ async def test_without_etcd_every_answer_names_it(group: Group, tmp_path: Path) 
     await first.log.propose(b"b")
 
 
+@pytest.mark.release
 async def test_an_etcd_that_is_restored_from_a_backup(tmp_path: Path) -> None:
     """What was written since is gone, and its indexes are used again. All managers notice it."""
     with running_etcd(1) as etcd:

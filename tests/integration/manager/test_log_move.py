@@ -103,6 +103,7 @@ async def test_to_etcd_and_back_while_clients_write(three: Group, etcd: Etcd) ->
     await three.add()
 
 
+@pytest.mark.release
 async def test_a_manager_that_was_down_finds_the_others_in_etcd(three: Group, etcd: Etcd) -> None:
     """It crashed before it received the last entry of the old log."""
     lost = three.followers[0]

@@ -104,6 +104,7 @@ async def process(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Pro
             await made.process.communicate()
 
 
+@pytest.mark.long
 async def test_the_state_survives_sigkill_and_sigterm_exits_cleanly(process: Process) -> None:
     await process.start()
     assert (await process.said()).startswith("READY=1\nSTATUS=serving on ")

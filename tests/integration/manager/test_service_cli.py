@@ -200,6 +200,7 @@ async def test_tasks_are_listed_with_their_history(swarm: Any, cli: Cli) -> None
         (("update", "nothing"), 1, "service nothing not found"),
     ],
 )
+@pytest.mark.long
 async def test_refusals_are_one_line(
     attempt: Callable[..., Awaitable[tuple[int, str, str]]],
     words: tuple[str, ...],

@@ -149,6 +149,7 @@ async def test_a_service_is_returned_unchanged_with_its_endpoint(swarm: Any) -> 
         (lambda s: setattr(s.task.generic, "kind", "wasm"), "INVALID_ARGUMENT", "missing payload"),
     ],
 )
+@pytest.mark.long
 async def test_invalid_service_specs_are_refused_with_a_reason(
     swarm: Any, code_of: Code, change: Callable[[Any], object], code: str, words: str
 ) -> None:

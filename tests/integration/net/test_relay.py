@@ -202,6 +202,7 @@ def contexts(
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 @pytest.mark.parametrize("size", [1, 7, 1500, 1 << 20])
+@pytest.mark.long
 async def test_tls_data_can_arrive_in_pieces(
     cluster: Cluster, version: ssl.TLSVersion, size: int
 ) -> None:

@@ -7,6 +7,7 @@ import pytest
 
 
 @pytest.mark.parametrize("program", ["agent", "manager"])
+@pytest.mark.long
 def test_a_start_loads_no_rarely_used_library(program: str) -> None:
     code = (
         f"import sys, swarm.footprint; swarm.footprint.prepare(); import {program}.daemon;"

@@ -77,6 +77,7 @@ def large_host() -> Iterator[None]:
         yield
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("large_host")
 def test_fifteen_hundred_containers_on_one_network_and_host(
     world: Overlay, network: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]

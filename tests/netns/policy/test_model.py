@@ -142,7 +142,7 @@ def test_a_few_random_policies(tmp_path):
     compare(tmp_path, range(3))
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_many_random_policies(tmp_path):
     first = random.randrange(1 << 32)
     compare(tmp_path, range(first, first + 80))

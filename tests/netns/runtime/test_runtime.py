@@ -354,6 +354,7 @@ async def test_reader_that_goes_away_lets_the_command_go_on(
     assert await asyncio.wait_for(runtime.wait(spec.id), 20) == 0
 
 
+@pytest.mark.long
 async def test_input_is_piped_through(runtime: Runtime, make_spec: MakeSpec) -> None:
     spec = make_spec("cat", stdin_open=True)
     data = os.urandom(1 << 20) * 10
