@@ -93,8 +93,8 @@ async def restore(
             member.state_dir.save_backup(state)
             member.state_dir.save_manager_config(restore_config(options, addresses))
             await member.start_manager().ready(max(START_TIMEOUT, member.min_timeout))
-            # The other nodes do not know this manager. It contacts them, and they find it in
-            # gossip.
+            # The other nodes do not know this manager. Those whose gossip keys still match
+            # find it in gossip, and it sends all of them a notice.
             nodes = await member.manager_client.node_addresses()
             member.run_dir.save_members((address, GOSSIP_PORT) for address in nodes)
             return await _enter_as_manager(member, addresses)
@@ -122,6 +122,7 @@ async def _force_new_cluster(member: Member, options: AddressOptions) -> MemberI
         info = await with_addresses(member, info, given)
     config = member.state_dir.load_manager_config()
     key = b""
+    await member.manager_started()
     with contextlib.suppress(SwarmError):  # a manager that is not running may not need a key
         key = await member.manager_client.unlock_key()
     member.state_dir.save_manager_config({**config, "force_new_cluster": True})

@@ -28,10 +28,11 @@ from agent import processes
 from agent.dataplane.drivers.host_routes import routes_label
 from agent.member.address import Addresses
 from agent.member.settings import InitOptions, RestoreOptions
-from agent.watched import Watched
+from agent.watched import Watched, wait_for
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.contract import ENCRYPT_NETWORKS_LABEL, ManagerExit
+from swarm.contract import CERTIFICATES, ENCRYPT_NETWORKS_LABEL, ManagerExit
 from swarm.errors import DeadlineError, HostError
+from swarm.identity.keystore import KeyStore, LockedError
 from swarm.net.sockets import check_unix_path
 from swarm.settings.label_values import is_on
 from swarm.util.backoff import Backoff
@@ -134,6 +135,7 @@ class ManagerProcess:
         self._configure = configure
         self._is_outdated = False  # the process has an earlier configuration
         self._run_dir = run_dir
+        self._keystore = KeyStore(state_dir / CERTIFICATES)
         self._pid_path = run_dir / PID_FILE
         self._notify_path = run_dir / "manager.notify"
         self._command = command or [
@@ -184,6 +186,11 @@ class ManagerProcess:
         if not self._serving:
             raise HostError(f"the manager did not start: {self.status}")
 
+    async def started(self, within: float) -> None:
+        """Wait up to ``within`` seconds while the manager is starting without a known problem."""
+        if self.is_starting:
+            await wait_for(self._settled, within)
+
     def unlock(self, key: str) -> None:
         """Start a locked manager with its unlock key (``SWMKEY-1-...``)."""
         self._unlock_key = key
@@ -222,7 +229,7 @@ class ManagerProcess:
                 process = await processes.adopt(self._pid_path)
                 if process is not None:
                     self._set_serving()  # it sent READY=1 to the earlier agent
-                else:
+                elif not self._find_lock():
                     process = self._start()
                 if process is not None:
                     await self._watch(process)
@@ -275,6 +282,23 @@ class ManagerProcess:
         self._serving = True
         self._failure = ""
         self._settled.set()
+
+    def _find_lock(self) -> bool:
+        """Report the manager as locked if it could not read its private key; return whether it is.
+
+        The process would find that out too, but until then it would seem to need no unlock key.
+        """
+        if self._unlock_key:
+            return False
+        try:
+            self._keystore.load()
+        except LockedError as error:
+            self.status = self._failure = str(error)
+            self.locked = True
+            self._settled.set()
+        except HostError:
+            pass  # the manager reports or repairs damaged files
+        return self.locked
 
     def _start(self) -> processes.Process | None:
         self.status = ""

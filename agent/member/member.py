@@ -50,6 +50,9 @@ from swarm.util.backoff import Backoff
 MANAGER_TIMEOUT: Final = 75.0
 """Timeout for an unlocked manager to become ready, in seconds. It keeps starting afterwards."""
 
+STARTING_TIMEOUT: Final = 30.0
+"""How long a command waits for a manager process that is starting, in seconds."""
+
 LEAVE_TIMEOUT: Final = 20.0
 """Timeout for removing this manager from the Raft group, in seconds."""
 FORCED_LEAVE_TIMEOUT: Final = 5.0
@@ -255,6 +258,11 @@ class Member:
     def is_manager_starting(self) -> bool:
         return self.manager is not None and self.manager.is_starting
 
+    async def manager_started(self) -> None:
+        """Wait briefly for a starting manager, which would seem to be unlocked or broken."""
+        if self.manager is not None:
+            await self.manager.started(STARTING_TIMEOUT)
+
     @property
     def log_kind(self) -> str:
         """The manager's storage backend, ``raft`` or ``etcd``. Empty on a worker."""
@@ -336,6 +344,7 @@ class Member:
     async def backup(self, passphrase: str) -> bytes:
         """Return the state of the cluster, encrypted."""
         self.require_manager()
+        await self.manager_started()
         state = await self.manager_client.export_state()
         return await asyncio.to_thread(backup.seal, state, passphrase)
 
@@ -361,6 +370,7 @@ class Member:
                 return
             info = self._require_member(NOT_IN_SWARM)
             if info.manager and not force:
+                await self.manager_started()
                 await self.manager_client.check_leave(
                     info.node_id, majority=self.log_kind == "raft"
                 )
@@ -469,7 +479,10 @@ class Member:
     async def unlock(self, key: str) -> None:
         """Start a locked manager with its unlock key (``SWMKEY-1-...``)."""
         info = self._require_member()
+        await self.manager_started()
         manager = self.manager
+        if manager is not None and manager.is_starting:
+            raise UnavailableError("the manager is still starting: try again in a moment")
         if manager is None or not manager.locked:
             raise PreconditionError("swarm is not locked")
         unlock_key = parse_unlock_key(key)

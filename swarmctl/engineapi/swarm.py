@@ -163,12 +163,12 @@ async def unlock(call: Call) -> Response:
     info = await call.daemon.info()
     if not info.node_id:
         raise RefusedError(503, NOT_IN_SWARM)
-    if info.lifecycle != local_pb2.NODE_LIFECYCLE_LOCKED:
-        raise RefusedError(409, "swarm is not locked")
     request = _build(local_pb2.UnlockRequest, unlock_key=key or "")
     try:
         await call.daemon.local("Unlock", request, limit=JOIN_TIMEOUT)
     except RefusedError as error:
+        if "swarm is not locked" in str(error):
+            raise RefusedError(409, "swarm is not locked") from error
         if "invalid key" in str(error):
             raise RefusedError(401, str(error)) from error
         raise

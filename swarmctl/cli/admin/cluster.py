@@ -114,7 +114,7 @@ def init(client: Client, availability: str, data_path_port: int, **flags: Any) -
     with spinner("Initializing the swarm"):
         answer = client.local.Init(request, timeout=JOIN_TIMEOUT)
         cluster = client.cluster()
-        address = _manager_address(client)
+        address = manager_address(client)
     click.echo(f"Swarm initialized: current node ({answer.node_id}) is now a manager.\n")
     print_join_command("worker", cluster.root_ca.join_tokens.worker, address)
     click.echo(
@@ -189,7 +189,7 @@ def leave(client: Client, force: bool) -> None:
     click.echo("Node left the swarm.")
 
 
-def _manager_address(client: Client) -> str:
+def manager_address(client: Client) -> str:
     """Return the ``host:port`` address that other nodes use to join through this manager."""
     info = client.info()
     for peer in info.managers:
@@ -203,10 +203,12 @@ def _manager_address(client: Client) -> str:
 @pass_client
 def unlock(client: Client) -> None:
     """Unlock swarm."""
-    lifecycle = client.info().lifecycle
-    if lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
+    node = client.info()
+    if node.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
         raise PreconditionError("This node is not part of a swarm")
-    if lifecycle != local_pb2.NODE_LIFECYCLE_LOCKED:
+    # A manager in any other state may be starting. The daemon waits for it, and then decides.
+    is_unlocked = node.lifecycle == local_pb2.NODE_LIFECYCLE_ACTIVE or not node.manager
+    if is_unlocked and node.lifecycle != local_pb2.NODE_LIFECYCLE_LOCKED:
         raise PreconditionError("swarm is not locked")
     if sys.stdin.isatty():
         key = click.prompt("Please enter unlock key", hide_input=True, err=True)

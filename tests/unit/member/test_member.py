@@ -66,6 +66,9 @@ class FakeManagerProcess:
     def __init__(self, **_: Any) -> None:
         self.removed = Watched(False)
 
+    async def started(self, _: float) -> None:
+        pass
+
     async def run(self) -> None:
         await asyncio.get_running_loop().create_future()
 
