@@ -60,6 +60,7 @@ class Gossip:
         members_changed: an event that is set when a member joins or departs. The caller clears it.
         on_direct: called with what a member has passed to :meth:`send_direct`. It may raise
             WireError.
+        intercept: sees each datagram first, and returns True for one that is not gossip.
     """
 
     def __init__(
@@ -91,6 +92,7 @@ class Gossip:
         self._log = log.bind(node=self.node_name)
         self._on_change = on_change
         self.on_direct: Callable[[bytes], None] = lambda _: None
+        self.intercept: Callable[[bytes], bool] = lambda _: False
         self.members_changed = asyncio.Event()
         self._ready = asyncio.Event()
         self._wake = Wakeup()
@@ -250,6 +252,8 @@ class Gossip:
     def _receive(self, data: bytes, host: str, port: int) -> None:
         self._traffic["datagrams_received"] += 1
         self._traffic["datagram_bytes_received"] += len(data)
+        if self.intercept(data):
+            return
         self._node.receive_packet(data, host, port, self._now())
         self._send_outputs()
         if self._node.swim.has_work:

@@ -6,6 +6,7 @@ Start with ``member``, then read ``running``.
 - ``admission``: creates, restores or joins a cluster.
 - ``running``: runs the session, networks, tasks and gossip while the node is in a cluster.
 - ``gossiping``: seeds gossip, and passes its members to the session and the data plane.
+- ``restored_manager``, ``restore_notice``: lead nodes to a manager that was restored elsewhere.
 - ``cleanup``: removes the kernel objects of a node that leaves while its data plane is down.
 - ``manager``, ``manager_client``: supervise and call the manager process of a manager node.
 - ``join``, ``certificate``, ``renewal``: obtain a certificate and keep it valid.

@@ -54,17 +54,26 @@ log = structlog.get_logger(component="member")
 class Gossiping:
     """Runs gossip for the node's networks.
 
+    ``intercept`` takes the datagrams on the gossip port that are not gossip.
+
     Attributes:
         gossip: None while it does not run.
         error: why it has failed; empty while it runs.
     """
 
-    def __init__(self, settings: Options, info: MemberInfo, session: Session) -> None:
+    def __init__(
+        self,
+        settings: Options,
+        info: MemberInfo,
+        session: Session,
+        intercept: Callable[[bytes], bool],
+    ) -> None:
         self.gossip: Gossip | None = None
         self.error = ""
         self._settings = settings
         self._info = info
         self._session = session
+        self._intercept = intercept
         self._run_dir = RunDirectory(settings.run_dir)
         self._members_complete = False
         self._suggested = ""  # the last member suggested to the session as a moved manager
@@ -121,6 +130,7 @@ class Gossiping:
             rng=random.SystemRandom(),
             on_change=networks.exchange.entry_changed,
         )
+        gossip.intercept = self._intercept
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(gossip.run())

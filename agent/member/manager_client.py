@@ -30,6 +30,7 @@ from swarm.errors import PreconditionError, SwarmError, UnavailableError
 from swarm.model import JobStatus, Service, Task
 from swarm.net import grpc_options
 from swarm.reports.job_health import failure_of, is_scheduled
+from swarm.reports.restore import UNSEEN_LABEL
 
 UNLOCK_KEY_TIMEOUT: Final = 75.0
 """Timeout for fetching the unlock key, in seconds. It allows for a slowly starting manager."""
@@ -118,9 +119,12 @@ class ManagerClient:
             )
         return bytes(answer.SerializeToString())
 
-    async def node_addresses(self) -> tuple[str, ...]:
-        """Return the IP addresses of the cluster's nodes."""
-        return tuple(node.status.addr for node in await self._nodes() if node.status.addr)
+    async def node_addresses(self, *, only_unseen: bool = False) -> tuple[str, ...]:
+        """Return the IP addresses of all nodes, or of those that are absent since a restore."""
+        nodes = await self._nodes()
+        if only_unseen:
+            nodes = [node for node in nodes if UNSEEN_LABEL in node.description.engine.labels]
+        return tuple(node.status.addr for node in nodes if node.status.addr)
 
     async def _nodes(self, seconds: float = LIST_TIMEOUT) -> Sequence[objects_pb2.Node]:
         async with self._channel() as channel:

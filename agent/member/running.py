@@ -29,8 +29,10 @@ from agent.member.certificate import expiry_problem, is_manager, load_credential
 from agent.member.describe import describe
 from agent.member.engine import EngineWatcher
 from agent.member.gossiping import Gossiping
+from agent.member.manager_client import ManagerClient
 from agent.member.nat import NatCheck
 from agent.member.renewal import CertificateRenewer
+from agent.member.restored_manager import RestoreWatcher, notify_unseen_nodes
 from agent.member.state import MemberInfo, RunDirectory, SavedSession, StateDirectory
 from agent.networks import Networks, NetworkService
 from agent.runtime.runtime import Runtime
@@ -184,7 +186,10 @@ class RunningMember:
         self.dataplane: Dataplane | None = None
         self.flows: FlowRecorder | None = None
         self._tasks: TaskRunner | None = None
-        self.gossiping = Gossiping(settings, info, self.session)
+        self._restore = RestoreWatcher(
+            info, lambda: self.credentials.root_pem, self.session.suggest
+        )
+        self.gossiping = Gossiping(settings, info, self.session, self._restore.receive)
         self.failure = ""
         self.sessions = 0
 
@@ -244,9 +249,14 @@ class RunningMember:
     def session_error(self) -> str:
         """The reason why there is no session, or an empty string if there is one."""
         error = self.session.last_error
-        if error and not is_manager(self.credentials):  # a manager issues a new certificate itself
-            return expiry_problem(self.credentials, datetime.now(UTC)) or error
-        return error
+        if not error:
+            return ""
+        # A manager issues a new certificate itself.
+        expired = expiry_problem(self.credentials, datetime.now(UTC))
+        if expired and not is_manager(self.credentials):
+            return expired
+        advice = self._restore.advice
+        return f"{error}. {advice}" if advice else error
 
     async def run(self, *companions: Companion) -> None:
         """Run all components until cancelled or until one fails.
@@ -265,8 +275,16 @@ class RunningMember:
             group.create_task(report_long_outages(self._plugins.engine, self.session))
             group.create_task(self._devices.run(self.session.update_description))
             group.create_task(self._report_problems())
-            await self._changes.until(lambda: self._node)
+            if self._info.manager:
+                group.create_task(self._notify_unseen_nodes())
+            with self._restore.listening(self.gossiping.host):
+                await self._changes.until(lambda: self._node)
             await supervise(self._run_networks, self._networks_failed, Backoff(*NETWORKS_RETRY))
+
+    async def _notify_unseen_nodes(self) -> None:
+        await self.session.active()
+        manager = ManagerClient(self._settings.run_dir)
+        await notify_unseen_nodes(manager, self._info.addresses.manager, lambda: self.credentials)
 
     async def _prepare_first_session(self) -> None:
         """Check for NAT and read the engine's labels, before a new node is assigned tasks."""
@@ -462,6 +480,7 @@ class RunningMember:
 
     def _on_event(self, event: SessionEvent) -> None:
         self.gossiping.session_changed(event)
+        self._restore.session_changed(event)
         self._changes.notify()
         match event:
             case SessionOpened():

@@ -118,6 +118,7 @@ class SessionCore:
         node: this node's object in the cluster, None before the first session.
         keys: network encryption keys.
         removed: the addresses of nodes that were recently removed from the cluster.
+        unconfirmed_services: the services that count on a node that is absent since a restore.
         peer: the current or last manager.
         last_error: why the last session ended; empty while one is active.
     """
@@ -137,6 +138,7 @@ class SessionCore:
         self._desired_role = role
         self._root_pem = root_pem
         self.removed: frozenset[str] = frozenset()
+        self.unconfirmed_services: frozenset[str] = frozenset()
         self.assignments = Assignments(node_id)
         self._statuses: dict[str, TaskStatus] = {}
         self._unsent: dict[str, None] = {}  # task ids with a status to send, in order
@@ -275,6 +277,7 @@ class SessionCore:
             self._root_pem = update.root_ca
             self._outputs.append(RootOffered(root_pem=update.root_ca))
         self._update_keys(update.keys)
+        self.unconfirmed_services = update.unconfirmed_services
         removed = frozenset(update.removed_addresses)
         if removed != self.removed:
             self.removed = removed

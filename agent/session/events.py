@@ -33,6 +33,7 @@ class SessionUpdate:
     keys: tuple[EncryptionKey, ...] = ()
     root_ca: bytes = b""
     removed_addresses: tuple[str, ...] = ()
+    unconfirmed_services: frozenset[str] = frozenset()
 
 
 FileKey: TypeAlias = tuple[str, str]

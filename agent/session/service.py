@@ -164,6 +164,10 @@ class Session:
         return self._core.removed
 
     @property
+    def unconfirmed_services(self) -> frozenset[str]:
+        return self._core.unconfirmed_services
+
+    @property
     def node(self) -> Node | None:
         """This node's object in the cluster, or None before the first session."""
         return self._core.node

@@ -22,6 +22,7 @@ from swarm.model import Driver, EncryptionKey, Network, Node, Task, WeightedPeer
 MAX_MANAGERS: Final = 64
 MAX_KEYS: Final = 32
 MAX_REMOVED: Final = 65_536
+MAX_UNCONFIRMED: Final = 1 << 20
 MAX_ID: Final = 128
 """Maximum length of a session ID, task ID or sequence number. Real ones are 25 at most."""
 MAX_ADDRESS: Final = 280
@@ -54,6 +55,7 @@ def session_untrusted(message: dispatcher_pb2.SessionMessage) -> SessionUpdate:
     if len(message.root_ca) > MAX_PEM:
         raise WireError(f"the root certificate is larger than {MAX_PEM} bytes")
     _check_count("removed nodes", len(message.removed_addresses), MAX_REMOVED)
+    _check_count("unconfirmed services", len(message.unconfirmed_services), MAX_UNCONFIRMED)
     node = None
     if message.HasField("node"):
         _check_count("attachments", len(message.node.attachments), MAX_ATTACHMENTS)
@@ -69,6 +71,7 @@ def session_untrusted(message: dispatcher_pb2.SessionMessage) -> SessionUpdate:
         keys=tuple(codec.decode(EncryptionKey, key) for key in message.network_bootstrap_keys),
         root_ca=message.root_ca,
         removed_addresses=tuple(message.removed_addresses),
+        unconfirmed_services=frozenset(message.unconfirmed_services),
     )
 
 

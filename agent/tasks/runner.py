@@ -67,9 +67,14 @@ class TaskRunner:
             group.create_task(publish_logs(self._session, self._containers))
             group.create_task(serve_commands(self._session, self._exec))
             group.create_task(self._delete_orphans())
-            async for tasks in self._session.changes.values(self._session.tasks):
+            session = self._session
+            assignments = session.changes.values(
+                lambda: (session.tasks(), session.unconfirmed_services)
+            )
+            async for tasks, _ in assignments:
                 for task_id, known in self._tasks.items():
-                    known.update(self._session.task(task_id))
+                    if not self._stands_in(known.task):
+                        known.update(session.task(task_id))
                 for task in tasks:
                     if task.spec.attachment is None and task.id not in self._tasks:
                         self._start(task, has_image=task.spec.container is not None)
@@ -92,9 +97,27 @@ class TaskRunner:
         run.add_done_callback(self._runs.discard)
         self._adopted.notify()
 
+    def _stands_in(self, task: Task) -> bool:
+        """Return whether to keep a task that restored managers do not know.
+
+        It may have replaced one on a dead node after the backup, and be the only replica. It stays
+        while the managers wait for that node, unless another task of its service is to start here.
+        """
+        session = self._session
+        if task.service_id not in session.unconfirmed_services or session.task(task.id) is not None:
+            return False
+        return not any(
+            other.service_id == task.service_id
+            and other.desired_state is TaskState.RUNNING
+            and other.status.state < TaskState.RUNNING
+            for other in session.tasks()
+        )
+
     async def _run(self, task_id: str) -> None:
+        known = self._tasks[task_id]
+        await self._session.changes.until(lambda: not self._stands_in(known.task))
         with contextlib.suppress(ResumeAgainError):
-            await self._tasks[task_id].run()
+            await known.run()
         del self._tasks[task_id]
         if task := self._session.task(task_id):  # it is still assigned, or again
             self._start(task, has_image=task.spec.container is not None)

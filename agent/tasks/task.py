@@ -300,7 +300,10 @@ class ServiceTask:
         """
         name = self.task.service_annotations.name  # the service may have been created again
         for other in list(self._others()):
-            while other.task.service_annotations.name == name and other.is_stray.value:
+            # A task that was found in the runtime has only the ID of its service.
+            has_same_id = other.task.service_id == self.task.service_id
+            is_related = has_same_id or other.task.service_annotations.name == name
+            while is_related and other.is_stray.value:
                 await other.is_stray.changed()
 
     async def _prepare(self) -> bool:

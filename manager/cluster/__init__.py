@@ -26,6 +26,7 @@ Start with ``networks`` or ``services``.
 - ``features``, ``requirements``: settings that only some nodes support.
 - ``service_status``, ``task_lookup``: count a service's tasks, and find one by name.
 - ``network_keys``: the keys for gossip and IPsec.
+- ``restore``: adapts the state in a backup to the nodes that have kept running.
 - ``changes``: utilities for loops that watch the store.
 - ``errors``: errors that Docker engines expect.
 

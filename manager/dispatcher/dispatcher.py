@@ -30,6 +30,7 @@ from manager.cluster.nodes import (
     set_node_state,
 )
 from manager.cluster.requirements import why_refused
+from manager.cluster.restore import unconfirmed_services
 from manager.cluster.runtime_spec import FileReference
 from manager.cluster.tasks import give_up_task
 from manager.dispatcher.admission import Admission, TermEndedError, return_pause
@@ -116,6 +117,7 @@ class SessionMessage:
     keys: tuple[EncryptionKey, ...]
     root: bytes
     removed_addresses: tuple[str, ...] = ()
+    unconfirmed_services: tuple[str, ...] = ()
 
     def relevant(self) -> SessionMessage:
         """Return a copy to compare, without the node's status, metadata and description."""
@@ -185,6 +187,7 @@ class Dispatcher:
         """Paces the work done for nodes, so that it never delays Raft."""
         self._expired: dict[str, Presence] = {}  # nodes whose new presence is not stored yet
         self._engine_keys: dict[str, tuple[EncryptionKey, ...]] = {}  # received by each engine
+        self._unconfirmed_services: tuple[str, ...] = ()
         self._running = False
         self.ready = asyncio.Event()
         """Event that is set while the dispatcher is tracking the sessions of all nodes."""
@@ -196,6 +199,7 @@ class Dispatcher:
         self._grace = GracePeriods(self._store, self._sessions, self._now, self._rng)
         self._expired = {}
         self._engine_keys = {}  # another leader may have sent newer ones
+        self._unconfirmed_services = unconfirmed_services(self._store.view)
         self._running = True
         changes = ChangeFeed(self._store, Cluster, Node, Service, Task)
         log.info("dispatcher.started")
@@ -496,6 +500,7 @@ class Dispatcher:
             keys=next_keys(streams.keys, cluster.network_bootstrap_keys),
             root=cluster.root_ca.ca_cert,
             removed_addresses=removed_addresses(view, self._wall()),
+            unconfirmed_services=self._unconfirmed_services,
         )
 
     async def _wait(self, event: asyncio.Event, until: int | None) -> None:
@@ -513,6 +518,7 @@ class Dispatcher:
             batch = await changes.next()
             if batch is None:
                 await self._read_all()
+            self._follow_restore()
             nodes = 0
             for change in batch or ():
                 self._handle(change)
@@ -520,6 +526,15 @@ class Dispatcher:
                 if nodes == WOKEN_AT_ONCE:  # a network that grows changes all its nodes
                     nodes = 0
                     await asyncio.sleep(0)
+
+    def _follow_restore(self) -> None:
+        """Tell the nodes once a service no longer counts on a node from the backup."""
+        if not self._unconfirmed_services:  # only a restore adds any
+            return
+        services = unconfirmed_services(self._store.view)
+        if services != self._unconfirmed_services:
+            self._unconfirmed_services = services
+            self._all_changed.set()
 
     async def _wake_all(self) -> None:
         """Wake all sessions after a change that concerns them."""

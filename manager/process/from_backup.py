@@ -6,6 +6,7 @@ workers, as after ``swarm init --force-new-cluster``.
 
 from __future__ import annotations
 
+import secrets
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from google.protobuf.message import DecodeError
 
 from manager.ca.certificates import sign_node_certificate
 from manager.cluster.nodes import create_node, demote_lost_managers
+from manager.cluster.restore import mark_unseen_nodes, skip_used_key_times
 from manager.config import ManagerConfig
 from manager.replication import SavedState
 from manager.store import Store, Transaction
@@ -58,7 +60,9 @@ def enter_restored_swarm(
     node = tx.nodes.get(identity.node_id)
     if node is None:
         create_node(tx, certificate, availability)
-    else:  # The existing node keeps its labels and addresses.
+        mark_unseen_nodes(tx, identity.node_id)
+        skip_used_key_times(tx, secrets.token_bytes)
+    else:  # A migration: the state is current, and the node keeps its labels and addresses.
         spec = replace(node.spec, availability=availability)
         tx.update(replace(node, spec=spec, certificate=certificate))
     demote_lost_managers(tx, {identity.node_id})

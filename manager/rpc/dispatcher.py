@@ -136,6 +136,7 @@ def encode_session(message: SessionMessage) -> pb.SessionMessage:
         network_bootstrap_keys=map(codec.encode, message.keys),
         root_ca=message.root,
         removed_addresses=message.removed_addresses,
+        unconfirmed_services=message.unconfirmed_services,
     )
 
 

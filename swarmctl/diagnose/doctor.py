@@ -28,7 +28,11 @@ from swarmctl.diagnose.check import Check, failed, passed, warning
 from swarmctl.diagnose.cluster import judge_cluster
 from swarmctl.diagnose.cluster_facts import ClusterFacts, Connection
 from swarmctl.diagnose.collect import QUICK_TIMEOUT, read_cluster, with_answers
-from swarmctl.diagnose.compat_problems import local_engine_problem, local_status_problem
+from swarmctl.diagnose.compat_problems import (
+    local_engine_problem,
+    local_status_problem,
+    split_status,
+)
 from swarmctl.diagnose.confinement import judge_confinement
 from swarmctl.diagnose.host import check_host
 from swarmctl.diagnose.members import judge_engine, judge_problem
@@ -81,12 +85,9 @@ def examine(
         yield judge_problem("daemon", "this node", local_status_problem(info))
     elif info.lifecycle in _STATES:
         locked = info.lifecycle == local_pb2.NODE_LIFECYCLE_LOCKED
-        remedy = "swarm unlock" if locked else "see 'journalctl -u swarm'"
-        yield failed(
-            "daemon",
-            f"this node {_STATES[info.lifecycle]}: {info.error or 'it is starting'}",
-            remedy,
-        )
+        problem = split_status(info.error or "it is starting", ". ")
+        remedy = "swarm unlock" if locked else problem.remedy or "see 'journalctl -u swarm'"
+        yield failed("daemon", f"this node {_STATES[info.lifecycle]}: {problem.text}", remedy)
     else:
         yield passed("daemon", f"version {info.version} is running and connected to a manager")
     nodes = Nodes(client)

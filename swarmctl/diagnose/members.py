@@ -11,6 +11,7 @@ from swarm.model import Node, NodeState, Reachability, SlotHome, Task, TaskState
 from swarm.reports.facts import NodeFacts
 from swarm.reports.homes import status_of
 from swarm.reports.problems import Problem
+from swarm.reports.restore import NOT_CONNECTED, is_unseen, reconnect_command
 from swarm.settings.local_data import unprotected_data
 from swarmctl.diagnose.check import Check, failed, note, passed, warning
 from swarmctl.diagnose.cluster_facts import ClusterFacts
@@ -76,6 +77,9 @@ def _judge_node(facts: ClusterFacts, name: str, node: Node) -> Iterator[Check]:
         yield failed("nodes", f"{name} is {problem.text}", problem.remedy, "refused")
     elif state is NodeState.DOWN:
         yield _judge_lost(facts, name, node)
+    elif is_unseen(node):
+        text = f"{name} is {state.name.lower()}: {NOT_CONNECTED}"
+        yield failed("nodes", text, f"if this lasts, {_how_to_return(facts, name, node)}", "down")
     elif state is not NodeState.READY:
         text = f"{name} is {state.name.lower()}: {message or 'it has not connected yet'}"
         yield failed("nodes", text, f"if this lasts, run 'swarm doctor' on {name}", "down")
@@ -91,15 +95,14 @@ def _judge_lost(facts: ClusterFacts, name: str, node: Node) -> Check:
     """Report a down node and the effects. Advise its removal only if no slot depends on it."""
     status = status_of(SlotHome(node_id=node.id), facts.nodes.values())
     homes = [home for home in facts.homes if home.node_id == node.id]
-    sentences = [f"{name} is down: {node.status.message or 'no heartbeat'}"]
+    reason = NOT_CONNECTED if is_unseen(node) else node.status.message or "no heartbeat"
+    sentences = [f"{name} is down: {reason}"]
     if status.successor:
         sentences.append(f"A host named {status.hostname} {status.problem}")
     if homes:
         sentences.append(f"It has the data of {listed(map(_slot_name, homes))}")
     text = ". ".join((*sentences, *_fate_of_tasks(facts, node)))
-    engine = node.description.engine if node.description else None
-    unit = "docker" if engine and AGENT_VERSION_LABEL not in engine.labels else "swarm"
-    start = f"check that {status.hostname} is up, and run 'systemctl start {unit}' there"
+    start = _how_to_return(facts, status.hostname, node)
     needed = [home for home in homes if facts.is_in_use(home)]
     if needed:
         slots = listed(map(_slot_name, needed))
@@ -114,6 +117,22 @@ def _judge_lost(facts: ClusterFacts, name: str, node: Node) -> Check:
         command = f"swarm node demote {reference} && {command}"
     condition = "if it is the same host" if status.successor else f"{start}. If it will not return"
     return failed("nodes", text, f"{condition}, run '{command}'", "down").cured_by(command)
+
+
+def _how_to_return(facts: ClusterFacts, host: str, node: Node) -> str:
+    """Return the advice that brings an absent node back."""
+    engine = node.description.engine if node.description else None
+    is_docker = engine is not None and AGENT_VERSION_LABEL not in engine.labels
+    if not is_unseen(node):
+        unit = "docker" if is_docker else "swarm"
+        return f"check that {host} is up, and run 'systemctl start {unit}' there"
+    if is_docker:
+        return (
+            f"run 'docker swarm leave' on {host}, and then the output of 'swarm join-token worker'"
+        )
+    statuses = (other.manager_status for other in facts.nodes.values())
+    leader = next((status.addr for status in statuses if status and status.leader), "ADDRESS")
+    return f"check that {host} is up, and run '{reconnect_command(leader)}' there"
 
 
 def _fate_of_tasks(facts: ClusterFacts, node: Node) -> Iterator[str]:

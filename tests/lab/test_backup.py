@@ -5,55 +5,126 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+from functools import partial
 from pathlib import Path
 
 import pytest
 from support.docker.mixed import engine_lab
-from support.lab.cluster import Cluster
+from support.lab.cluster import PROGRAM, Cluster
 from support.lab.labs import clean_lab
+from support.lab.majority import await_managers
+from support.waiting import eventually
 
+from agent.member.state import RunDirectory
+from swarm.contract import KEY_SUBSYSTEMS
 from swarmctl.lab.engine import IMAGE, start_engines
 from swarmctl.lab.processes import find_module, start_time, wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 
-def test_a_restored_swarm_gets_its_workers_back(tmp_path: Path) -> None:
+@pytest.mark.timeout(600)
+def test_an_old_backup_is_restored_at_a_new_address(tmp_path: Path) -> None:
+    """It predates four key rotations, two renewals, a node's removal and the only replica."""
     backup, passphrase = tmp_path / "swarm.backup", tmp_path / "passphrase"
     passphrase.write_text("correct horse battery\n")
     secret = ("--passphrase-file", str(passphrase))
     with clean_lab("bak") as lab:
-        lab.build(["m1", "w1", "w2", "new"])
-        lab.form(["m1", "w1", "w2"])
+        lab.build(["m1", "w1", "w2", "w3", "new"])
+        lab.form(["m1", "w1", "w2", "w3"])
         cluster = Cluster(lab)
+        old, new = partial(cluster.swarm, "m1"), partial(cluster.swarm, "new")
         cluster.network("blue")
         address = cluster.serve("w1", "web", "blue")
-        tokens, root = lab.tokens("m1"), cluster.swarm("m1", "ca")
-        assert "Wrote" in cluster.swarm("m1", "backup", str(backup), *secret)
+        old("update", "--dispatcher-heartbeat", "5m")  # dead nodes are awaited until their removal
+        old("node", "update", "--label-add", "only=yes", "w3")
+        old(
+            "service", "create", "--name", "only", "--network", "blue", "--restart-delay", "1s",
+            "--constraint", "node.labels.only==yes", "--", *PROGRAM, "serve", "8080",
+        )  # fmt: skip
+        eventually(lambda: running_on(cluster, "m1", "only"), ["w3"])
+        old("node", "update", "--label-add", "only=yes", "w1")
+        tokens, root = lab.tokens("m1"), old("ca")
+        assert "Wrote" in old("backup", str(backup), *secret)
         assert backup.stat().st_mode & 0o077 == 0
+
         late = cluster.serve("w2", "late", "blue")
+        last_clock = key_clock(lab, "w2") + 4 * len(KEY_SUBSYSTEMS)
+        removed = cluster.swarm("w3", "info", "--format", "{{.NodeID}}").strip()
+        cluster.swarm("w3", "leave")
+        old("node", "rm", "--force", removed)
+        for command, is_manager in (("promote", "true"), ("demote", "false")):
+            old("node", command, "w2")
+            eventually(lambda: cluster.swarm("w2", "info"), contains(f"IsManager: {is_manager}"))
+            await_managers(lab, "m1", 2 if command == "promote" else 1)
+        lab.join("w3", lab.state.require("m1").address, tokens["worker"])
+        eventually(lambda: running_on(cluster, "m1", "only"), ["w1"])
+        replica = cluster.swarm("w1", "ps", "-q", "--filter", "name=only")
+        for host in ("w1", "w2"):
+            eventually(partial(key_clock, lab, host), last_clock, seconds=120)
         lab.kill("m1")
+        lab.kill("w3")  # as after a reboot, it has no keys, and so no gossip
+        (lab.state.run_dir("w3") / "session.json").unlink()
+        lab.start("w3")
 
         passphrase.write_text("something else\n")
         refused = cluster.attempt("new", "restore", str(backup), *secret)
         assert "the passphrase is wrong" in refused.stderr
         passphrase.write_text("correct horse battery\n")
-        assert "Swarm restored" in cluster.swarm("new", "restore", str(backup), *secret)
+        reconnect = f"swarm node reconnect {lab.state.require('new').address}:2377"
+        assert reconnect in new("restore", str(backup), *secret)
+        for node in ("m1", removed):
+            assert new("node", "inspect", "-f", "{{.Status.State}}", node) == "unknown\n"
 
-        wait_until(  # the workers first try the old manager, with growing pauses
-            lambda: cluster.swarm("new", "node", "ls").count("Ready") == 3,
-            seconds=90,
-            what=lambda: cluster.swarm("new", "node", "ls"),
-        )
-        assert (lab.tokens("new"), cluster.swarm("new", "ca")) == (tokens, root)
+        eventually(lambda: new("node", "ls").count("Ready"), 3, seconds=120)
+        assert (lab.tokens("new"), new("ca")) == (tokens, root)
+        assert f"run '{reconnect}' there" in doctor(cluster, "new")
+        eventually(lambda: doctor(cluster, "w3"), contains("does not know this node"), seconds=120)
+        new("service", "create", "--name", "mark", "--mode", "global", "--", "sleep", "999")
+        eventually(lambda: running_on(cluster, "new", "mark"), ["new", "w1", "w2"])
         assert cluster.address("w1", "web") == address
         assert cluster.address("w2", "late") == late
-        cluster.swarm("new", "network", "create", "green")
-        assert cluster.eventually_fetches("w2", "blue", "http://web:8080/")
-        assert cluster.eventually_fetches("w1", "blue", "http://late:8080/")
+        assert cluster.eventually_executes("w1", "web", *fetch("late"))
+        assert cluster.eventually_executes("w2", "late", *fetch("only"))
+        assert cluster.swarm("w1", "ps", "-q", "--filter", "name=only") == replica
+
+        new("node", "rm", "--force", "m1", removed)
+        eventually(lambda: running_on(cluster, "new", "only"), ["w1"])
+        assert replica not in cluster.swarm("w1", "ps", "-q")
+        cluster.swarm("w3", "leave", "--force")
+        lab.join("w3", lab.state.require("new").address, tokens["worker"])
+        eventually(partial(key_clock, lab, "w1"), lambda clock: clock > last_clock)
+        for host in ("new", "w3"):
+            assert cluster.eventually_fetches(host, "blue", "http://only:8080/")
+
+
+def contains(text: str):
+    return lambda output: text in output
+
+
+def doctor(cluster: Cluster, host: str) -> str:
+    return " ".join(cluster.attempt(host, "doctor").stdout.split())
+
+
+def fetch(name: str) -> tuple[str, ...]:
+    return *PROGRAM, "fetch", "--timeout", "3", f"http://{name}:8080/"
+
+
+def key_clock(lab, host: str) -> int:
+    """Return the Lamport time of a node's newest key."""
+    keys = RunDirectory(lab.state.run_dir(host)).load_session().keys
+    return max(key.lamport_time for key in keys)
+
+
+def running_on(cluster: Cluster, manager: str, service: str) -> list[str]:
+    listed = cluster.swarm(
+        manager, "service", "ps", "--format={{.Node}} {{.CurrentState}}", service
+    )
+    return sorted(line.split()[0] for line in listed.splitlines() if " Running" in line)
 
 
 @pytest.mark.interop
+@pytest.mark.release
 def test_a_restore_on_the_same_host_replaces_its_old_tasks(tmp_path: Path) -> None:
     """Only the state directory is lost.
 

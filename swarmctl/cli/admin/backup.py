@@ -12,6 +12,7 @@ import click
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
+from swarm.reports.restore import reconnect_command
 from swarm.util.files import replace_file
 from swarm.util.text import first_line
 from swarmctl.cli.admin.cluster import (
@@ -19,6 +20,7 @@ from swarmctl.cli.admin.cluster import (
     LOG_OPTIONS,
     NODE_OPTIONS,
     availability_value,
+    manager_address,
 )
 from swarmctl.cli.admin.settings import check_log_options
 from swarmctl.cli.parsing.options import add_options, option, pass_client
@@ -28,6 +30,21 @@ BACKUP_TIMEOUT: Final = 120
 
 _MAX_FILE: Final = 1 << 30
 """Maximum size of a backup file in bytes: twice the size of the largest snapshot."""
+
+_NEXT_STEPS: Final = """\
+Workers reconnect within a minute:
+see 'swarm node ls'. On a node that does not, such as a former manager or one
+with Overswarm 0.5 or earlier, run:
+
+    {reconnect}
+
+Some nodes must leave and join again: Docker engines (unless this host has a
+former manager's address), nodes that joined after the backup, and all nodes if
+the root certificate was rotated after it. Run 'swarm leave --force' or
+'docker swarm leave' there, and then the output of 'swarm join-token worker'.
+
+Remove nodes that are gone with 'swarm node rm --force NODE', so that their
+tasks are replaced at once. To add a manager, run 'swarm node promote NODE'."""
 
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 _PASSPHRASE_FILE: Final = option(
@@ -76,8 +93,8 @@ def restore(
 ) -> None:
     """Restore a swarm from a backup, with this host as its only manager.
 
-    Do this only if all managers are lost. The other nodes reconnect on their own, and former
-    managers become workers.
+    Do this only if all managers are lost. The workers in the backup reconnect on their own, and the
+    output says what to do with all other nodes.
     """
     check_log_options(flags["log"], flags["log_cert"])
     data = _read(file)
@@ -92,11 +109,11 @@ def restore(
         networks = client.networks()
         services = client.services()
         nodes = client.nodes()
+        address = manager_address(client)
     click.echo(
         f"Swarm restored: current node ({answer.node_id}) is now its manager.\n\n"
-        f"It has {len(networks)} networks, {len(services)} services and {len(nodes)} nodes. The"
-        " nodes reconnect within a minute: see 'swarm node ls'.\nTo add a manager, run 'swarm"
-        " node promote NODE'."
+        f"It has {len(networks)} networks, {len(services)} services and {len(nodes)} nodes. "
+        + _NEXT_STEPS.format(reconnect=reconnect_command(address))
     )
 
 

@@ -13,11 +13,14 @@ from pathlib import Path
 
 import pytest
 from support.waiting import until
+from unit.member.test_restored_manager import credentials
 
 from agent import processes
 from agent.member import manager as module
 from agent.member.manager import ManagerProcess
+from swarm.contract import CERTIFICATES
 from swarm.errors import DeadlineError, HostError
+from swarm.identity.keystore import KeyStore
 from swarm.process.notify import Notifier
 
 NOTIFY = (
@@ -137,6 +140,20 @@ async def test_locked_manager_is_restarted_only_with_its_key(tmp_path: Path) -> 
         manager.unlock("SWMKEY-1-x")
         await manager.ready(10)
         assert manager.status == "SWMKEY-1-x"
+
+
+async def test_a_manager_with_an_encrypted_key_is_locked_from_the_start(tmp_path: Path) -> None:
+    """A process that takes its time to find the lock must not seem unlocked meanwhile."""
+    KeyStore(tmp_path / CERTIFICATES).save(credentials(), bytes(32))
+    manager = _make(tmp_path, "if '--unlock' in sys.argv:\n    say('READY=1')\ntime.sleep(60)\n")
+    async with _running(manager):
+        await asyncio.sleep(0)
+        assert (manager.locked, manager.is_starting, manager.pid) == (True, False, None)
+        assert "swarm unlock" in manager.problem
+        manager.unlock("SWMKEY-1-x")
+        assert manager.is_starting
+        await manager.started(10)
+        assert (manager.locked, manager.is_starting, manager.problem) == (False, False, "")
 
 
 async def test_the_cause_of_a_failure_is_known_until_a_manager_serves_again(

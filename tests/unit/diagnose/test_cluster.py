@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from swarm.contract import ENGINE_PROBLEM_LABEL
+from swarm.contract import AGENT_VERSION_LABEL, ENGINE_PROBLEM_LABEL
 from swarm.model import (
     ClientCertificate,
     EngineDescription,
@@ -20,6 +20,7 @@ from swarm.model import (
 )
 from swarm.reports.facts import DiskFacts, NodeFacts, ProbeFacts
 from swarm.reports.problems import Problem
+from swarm.reports.restore import UNSEEN_LABEL
 from swarmctl.diagnose.check import Check, Status
 from swarmctl.diagnose.cluster import DAY, SECOND, judge_cluster
 from swarmctl.diagnose.cluster_facts import ClusterFacts, Connection
@@ -262,3 +263,23 @@ def test_a_node_whose_engine_is_down() -> None:
     worker = replace(node(), description=NodeDescription(engine=engine))
     (found,) = problems(replace(HEALTHY, nodes={**HEALTHY.nodes, "w1": worker}))
     assert (found.text, found.fix) == ("w1 runs no images: it has not answered", "Start it")
+
+
+@pytest.mark.parametrize("state", [NodeState.UNKNOWN, NodeState.DOWN])
+@pytest.mark.parametrize(
+    ("labels", "command"),
+    [
+        ({AGENT_VERSION_LABEL: "0.5.0"}, "'swarm node reconnect 192.0.2.7:2377'"),
+        ({}, "'docker swarm leave'"),
+    ],
+)
+def test_a_node_that_is_absent_since_a_restore_gets_its_command(state, labels, command) -> None:
+    status = ManagerStatus(reachability=Reachability.REACHABLE, leader=True, addr="192.0.2.7:2377")
+    engine = EngineDescription(labels={**labels, UNSEEN_LABEL: "true"})
+    nodes = {
+        "m1": replace(node(), id="m", manager_status=status),
+        "w1": replace(node(state), description=NodeDescription(hostname="w1", engine=engine)),
+    }
+    (found,) = (each for each in problems(replace(HEALTHY, nodes=nodes)) if each.name == "nodes")
+    assert "has not connected since the swarm was restored" in found.text
+    assert command in found.fix

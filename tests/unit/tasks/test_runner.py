@@ -72,6 +72,7 @@ class FakeSession:
     forgotten: list[str] = field(default_factory=list)
     changes: Changes = field(default_factory=Changes)
     has_all_tasks: bool = True
+    unconfirmed_services: frozenset[str] = frozenset()
 
     def task(self, task_id: str) -> Task | None:
         return self.known.get(task_id)
@@ -663,6 +664,45 @@ async def test_workloads_of_unknown_tasks_are_removed(world: RunnerRig) -> None:
         world.session.changes.notify()
         await until(lambda: not world.runtime.workloads)
         assert "stop" in world.events, "it has had its grace period"
+
+
+@contextlib.asynccontextmanager
+async def restored_without_the_task(world: RunnerRig, *, restarts: bool) -> AsyncIterator[None]:
+    """Run a task, and then hear from managers that lack it and wait for a dead node."""
+    async with contextlib.AsyncExitStack() as stack:
+        await stack.enter_async_context(world.start())
+        world.assign(task())
+        await world.reached("RUNNING")
+        if restarts:
+            await stack.aclose()
+        world.session.unconfirmed_services = frozenset({"s1"})
+        world.remove("t1")
+        # Two tasks may report from here on, so the states in the log are in no order.
+        world.session.report = lambda _, status: world.session.log.append(status)
+        if restarts:
+            await stack.enter_async_context(world.start())
+        world.assign(task(id="t2", desired_state=TaskState.READY))
+        await world.reached("READY")
+        assert world.runtime.get(ID).state is State.RUNNING
+        assert world.networks.held[0].service.stage is Stage.SERVING
+        yield
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_task_newer_than_a_backup_serves_while_a_dead_node_is_unseen(world, restarts):
+    async with restored_without_the_task(world, restarts=restarts):
+        world.session.unconfirmed_services = frozenset()
+        world.session.changes.notify()
+        await until(lambda: ID not in world.runtime.workloads)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_task_newer_than_a_backup_stops_before_another_starts_here(world, restarts):
+    async with restored_without_the_task(world, restarts=restarts):
+        world.events.clear()
+        world.assign(task(id="t2"))
+        await until(lambda: "start" in world.events)
+        assert world.events.index("stop") < world.events.index("start")
 
 
 async def test_leaving_stops_all_tasks(world: RunnerRig) -> None:

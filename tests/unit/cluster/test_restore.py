@@ -1,0 +1,73 @@
+"""The state in a backup is adapted to nodes that have kept running."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+
+import pytest
+from unit.cluster.test_node_move import run
+
+from manager.cluster.network_keys import with_first_keys, with_rotated_keys
+from manager.cluster.nodes import register_node, set_node_state
+from manager.cluster.restore import mark_unseen_nodes, skip_used_key_times, unconfirmed_services
+from swarm.model import (
+    Annotations,
+    Cluster,
+    EngineDescription,
+    Node,
+    NodeDescription,
+    NodeState,
+    NodeStatus,
+    ReplicatedService,
+    Service,
+    ServiceSpec,
+    TaskState,
+)
+from swarm.reports.restore import is_unseen
+
+DESCRIPTION = NodeDescription(engine=EngineDescription(labels={"a": "b"}))
+
+
+@pytest.fixture
+def restored(replicas):
+    """A restored swarm whose only task was on w1."""
+    for name, state in (("new", "READY"), ("w1", "READY"), ("w2", "DISCONNECTED"), ("w3", "DOWN")):
+        node = Node(id=name, description=DESCRIPTION, status=NodeStatus(state=NodeState[state]))
+        replicas.transact(lambda tx, node=node: tx.create(node))
+    spec = ServiceSpec(
+        annotations=Annotations(name="web"), replicated=ReplicatedService(replicas=1)
+    )
+    replicas.transact(lambda tx: tx.create(Service(id="s", spec=spec)))
+    run(replicas, "t1", 1, "w1")
+    assert unconfirmed_services(replicas.view) == ()
+    replicas.transact(lambda tx: mark_unseen_nodes(tx, "new"))
+    assert unconfirmed_services(replicas.view) == ("s",)
+    return replicas
+
+
+def test_a_node_is_not_ready_before_it_connects(restored):
+    states = {node.id: node.status.state.name for node in restored.view.nodes.all()}
+    assert states == {"new": "READY", "w1": "UNKNOWN", "w2": "UNKNOWN", "w3": "DOWN"}
+    restored.transact(lambda tx: register_node(tx, "w1", DESCRIPTION, "192.0.2.1"))
+    assert [node.id for node in restored.view.nodes.all() if is_unseen(node)] == ["w2", "w3"]
+    assert unconfirmed_services(restored.view) == ()
+
+
+def test_a_service_awaits_a_dead_node_until_its_task_is_given_up(restored):
+    restored.transact(lambda tx: set_node_state(tx, "w1", NodeState.DOWN, "heartbeat failure"))
+    assert unconfirmed_services(restored.view) == ("s",)
+    task = replace(restored.view.tasks.require("t1"), desired_state=TaskState.SHUTDOWN)
+    restored.transact(lambda tx: tx.update(task))
+    assert unconfirmed_services(restored.view) == ()
+
+
+def test_new_keys_do_not_reuse_the_times_of_those_since_the_backup(replicas):
+    lost = backed_up = with_first_keys(Cluster(id="c"), os.urandom)
+    for _ in range(1000):
+        lost = with_rotated_keys(lost, os.urandom)
+    replicas.transact(lambda tx: tx.create(backed_up))
+    replicas.transact(lambda tx: skip_used_key_times(tx, bytes))
+    cluster = replicas.view.clusters.only()
+    assert cluster.network_bootstrap_keys == backed_up.network_bootstrap_keys
+    assert cluster.encryption_key_lamport_clock > lost.encryption_key_lamport_clock
