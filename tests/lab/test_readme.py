@@ -48,7 +48,8 @@ def test_the_project_deploys_from_its_source_without_findings(cluster, tmp_path)
 
 @pytest.mark.distribution
 def test_the_scheduler_starts_a_task_on_each_node(cluster):
-    cluster.swarm("m1", "service", "create", "--name=probe", "--replicas=0", "--", "sleep", "600")
+    (command,) = re.findall(r"(?m)^swarm (service create --name probe .*)", README)
+    cluster.swarm("m1", *command.split())
     program = example("python").replace("/run/swarm", str(cluster.lab.state.run_dir("m1")))
     result = cluster.lab.run("m1", sys.executable, "-c", program)
     assert result.returncode == 0, result.stderr
