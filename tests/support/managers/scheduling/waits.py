@@ -24,6 +24,14 @@ def _state(service):
     return service.update_status.state if service.update_status else None
 
 
+def _is_leaving(view, task):
+    """Whether a task stops with its slot: after scaling down, or on a node that was excluded."""
+    if task.slot:
+        return task.desired_state is TaskState.REMOVE
+    tasks = [it for it in view.tasks.by_node(task.node_id) if it.service_id == task.service_id]
+    return all(other.desired_state > TaskState.RUNNING for other in tasks)
+
+
 class WaitRules:
     """Checks the reasons of waits while nodes are away, and their ends afterwards."""
 
@@ -57,7 +65,7 @@ class WaitRules:
             is_absent = node.status.state in {NodeState.DISCONNECTED, NodeState.UNKNOWN}
             is_old = task.spec.force_update != service.spec.task.force_update
             is_wanted = node.spec.availability is NodeAvailability.ACTIVE
-            is_wanted &= task.desired_state < TaskState.REMOVE
+            is_wanted &= not _is_leaving(view, task)
             # A failure that the service tolerates leaves the old task of its slot running.
             is_kept = any(
                 other.slot_state and other.slot_state.failed_task
