@@ -42,10 +42,8 @@ def _why_unable(node: Node, task: Task) -> str:
 def _needs_node(slot: Slot, task: Task, node: Node) -> bool:
     if slot.key.node_id and slot.is_outdated and is_active(task):
         return True  # the slot of a global service cannot move
-    if slot.state.update is None:
-        return False
-    if slot.state.settled_at is None:
-        return task.status.state < task.desired_state
-    # With start-first, the new task runs already.
-    is_old_code = task.status.state is TaskState.RUNNING and not is_active(task)
-    return is_old_code and not meaning_of(node).takes_orders
+    is_stopping = task.status.state is TaskState.RUNNING and not is_active(task)
+    if is_stopping and not meaning_of(node).takes_orders:
+        return True  # it runs on, even if its replacement has started
+    is_unsettled = slot.state.update is not None and slot.state.settled_at is None
+    return is_unsettled and task.status.state < task.desired_state

@@ -582,7 +582,8 @@ class _Planner:
         """
         node = self._view.nodes.require(slot.key.node_id)
         is_paused = node.spec.availability is NodeAvailability.PAUSE
-        is_involved = slot.is_running if slot.is_outdated else slot.is_occupied
+        has_process = any(task.status.state is TaskState.RUNNING for task in slot.tasks)
+        is_involved = has_process or (slot.is_occupied and not slot.is_outdated)
         return is_disconnected(node) and not is_paused and is_involved
 
     def _roll(self, slots: list[Slot], handover: Handover) -> None:

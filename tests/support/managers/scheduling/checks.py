@@ -578,5 +578,12 @@ class Checker:
             or (task.job_iteration is not None and task.status.state is TaskState.COMPLETE)
             for task in tasks
         )
+        # The restart policy of an old task may have ended a slot whose turn has yet to come.
+        is_over |= may_be_old and any(
+            task.status.state is TaskState.COMPLETE
+            and not is_same(task.spec, service.spec.task)
+            and self._world.revision_of(task.spec).condition == "on_failure"
+            for task in tasks
+        )
         rule = "a slot keeps an old spec" if running else "a slot stays down"
         self.require(is_over, rule, slot, record)
