@@ -207,12 +207,13 @@ class _Planner:
             self._maintain(slot, replaces=False)
         if not is_global(service):
             wanted += self._add_slots(slots, wanted)
-        handover = Handover(self._view, service, self._update, wanted, self._now)
+        involved = wanted + [slot for slot in frozen if self._is_postponed(slot)]
+        handover = Handover(self._view, service, self._update, involved, self._now)
         handover.stop_predecessors(plan, start_first=self._start_first)
-        self._roll(wanted, handover)
+        self._roll(involved, handover)
         self._start([*wanted, *frozen])
         if self._update.is_active:
-            plan.status = self._update_status(wanted, frozen, handover)
+            plan.status = self._update_status(involved, handover)
         if self._runs.is_running:
             self._runs.plan_end(slots.values(), awaits_nodes=self._awaits_nodes)
         if (
@@ -566,17 +567,14 @@ class _Planner:
 
     # Updates
 
-    def _update_status(
-        self, wanted: list[Slot], frozen: list[Slot], handover: Handover
-    ) -> UpdateStatus | None:
+    def _update_status(self, slots: list[Slot], handover: Handover) -> UpdateStatus | None:
         """Return the update's new status if it has completed, or now waits for something else."""
-        slots = wanted + [slot for slot in frozen if self._is_postponed(slot)]
         obstacle = awaited_node(self._view, slots)
         completed = None if obstacle else self._update.completion(slots, self._plan)
         return completed or self._update.waiting_for(obstacle or handover.obstacle())
 
     def _is_postponed(self, slot: Slot) -> bool:
-        """Return whether a frozen slot has a task that an update must wait for.
+        """Return whether a frozen slot has a task that an update must count, and wait for.
 
         As in Docker, an update leaves out the nodes that are paused.
         """

@@ -35,3 +35,34 @@ def test_a_waiting_replacement_leaves_a_disconnected_node(world, cause):
     assert new.id not in {old.id, waiting.id}
     if cause == "update":
         assert status(world) == "completed"
+
+
+def stop_daemon_during_update(world):
+    """Update a global service, and stop a daemon as soon as its old task is told to stop."""
+    deploy(world, world.spec("web", "global"))
+    world.update("web", lambda _: world.spec("web", "global"))
+
+    def stopping():
+        return [task for task in running(world) if task.desired_state is TaskState.SHUTDOWN]
+
+    seconds_until(world, stopping)
+    (task,) = stopping()
+    world.stop_daemon(task.node_id, grace=300)
+    world.run(60)
+    return task
+
+
+def test_a_slot_that_waits_for_its_node_counts_against_the_parallelism(world):
+    stuck = stop_daemon_during_update(world)
+    others = [task for task in running(world) if task.id != stuck.id]
+    assert [(task.spec, task.desired_state) for task in others] == [
+        (stuck.spec, TaskState.RUNNING)
+    ] * 2
+
+
+def test_a_later_update_waits_for_the_same_node(world):
+    stuck = stop_daemon_during_update(world)
+    deploy(world, world.spec("web", "global", parallelism=0))
+    world.run(60)
+    message = world.store.view.services.require("web").update_status.message
+    assert message.startswith(f"update in progress; waiting for node {stuck.node_id}:")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
+from support.managers.scheduling.data import is_sticky
 from support.managers.scheduling.moves import RACE
 from swarm.model import Node, NodeAvailability, NodeState, Task, TaskState
 
@@ -93,6 +94,10 @@ class OutageRules:
             if _slot_of(other) == _slot_of(task) and other.desired_state is not TaskState.SHUTDOWN
         )
         is_prepared |= bool(successors) and self._is_in_the_way(task)
+        # A service that becomes sticky during a start-first update must get rid of a second writer.
+        has_two_writers = any(other.desired_state is RUNNING for other in successors)
+        revision = self._world.revision_of(service.spec.task)
+        is_prepared |= has_two_writers and revision.start_first and is_sticky(service)
         self._checker.require(is_prepared, GIVEN_UP if is_down else UNPREPARED, task.id)
         if not is_down and not any(map(self._is_recent, self._state_changed.values())):
             self._check_availability(service, task, slots)
