@@ -151,7 +151,7 @@ class Reconciler:
         """Create a network's router, or adapt it to changes.
 
         Raises:
-            ConflictError: its VNI or its subnet is in use on this host.
+            ConflictError: its VNI is in use on this host.
             HostError: the kernel does not support encryption, or the underlay's MTU is too small.
             UnimplementedError: it requests layer 2.
         """
@@ -161,8 +161,8 @@ class Reconciler:
             if (old.requested, old.mtu) == (requested, network.mtu):
                 return
             _copy_endpoints(old, network)
-        elif network.router not in self.kernel.routers():
-            self.routes.check(requested)
+        else:
+            self.routes.log_hidden(requested)
         if requested.encrypted:
             self.encryption.extend(network)
             self.encryption.unfinished[requested.id] = requested.vnis

@@ -140,7 +140,8 @@ def allocate_network(view: View, network: Network) -> Network:
         state = Driver(name=driver_of(spec))
         ipam = IPAMOptions(driver=Driver())
     else:
-        configs = allocate_subnets(view, requested_subnets(spec), routed_prefixes(spec))
+        requested = requested_subnets(spec)
+        configs = allocate_subnets(view, requested, routed_prefixes(spec), may_overlap=True)
         configs = with_options(spec, configs)
         ipv4_count = sum(config.family is IPAMFamily.IPV4 for config in configs)
         vnis = allocate_vnis(view, spec, ipv4_count)

@@ -6,11 +6,10 @@ ours.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 from dataclasses import replace
-from ipaddress import IPv6Network, ip_network
+from ipaddress import IPv6Network
 from typing import Final
 
 from manager.cluster.network_options import routed_prefixes, with_options
@@ -29,7 +28,7 @@ from manager.store import (
 from swarm.contract import MAX_SUBNETS, VNI_OPTION
 from swarm.errors import ExhaustedError, InvalidArgumentError, PreconditionError
 from swarm.model import IPAMConfig, IPAMFamily, Network, NetworkSpec
-from swarm.settings.routes import ROUTES_LABEL, HostRoute, decode_routes
+from swarm.settings.routes import HostRoute, node_addresses, node_routes
 
 DEFAULT_POOL: Final = "10.0.0.0/8"
 DEFAULT_SUBNET_SIZE: Final = 24
@@ -152,11 +151,16 @@ def _family(config: IPAMConfig) -> IPAMFamily:
 
 
 def allocate_subnets(
-    view: View, requested: tuple[IPAMConfig, ...], routes: Collection[HostRoute] = ()
+    view: View,
+    requested: tuple[IPAMConfig, ...],
+    routes: Collection[HostRoute] = (),
+    *,
+    may_overlap: bool = False,
 ) -> tuple[IPAMConfig, ...]:
     """Fill in the missing subnets and gateways of a network's IPAM configuration.
 
-    Automatic subnets avoid ``routes`` and the routes of all nodes.
+    Automatic subnets avoid ``routes`` and the routes of all nodes. With ``may_overlap``, they
+    overlap the latter if nothing else is left, as Docker's do.
     """
     parsed = [parse_subnet(config.subnet) if config.subnet else None for config in requested]
     # Subnets that the user chose come first, so that no automatic one overlaps them.
@@ -165,26 +169,11 @@ def allocate_subnets(
     for config, subnet in zip(requested, parsed, strict=True):
         if subnet is None or is_any_subnet(subnet):
             size = subnet.prefixlen if subnet is not None else None
-            subnet = _free_subnet(view, config.family, size, taken, {*routes, *_node_routes(view)})  # noqa: PLW2901
+            subnet = _free_subnet(view, config.family, size, taken, routes, may_overlap=may_overlap)  # noqa: PLW2901
             taken.append(subnet)
         gateway = config.gateway or _default_gateway(subnet, config)
         configs.append(replace(config, subnet=str(subnet), gateway=gateway))
     return tuple(configs)
-
-
-def _node_routes(view: View) -> Iterator[HostRoute]:
-    """Yield the routes that nodes report, and a host route for each node's address.
-
-    Docker engines report only their address.
-    """
-    labels = set()
-    for node in view.nodes:
-        if node.description and node.description.engine:
-            labels.add(node.description.engine.labels.get(ROUTES_LABEL, ""))
-        with contextlib.suppress(ValueError):
-            yield HostRoute(ip_network(node.status.addr))
-    for label in labels:
-        yield from decode_routes(label)
 
 
 def _free_subnet(
@@ -193,19 +182,25 @@ def _free_subnet(
     size: int | None,
     taken: Collection[Subnet],
     routes: Collection[HostRoute],
+    *,
+    may_overlap: bool,
 ) -> Subnet:
-    """Return the lowest free subnet in the cluster's pools, avoiding ``taken`` and ``routes``.
+    """Return the lowest free subnet in the cluster's pools that avoids ``taken`` and all routes.
 
-    If there is none, it may be a part of a wider route through a gateway: a site that routes all of
-    10.0.0.0/8 rarely uses all of it.
+    If there is none, it may be a part of a wider route through a gateway. If there is still none,
+    ``may_overlap`` allows any route of the nodes, but not their own addresses.
     """
     pools, default_size = address_pools(view, family)
     size = size or default_size
-    in_pools = [route for route in routes if any(map(route.overlaps, pools))]
-    avoided = [*(HostRoute(used, direct=True) for used in taken), *in_pools]
-    for conflicts in (HostRoute.overlaps, HostRoute.rules_out):
+    known = {*routes, *node_routes(view.nodes)}
+    in_pools = [route for route in known if any(map(route.overlaps, pools))]
+    used = [HostRoute(subnet, direct=True) for subnet in taken]
+    attempts = [(in_pools, HostRoute.overlaps), (in_pools, HostRoute.rules_out)]
+    if may_overlap:
+        attempts.append(([*routes, *node_addresses(view.nodes)], HostRoute.rules_out))
+    for avoided, conflicts in attempts:
         for pool in pools:
-            subnet = _lowest_free(view, pool, size, avoided, conflicts)
+            subnet = _lowest_free(view, pool, size, [*used, *avoided], conflicts)
             if subnet is not None:
                 return subnet
     reason = f" (nodes have routes into it, such as {min(in_pools).target})" if in_pools else ""

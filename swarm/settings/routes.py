@@ -1,4 +1,4 @@
-"""Encodes a host's routes, so that managers can allocate subnets that do not overlap them.
+"""Encodes a host's routes, so that automatic subnets avoid them and others get a warning.
 
 Nodes report them in an engine label, which managers of any release store:
 ``10.0.0.0/16,~10.8.0.0/14``. A tilde marks a subnet behind a gateway.
@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterable
-from ipaddress import IPv4Network, collapse_addresses
+from collections.abc import Iterable, Iterator
+from ipaddress import IPv4Network, collapse_addresses, ip_network
 from typing import Final, NamedTuple
 
+from swarm.model import Network, Node
 from swarm.util.ip import IPNetwork
 
 ROUTES_LABEL: Final = "overswarm.routes"
@@ -21,6 +22,9 @@ MAX_ROUTES: Final = 32
 
 If a host has more routes, they are merged into wider subnets.
 """
+
+MAX_NAMED: Final = 3
+"""Maximum number of routes that one warning names."""
 
 
 class HostRoute(NamedTuple):
@@ -34,9 +38,9 @@ class HostRoute(NamedTuple):
         return subnet.version == self.target.version and subnet.overlaps(self.target)
 
     def rules_out(self, subnet: IPNetwork) -> bool:
-        """Return whether this route prevents the host from joining a network with ``subnet``.
+        """Return whether this route makes it likely that the site uses addresses in ``subnet``.
 
-        A wider route through a gateway is tolerated, because the network only hides a part of it.
+        A wider route through a gateway does not: a site rarely uses all of 10.0.0.0/8.
         """
         return self.overlaps(subnet) and (self.direct or self.target.prefixlen >= subnet.prefixlen)
 
@@ -76,3 +80,36 @@ def decode_routes(label: str) -> frozenset[HostRoute]:
         with contextlib.suppress(ValueError):
             routes.add(HostRoute(IPv4Network(text.removeprefix("~")), direct=text[0] != "~"))
     return frozenset(routes)
+
+
+def node_addresses(nodes: Iterable[Node]) -> Iterator[HostRoute]:
+    """Yield a host route for each node's address, which is all that Docker engines report."""
+    for node in nodes:
+        with contextlib.suppress(ValueError):
+            yield HostRoute(ip_network(node.status.addr))
+
+
+def node_routes(nodes: Iterable[Node]) -> set[HostRoute]:
+    """Return the routes that nodes report, and a host route for each node's address."""
+    nodes = list(nodes)
+    labels = set()
+    for node in nodes:
+        if node.description and node.description.engine:
+            labels.add(node.description.engine.labels.get(ROUTES_LABEL, ""))
+    return set(node_addresses(nodes)).union(*map(decode_routes, labels))
+
+
+def overlap_warning(network: Network, routes: Iterable[HostRoute]) -> str:
+    """Describe the addresses of ``routes`` that a network hides from its containers, if any."""
+    configs = network.ipam.configs if network.ipam else ()
+    subnets = [ip_network(config.subnet, strict=False) for config in configs if config.subnet]
+    overlapping = [route for route in routes if any(map(route.overlaps, subnets))]
+    if not overlapping:
+        return ""
+    hiding = [str(cidr) for cidr in subnets if any(route.overlaps(cidr) for route in overlapping)]
+    widest = sorted({(route.target.prefixlen, str(route.target)) for route in overlapping})
+    targets = ", ".join(target for _, target in widest[:MAX_NAMED])
+    return (
+        f"network {network.spec.annotations.name} overlaps the hosts' route to {targets},"
+        f" so its containers cannot reach outside addresses in {', '.join(hiding)}"
+    )

@@ -14,6 +14,7 @@ from swarm.contract import GOSSIP_PORT, MANAGER_PORT
 from swarm.model import NodeState
 from swarm.reports.facts import DiskFacts
 from swarm.reports.problems import Problem
+from swarm.settings.routes import node_routes, overlap_warning
 from swarmctl.diagnose.avoidance import judge_avoidance
 from swarmctl.diagnose.check import Check, Status, data_path_port, failed, note, passed, warning
 from swarmctl.diagnose.cluster_facts import ClusterFacts
@@ -86,6 +87,7 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
     yield from judge_confinement(facts.answers)
     yield from _judge_clients(facts)
     yield from _judge_exposure(facts)
+    yield from _judge_overlaps(facts)
     if facts.autolock is False:
         text = "anyone with access to a manager's disk or backup can read the swarm's keys"
         command = "swarm update --autolock=true"
@@ -94,6 +96,16 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
         text = "no service lacks tasks, and no job has failed"
         yield from _or_passed(judge_services(facts), "services", text)
     yield from judge_specs(facts)
+
+
+def _judge_overlaps(facts: ClusterFacts) -> Iterator[Check]:
+    """Yield one note about the networks that hide addresses of the site from their containers."""
+    routes = node_routes(facts.nodes.values())
+    texts = sorted(filter(None, (overlap_warning(network, routes) for network in facts.networks)))
+    if texts:
+        others = f"; other networks that overlap: {len(texts) - 1}" if texts[1:] else ""
+        fix = "if containers need those addresses, create the network again with another --subnet"
+        yield replace(note("subnets", texts[0] + others, fix), title="networks hide addresses")
 
 
 def _without_cut_off_nodes(facts: ClusterFacts) -> ClusterFacts:

@@ -21,7 +21,12 @@ from swarm.settings.policy import STACK_LABEL, is_policy_label
 from swarm.util.lookup import lookup
 from swarmctl.engineapi import network_filters
 from swarmctl.engineapi.errors import RefusedError, not_found
-from swarmctl.engineapi.new_networks import engine_has, wait_for_engine, wait_for_nodes
+from swarmctl.engineapi.new_networks import (
+    engine_has,
+    overlap_warnings,
+    wait_for_engine,
+    wait_for_nodes,
+)
 from swarmctl.engineapi.objects import is_node_local, network_json, network_spec, services_json
 from swarmctl.engineapi.parameters import set_key
 from swarmctl.engineapi.request import Call, labels_of, warn_of_other_keys
@@ -195,6 +200,7 @@ async def create(call: Call) -> Response:
         raise
     warnings = warn_of_other_keys("NetworkCreate", body, _CREATE_KEYS)
     warnings += network_warnings(request.spec)
+    warnings += await overlap_warnings(call, created.network)
     if values.get("enableipv4") is False:
         warnings.append("--ipv4=false has no effect: a swarm's networks always have IPv4")
     if request.spec.attachable:

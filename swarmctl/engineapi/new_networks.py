@@ -1,4 +1,4 @@
-"""Waits until the engines have their copies of a new swarm network."""
+"""Waits until the engines have their copies of a new swarm network, and warns of overlaps."""
 
 from __future__ import annotations
 
@@ -7,7 +7,11 @@ from collections.abc import Iterable
 from typing import Final
 from urllib.parse import quote
 
+from swarm.api import codec
+from swarm.api.docker.swarmkit import objects_pb2
 from swarm.api.overswarm.v1 import networks_pb2
+from swarm.model import Network, Node
+from swarm.settings.routes import node_routes, overlap_warning
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
 
@@ -16,6 +20,16 @@ NETWORK_SECONDS: Final = 5.0
 
 _PAUSE: Final = 0.1
 _MAX_NAMED_NODES: Final = 5
+
+
+async def overlap_warnings(call: Call, network: objects_pb2.Network) -> list[str]:
+    """Return a warning if a new network hides addresses that the nodes have routes to."""
+    try:
+        nodes = [codec.decode(Node, node) for node in await call.daemon.list("node")]
+    except RefusedError:  # the network exists, so the request must not fail
+        return []
+    warning = overlap_warning(codec.decode(Network, network), node_routes(nodes))
+    return [warning] if warning else []
 
 
 async def wait_for_nodes(call: Call, network_id: str) -> list[str]:

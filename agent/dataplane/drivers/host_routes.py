@@ -1,4 +1,4 @@
-"""Reads the host's own routes, which overlay addresses must not shadow.
+"""Reads the host's own routes, which automatic subnets and outbound addresses avoid.
 
 All functions read the calling thread's network namespace.
 """

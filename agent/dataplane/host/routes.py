@@ -1,17 +1,20 @@
-"""The host's own routes, which overlay networks must not shadow."""
+"""The host's own routes, which automatic subnets and outbound addresses avoid."""
 
 from __future__ import annotations
+
+import structlog
 
 from agent.dataplane.host.outbound import OutboundAccess
 from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.model import OverlayNetwork
-from swarm.errors import ConflictError
 from swarm.linux.interface_names import ENGINE_BRIDGE
 from swarm.util.ip import IPNetwork
 
+log = structlog.get_logger(component="agent.dataplane")
+
 
 class HostRoutes:
-    """Tracks the host's routes, so that networks and outbound addresses do not overlap them."""
+    """Tracks the host's routes, for the managers and for outbound access."""
 
     def __init__(self, kernel: Kernel, outbound: OutboundAccess) -> None:
         self._kernel = kernel
@@ -27,14 +30,15 @@ class HostRoutes:
         self._known |= new
         return bool(new)
 
-    def check(self, network: OverlayNetwork) -> None:
-        """Raise ConflictError if a network's subnet would shadow one of the host's routes."""
-        for route in self._kernel.routes():
-            for cidr in (subnet.cidr for subnet in network.subnets):
-                if route.rules_out(cidr):
-                    raise ConflictError(
-                        f"subnet {cidr} of network {network.name} overlaps {route.target}, which "
-                        f"this host reaches by {route.interface or 'another way'}: create the "
-                        "network with another --subnet, or the swarm with another "
-                        "--default-addr-pool"
-                    )
+    def log_hidden(self, network: OverlayNetwork) -> None:
+        """Log the host's routes whose addresses a network hides from its containers.
+
+        The host itself is not affected, because it has no route to any overlay network.
+        """
+        hidden = [
+            str(route.target)
+            for route in self._outbound.host_routes
+            if any(route.overlaps(subnet.cidr) for subnet in network.subnets)
+        ]
+        if hidden:
+            log.warning("network.hides_routes", network=network.name, routes=hidden)

@@ -12,6 +12,7 @@ from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.overswarm.v1 import local_pb2, networks_pb2
 from swarm.client import Client
 from swarm.errors import PreconditionError, UnimplementedError
+from swarm.settings.routes import node_routes, overlap_warning
 from swarmctl.cli.networking.lookup import all_networks, find_network
 from swarmctl.cli.networking.network import ipam_configs
 from swarmctl.cli.parsing.completion import complete_networks
@@ -209,6 +210,9 @@ def update_network(client: Client, name: str, **flags: Any) -> None:
         client.subnets.AddSubnets(
             networks_pb2.AddSubnetsRequest(network_id=network_id, subnets=subnets)
         )
+        network = next((known for known in client.networks() if known.id == network_id), None)
+        if network and (warning := overlap_warning(network, node_routes(client.nodes()))):
+            print_warning(warning)
     click.echo(name)
 
 

@@ -11,8 +11,6 @@ from support.namespaces.overlay import Overlay
 from support.namespaces.peers import put_peer, remove_peer
 from support.waiting import eventually
 
-from swarm.errors import ConflictError
-
 pytestmark = pytest.mark.netns
 
 
@@ -188,15 +186,15 @@ def test_tcp_segments_fit_the_tunnel(world: Overlay, network: Any) -> None:
             container.sh("ip link set eth0 mtu 1450")
 
 
-def test_a_subnet_that_the_host_uses_is_refused(world: Overlay, network: Any) -> None:
-    one, _ = world.pair(planes=1)
-    one.sh("ip link add lan0 type veth peer name lan1; ip addr add 10.0.1.5/24 dev lan0")
-    one.sh("ip link set lan0 up; ip link set lan1 up; ip route add 10.8.0.0/16 via 10.0.1.9")
-    for net in (network(1), network(2, "10.8.0.0/16")):
-        with pytest.raises(ConflictError, match="this host reaches by lan0"):
-            one.plane.put_network(net)
-    assert not list((one.settings.run_dir / "netns").glob("*"))
-    one.plane.put_network(network(3, "10.8.1.0/24"))
+def test_a_subnet_may_contain_the_addresses_of_the_tunnels(world: Overlay, network: Any) -> None:
+    """Each container has the address of the other one's host."""
+    net = network(1, "192.0.0.0/16")
+    one, two = world.pair(net)
+    a = world.attach(one, net, "192.0.2.2/16")
+    b = world.attach(two, net, "192.0.2.1/16")
+    world.gossip()
+    b.call(packets.serve, "192.0.2.1")
+    assert a.call(packets.fetch, "192.0.2.1", 1_000_000) == ("192.0.2.2", 1_000_000)
 
 
 @pytest.mark.long

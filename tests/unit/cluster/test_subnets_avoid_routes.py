@@ -20,7 +20,15 @@ from swarm.model import (
     NodeDescription,
     NodeStatus,
 )
-from swarm.settings.routes import MAX_ROUTES, ROUTES_LABEL, HostRoute, decode_routes, encode_routes
+from swarm.settings.routes import (
+    MAX_ROUTES,
+    ROUTES_LABEL,
+    HostRoute,
+    decode_routes,
+    encode_routes,
+    node_routes,
+    overlap_warning,
+)
 
 
 def add_node(replicas: Replicas, name: str, routes: str, address: str = "") -> None:
@@ -62,10 +70,42 @@ def test_the_address_of_a_docker_engine_is_avoided(replicas: Replicas) -> None:
     assert subnets(create(replicas)) == ["10.0.1.0/24"]
 
 
-def test_a_pool_inside_the_lan_is_refused_with_a_remedy(replicas: Replicas) -> None:
-    add_node(replicas, "n", "10.0.0.0/8")
+def test_a_new_swarm_refuses_a_pool_inside_the_lan_with_a_remedy(replicas: Replicas) -> None:
     with pytest.raises(ExhaustedError, match=r"routes into it, such as 10.0.0.0/8.*addr-pool"):
-        create(replicas)
+        replicas.transact(
+            lambda tx: create_first_ingress(tx, "in", routes="10.0.0.0/8", ipv6=False)
+        )
+
+
+def test_a_running_swarm_uses_a_pool_inside_the_lan_but_does_not_grow_into_it(replicas) -> None:
+    add_node(replicas, "n", "10.0.0.0/8", "10.0.0.5")
+    network = create(replicas)
+    assert subnets(network) == ["10.0.1.0/24"]
+    with pytest.raises(ExhaustedError):
+        replicas.transact(lambda tx: grow_network(tx, network))
+
+
+@pytest.mark.parametrize(
+    ("label", "address", "named"),
+    [
+        ("10.0.0.0/16,10.1.0.0/16", "", "10.0.0.0/16"),
+        ("", "10.0.0.9", "10.0.0.9/32"),
+        (
+            ",".join(f"~10.0.0.{i}/32" for i in range(9)),
+            "",
+            "10.0.0.0/32, 10.0.0.1/32, 10.0.0.2/32",
+        ),
+        ("10.0.1.0/24", "192.0.2.1", ""),
+    ],
+)
+def test_a_node_that_joins_later_causes_a_warning(replicas, label, address, named) -> None:
+    network = create(replicas)
+    add_node(replicas, "n", label, address)
+    expected = (
+        f"network net overlaps the hosts' route to {named},"
+        " so its containers cannot reach outside addresses in 10.0.0.0/24"
+    )
+    assert overlap_warning(network, node_routes(replicas.view.nodes)) == (named and expected)
 
 
 def test_the_first_ingress_network_avoids_the_first_node_and_can_grow(replicas: Replicas) -> None:

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
+from structlog.testing import capture_logs
 from support.harness.examples import examples
 from support.namespaces.peers import put_peer, remove_peer, set_peers
 
@@ -304,41 +305,20 @@ def test_a_kernel_that_cannot_copy_packets_refuses_only_networks_that_ask_for_it
         reconciler.put_network(make.network(2, options=parse_options(OPTIONS)))
 
 
-ROUTES = [
-    ("10.0.1.0/24", "eth0", True, True),
-    ("10.0.0.0/16", "eth0", True, True),
-    ("10.0.1.128/25", "tun0", False, True),
-    ("10.0.1.0/24", "", False, True),
-    ("fd00:1::/48", "eth0", True, True),
-    ("10.0.0.0/8", "eth0", False, False),
-    ("10.0.2.0/24", "eth0", True, False),
-    ("fd00:2::/64", "eth0", True, False),
-]
-
-
-@pytest.mark.parametrize(("target", "interface", "direct", "rejected"), ROUTES)
-def test_a_subnet_that_hides_a_route_of_the_host_is_rejected(
-    make: Any,
-    settings: DataplaneSettings,
-    kernel: Any,
-    target: str,
-    interface: str,
-    direct: bool,
-    rejected: bool,
+@pytest.mark.parametrize(
+    ("target", "is_hidden"),
+    [("10.0.0.0/16", True), ("10.0.1.128/25", True), ("fd00:1::/48", True), ("10.0.2.0/24", False)],
+)
+def test_a_subnet_that_hides_a_route_of_the_host_is_accepted_with_a_warning(
+    make: Any, settings: DataplaneSettings, kernel: Any, target: str, is_hidden: bool
 ) -> None:
-    """But a router that exists already stays, because its containers are running."""
+    kernel.host_routes = (HostRoute(ipaddress.ip_network(target), "eth0", direct=True),)
     reconciler = Reconciler(settings, kernel)
-    network = make.network(1, v6=True)
-    kernel.host_routes = (HostRoute(ipaddress.ip_network(target), interface, direct),)
-    if rejected:
-        with pytest.raises(ConflictError, match=f"n1 overlaps {target}.*another --subnet"):
-            reconciler.put_network(network)
-        assert kernel.held == {}
-        assert reconciler.network_ids() == ()
-        routes, kernel.host_routes = kernel.host_routes, ()
-        reconciler.put_network(network)
-        kernel.host_routes = routes
-    reconciler.put_network(replace(network, mtu=1300))
+    reconciler.routes.read()
+    with capture_logs() as logs:
+        reconciler.put_network(make.network(1, v6=True))
+    hidden = [entry["routes"] for entry in logs if entry["event"] == "network.hides_routes"]
+    assert hidden == ([[target]] if is_hidden else [])
     successor = Reconciler(settings, kernel)
     assert reconcile(successor, wanted_state(reconciler)).failed == ()
 
