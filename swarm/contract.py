@@ -27,6 +27,9 @@ DAEMON_SOCKET: Final = "swarm.sock"
 DOCKER_SOCKET: Final = "docker.sock"
 """File name of the socket on which Overswarm serves the Docker API, in the run directory."""
 
+USER_AGENT: Final = "Overswarm"
+"""The ``User-Agent`` header that the ``swarm`` command sends to that socket."""
+
 SOCKET_GROUP: Final = "swarm"
 """The Unix group whose members may use the local API."""
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any, BinaryIO, Final
 from urllib.parse import quote, urlencode
 
-from swarm.contract import DOCKER_SOCKET
+from swarm.contract import DOCKER_SOCKET, USER_AGENT
 from swarm.errors import (
     ConflictError,
     InvalidArgumentError,
@@ -87,7 +87,8 @@ class Api:
     ) -> BinaryIO:
         """Send a request, and return the response, which the caller must close."""
         data = b"" if body is None else json.dumps(body).encode()
-        fields = {"Host": "swarm", "Content-Length": len(data), **(headers or {})}
+        fields = {"Host": "swarm", "User-Agent": USER_AGENT, "Content-Length": len(data)}
+        fields.update(headers or {})
         lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
         head = f"{method} {target} HTTP/1.0\r\n{lines}\r\n"
         with socket.socket(socket.AF_UNIX) as connection:

@@ -7,7 +7,8 @@ handles requests about the swarm and proxies all others to the host's engine. St
 - ``server`` accepts connections, ``connection`` reads their requests one after another, and
   ``carrier`` passes them to the next process. They build on ``exchange``, ``head`` and
   ``streams``.
-- ``proxy`` forwards a request to the engine.
+- ``proxy`` forwards a request to the engine. ``engine_swarm`` sends all of them there while the
+  daemon is idle and the engine is in swarm mode.
 - ``remote`` adds TLS, ``access`` restricts read-only clients, and ``page`` serves the web UI.
 - The handlers are in ``system``, ``swarm``, ``nodes``, ``networks``, ``containers``, ``volumes``,
   ``disk_usage``, ``services``, ``logs``, ``secrets_configs`` and ``events``. They share

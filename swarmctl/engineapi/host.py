@@ -144,6 +144,20 @@ class HostEngine:
                 async for line in content:
                     yield line
 
+    async def is_in_swarm_mode(self) -> bool:
+        """Return whether the engine is running, and is itself a member of a swarm."""
+        client = await self._connect()
+        if client is None:
+            return False
+        try:
+            state = (await client.ping()).get("Swarm")
+            if state is None:  # Podman, and Docker before 23
+                info = await client.call("GET", "/info") or {}
+                state = (info.get("Swarm") or {}).get("LocalNodeState")
+        except UnavailableError:
+            return False
+        return state not in {None, "", "inactive"}
+
     async def facts(self) -> EngineFacts:
         """Return the engine's cached version information, or defaults if it is unavailable."""
         began = time.monotonic()

@@ -25,6 +25,7 @@ from swarmctl.engineapi import (
     volumes,
 )
 from swarmctl.engineapi.daemon import Daemon
+from swarmctl.engineapi.engine_swarm import EngineSwarm
 from swarmctl.engineapi.errors import RefusedError, refusal
 from swarmctl.engineapi.exchange import Exchange
 from swarmctl.engineapi.host import VERSION, HostEngine, split
@@ -88,7 +89,7 @@ ROUTES: Final[dict[tuple[str, str], Handler]] = {
 }
 
 _OURS: Final = frozenset({"swarm", "nodes", "services", "tasks", "secrets", "configs", "ui"})
-"""Top-level path segments that are never forwarded to the engine.
+"""Top-level path segments that are forwarded only to an engine that is already in swarm mode.
 
 The engine must not join the swarm alongside our daemon.
 """
@@ -131,6 +132,7 @@ class Dispatcher:
         self._daemon = daemon
         self._engine = engine
         self._page = page
+        self._engine_swarm = EngineSwarm(daemon, engine)
 
     async def handle(self, exchange: Exchange) -> None:
         """Answer a request. Raise ConnectionError if the connection breaks."""
@@ -163,7 +165,7 @@ class Dispatcher:
         # engine and make it join the swarm alongside our daemon.
         version, path = split(unquote(head.path))
         route = find_handler(head.method, path)
-        if route is None:
+        if route is None or await self._engine_swarm.answers(head):
             await self._forward_to_engine(exchange, version, path)
             return
         if version > VERSION:

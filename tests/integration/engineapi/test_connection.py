@@ -30,7 +30,7 @@ class Stand:
         if "/_ping" in head or "/version" in head:
             body = VERSION if "/version" in head else b"OK"
             writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n" % len(body))
-            writer.write(b"Connection: close\r\n\r\n" + body)
+            writer.write(b"Swarm: inactive\r\nConnection: close\r\n\r\n" + body)
         else:
             self.heads.append(head)
             writer.write(b"HTTP/1.1 101 Upgraded\r\n\r\n")

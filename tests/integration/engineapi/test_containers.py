@@ -15,6 +15,7 @@ import pytest
 from aiohttp import web
 from yarl import URL
 
+from swarm.contract import USER_AGENT
 from swarmctl.engineapi.containers import _rename_networks
 from swarmctl.engineapi.server import ApiServer
 
@@ -39,6 +40,7 @@ class OldEngine:
         self.network_lists = 0
         self.targets: list[str] = []
         self.about: dict[str, Any] = DOCKER_20
+        self.swarm_state = "inactive"
 
     async def answer(self, request: web.Request) -> web.Response:
         path = re.sub(r"^/v[\d.]+", "", request.path)
@@ -52,7 +54,10 @@ class OldEngine:
             )
         match path:
             case "/_ping":
-                return web.Response(text="OK")
+                headers = {"Swarm": self.swarm_state} if self.about is DOCKER_29 else {}
+                return web.Response(text="OK", headers=headers)
+            case "/info":
+                return web.json_response({"Swarm": {"LocalNodeState": self.swarm_state}})
             case "/version":
                 return web.json_response(self.about)
             case "/containers/create":
@@ -112,6 +117,24 @@ def request(*networks: str) -> dict[str, Any]:
         "HostConfig": {"NetworkMode": networks[0]},
         "NetworkingConfig": {"EndpointsConfig": endpoints},
     }
+
+
+@pytest.mark.parametrize("about", [DOCKER_20, DOCKER_29])
+@pytest.mark.parametrize(
+    ("state", "user_agent", "is_forwarded"),
+    [
+        ("active", "Go", True),
+        ("locked", "Go", True),
+        ("inactive", "Go", False),
+        ("active", USER_AGENT, False),
+    ],
+)
+async def test_the_swarm_of_the_engine_is_not_hidden(
+    engine, client, about, state, user_agent, is_forwarded
+) -> None:
+    engine.about, engine.swarm_state = about, state
+    await client.post("/swarm/leave", headers={"User-Agent": user_agent})
+    assert engine.asked == [("POST /swarm/leave", None)] * is_forwarded
 
 
 async def test_a_label_that_only_services_obey_gets_a_warning(client) -> None:

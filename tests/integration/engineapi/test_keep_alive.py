@@ -43,7 +43,7 @@ class Host:
     async def answer(self, request):
         name = request.path.rpartition("/")[2]
         if name in {"_ping", "version"}:
-            return web.json_response({})
+            return web.json_response({}, headers={"Swarm": "inactive"})
         self.paths.append(name)
         if name == "echo":
             return web.Response(body=await request.read())

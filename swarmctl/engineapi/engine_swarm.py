@@ -1,0 +1,57 @@
+"""Detects a swarm that the host's engine is still running, which an idle daemon must not hide."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from typing import Final
+
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.contract import USER_AGENT
+from swarm.docker.client import EngineError
+from swarmctl.engineapi.daemon import Daemon
+from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.head import Head
+from swarmctl.engineapi.host import HostEngine
+
+MEMBER_SECONDS: Final = 1.0
+"""How long to remember that the daemon is in a swarm, which saves a call for most requests."""
+
+DAEMON_TIMEOUT: Final = 1.0
+"""Seconds after which the engine alone decides, because the daemon does not respond."""
+
+ENGINE_TIMEOUT: Final = 10.0
+"""Seconds after which an engine that does not respond is taken to be outside swarm mode."""
+
+
+class EngineSwarm:
+    """Decides whether the engine, rather than the daemon, answers requests about the swarm."""
+
+    def __init__(self, daemon: Daemon, engine: HostEngine) -> None:
+        self._daemon = daemon
+        self._engine = engine
+        self._member_until = 0.0
+
+    async def answers(self, head: Head) -> bool:
+        """Return whether the daemon is idle, and the engine is in swarm mode.
+
+        The ``swarm`` command always gets the daemon's answer, so it never changes Docker's swarm.
+        """
+        if head.header("User-Agent") == USER_AGENT or await self._is_member():
+            return False
+        with contextlib.suppress(TimeoutError, EngineError):
+            async with asyncio.timeout(ENGINE_TIMEOUT):
+                return await self._engine.is_in_swarm_mode()
+        return False
+
+    async def _is_member(self) -> bool:
+        if time.monotonic() < self._member_until:
+            return True
+        try:
+            info = await self._daemon.local("Info", local_pb2.InfoRequest(), limit=DAEMON_TIMEOUT)
+        except RefusedError:
+            return False
+        if info.node_id:
+            self._member_until = time.monotonic() + MEMBER_SECONDS
+        return bool(info.node_id)
