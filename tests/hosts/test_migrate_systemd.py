@@ -70,7 +70,11 @@ def test_one_host_is_migrated_reboots_and_goes_back(host, controller):
 
     # This version of Docker would remove such a container.
     host.run(f"docker run -d --rm --name brief {SERVER}")
-    assert "run with --rm (brief)" in controller.play("migrate", [host], fails=True)
+    controller.variables["overswarm_config"] = {"replace-docker-socket": True}
+    refusal = controller.play("migrate", [host], fails=True)
+    assert "run with --rm (brief)" in refusal
+    assert "overswarm_drain: true" in refusal
+    assert host.run("ls /run/docker*.sock") == "/run/docker.sock"
     host.run("docker rm -f brief")
 
     before = host.run(KEPT)

@@ -4,8 +4,10 @@
 - name: Install Overswarm, whose daemon is idle until the host is migrated
   ansible.builtin.import_tasks: first_package.yml
 
+# "swarm migrate" redirects Docker's socket after its check, and "swarm migrate undo" gives it back.
 - name: Configure the idle daemon
   ansible.builtin.include_tasks: configure.yml
+  vars: {overswarm_ignored_keys: [replace-docker-socket]}
   when: overswarm_config is not none and not overswarm_is_member
 
 - name: Check the host, and on the leader the swarm
