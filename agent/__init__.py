@@ -13,6 +13,7 @@
 - ``engines`` provides network plugins for Docker, Podman and other container engines.
 - ``linux`` wraps netlink, sysctls and other kernel interfaces. ``nft`` manages nftables tables.
 - ``diagnostics`` answers diagnostic queries.
+- ``rehearsal`` tries a node's networks and tasks before ``swarm migrate`` changes anything.
 - ``processes``, ``supervision`` and ``watched`` are helpers for subprocesses and asyncio tasks.
 
 ``docs/internals/architecture.md`` follows a command through these packages.

@@ -56,6 +56,7 @@ class LocalService:
             error=member.error,
             problem=member.problem,
             engine=str(find_engine(member.settings.engine) or ""),
+            state_dir=str(member.settings.state_dir),
             containers_running=sum(container.state is State.RUNNING for container in containers),
             containers_total=len(containers),
             networks=len(self._network_names()),

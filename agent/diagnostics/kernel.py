@@ -14,7 +14,7 @@ from agent.dataplane.kernel.features import try_features
 if __name__ == "__main__":
     # A host without IPsec is healthy: it refuses encrypted networks and runs all others.
     results = []
-    for feature in try_features(ipv6="--ipv6" in sys.argv):
+    for feature in try_features():
         result = dataclasses.asdict(feature)
         if feature.name == "IPsec":
             result["optional"] = True

@@ -114,7 +114,7 @@ class Networks:
     async def _attach(self, request: AttachRequest) -> Attachment:
         container_id = request.container_id
         async with self.lock(container_id):
-            self._check_attach(request)
+            self.check_attach(request)
             addresses = tuple(filter(None, (request.ipv4, request.ipv6)))
             started = time.monotonic()
             task, dns = await asyncio.gather(
@@ -154,7 +154,7 @@ class Networks:
             SwarmError: see :meth:`attach`; the lease stays.
         """
         async with self.lock(request.container_id):
-            self._check_attach(request)
+            self.check_attach(request)
             task = self.leases[lease_id]
             attachment = await self._connect(request, task.id, task.networks[0])
             self.leases.end(lease_id)  # not earlier, or the manager's next event would release it
@@ -191,7 +191,8 @@ class Networks:
                 request = dataclasses.replace(task.request, netns=connected[0].netns)
                 await self.attach_task(request, task.task_id, task.assigned)
 
-    def _check_attach(self, request: AttachRequest) -> None:
+    def check_attach(self, request: AttachRequest) -> None:
+        """Raise SwarmError if this node or the container cannot take a standalone endpoint."""
         if self.availability is not NodeAvailability.ACTIVE:
             raise PreconditionError(
                 f"this node's availability is {self.availability.name.lower()}: "

@@ -3,8 +3,8 @@
 This module does no I/O.
 
 There is no list of unsupported features here. Each object passes the checks that the managers apply
-when a user creates it, and then the store's own checks for conflicts. At the end, the scheduler
-plans for the result without acting.
+when a user creates it, and then the store's own checks for conflicts. At the end, each service is
+updated in a transaction that is discarded, and the scheduler plans for the result without acting.
 """
 
 from __future__ import annotations
@@ -24,14 +24,16 @@ from manager.cluster.network_spec import (
 )
 from manager.cluster.secrets import check_file
 from manager.cluster.service_spec import check_service_spec, service_networks
-from manager.cluster.services import ACTIVE
+from manager.cluster.services import ACTIVE, update_service
 from manager.migrate.docker_state import DockerState
 from manager.migrate.report import Code, Finding, hostname_of
 from manager.migrate.sealing import parse_untrusted
+from manager.process.task_reaper import surplus_history
 from manager.scheduler.planner import plan_service
 from manager.store import StoreObject, TableId, View, holds_addresses, vnis_of
 from manager.store.log_format import FORMAT, read_object
 from manager.store.state import StoreState
+from manager.store.transaction import Transaction, TransactionBatch
 from manager.store.undo import UndoLog
 from swarm.api import codec
 from swarm.api.docker.swarmkit import objects_pb2, types_pb2
@@ -39,7 +41,13 @@ from swarm.api.overswarm.v1 import backup_pb2, store_pb2
 from swarm.contract import AVAILABILITY_LABEL, PREDEFINED_LABEL
 from swarm.docker.jobs import take_literally
 from swarm.docker.network_options import is_overlay_option
-from swarm.errors import InvariantError, SwarmError, UnimplementedError, WireError
+from swarm.errors import (
+    InvariantError,
+    PreconditionError,
+    SwarmError,
+    UnimplementedError,
+    WireError,
+)
 from swarm.identity.authority import new_key_and_csr
 from swarm.model import (
     Cluster,
@@ -52,6 +60,7 @@ from swarm.model import (
     Service,
     TaskState,
     UpdateState,
+    Version,
 )
 from swarm.settings import policy
 
@@ -129,6 +138,9 @@ class _Conversion:
         self._add_tasks()
         for service in self._view.services.all():
             self._check_progress(service)
+            if service.id not in self._refused:
+                self._try_update(service)
+                self._note_history(service)
         self._check_rest()
         vnis: list[int] = []
         for network in self._view.networks.all():
@@ -420,6 +432,36 @@ class _Conversion:
         else:
             return
         self._add_finding(code, "service", service.id, name, problem, advice)
+
+    def _try_update(self, service: Service) -> None:
+        """Warn if the managers would refuse to deploy a service again as it is."""
+        batch = TransactionBatch(version=Version(index=self._docker.index + 1))
+        try:
+            update_service(Transaction(self._store, batch, self._now), service, service.spec)
+        except InvariantError:
+            raise
+        except PreconditionError:
+            pass  # It uses a feature that the nodes have only once they are migrated.
+        except SwarmError as error:
+            name = service.spec.annotations.name
+            problem = f"it keeps running, but cannot be scaled or updated as it is: {error}"
+            advice = _advice(TableId.SERVICE, name)
+            self._add_finding(Code.DIFFERENT, "service", service.id, name, problem, advice)
+        finally:
+            batch.undo.undo()
+
+    def _note_history(self, service: Service) -> None:
+        """Warn of ended tasks that our managers delete. Docker never trims the history of jobs."""
+        if count := len(surplus_history(self._view, service)):
+            name = service.spec.annotations.name
+            self._add_finding(
+                Code.DIFFERENT,
+                "service",
+                service.id,
+                name,
+                f"ended tasks beyond the history limit are deleted, with their logs ({count})",
+                f"if you need those logs, save them first: docker service logs {name}",
+            )
 
     def _tasks_to_stop(self, service: Service) -> int:
         stopped = plan_service(self._view, service, self._now).stopped

@@ -158,6 +158,19 @@ class TaskReaper:
                 self._remove.update((task.id, None) for task in surplus)
 
 
+def surplus_history(view: View, service: Service) -> list[Task]:
+    """Return all ended tasks of a service that the reaper would delete now."""
+    limit = view.clusters.only().spec.orchestration.task_history_retention_limit
+    tasks_by_slot: dict[Slot, list[Task]] = {}
+    for task in view.tasks.by_service(service.id):
+        tasks_by_slot.setdefault(slot_of(task), []).append(task)
+    surplus = []
+    for tasks in tasks_by_slot.values():
+        if limit >= 0 and len(tasks) > 1:
+            surplus += _surplus(view, service, tasks, limit)
+    return surplus
+
+
 def _surplus(view: View, service: Service, tasks: list[Task], limit: int) -> list[Task]:
     """Return a slot's terminated tasks that exceed the history limit."""
     ended = [task for task in tasks if task.status.state > TaskState.RUNNING]

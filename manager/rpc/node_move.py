@@ -12,6 +12,7 @@ from manager.cluster.node_move import (
 )
 from manager.dispatcher.dispatcher import Dispatcher
 from manager.rpc.access import Caller
+from manager.rpc.node_workload import node_workload
 from manager.rpc.requests import StoreClient
 from manager.store import Transaction
 from swarm.api import codec
@@ -40,6 +41,9 @@ class NodeMove:
             running=running_counts(view, node_id, request.service_ids),
             drain_risks=[*stranded_data(view, node_id), *never_replaced(view, node_id)],
         )
+
+    async def GetWorkload(self, _: pb.GetWorkloadRequest, caller: Caller) -> pb.NodeWorkload:
+        return node_workload(await self._client.read(), caller.node_id)
 
     async def HoldSelf(self, _: pb.HoldSelfRequest, caller: Caller) -> pb.HoldSelfResponse:
         self._dispatcher.hold(caller.node_id)

@@ -66,18 +66,14 @@ def check_host(
         yield unknown("firewall", "only root can read the firewall rules")
 
 
-def try_kernel(*, ipv6: bool = False) -> list[dict[str, Any]]:
+def try_kernel() -> list[dict[str, Any]]:
     """Test the kernel features that the agent needs, by running its code in a child process.
-
-    With ``ipv6``, tunnels are tested over IPv6.
 
     Raises:
         DeadlineError: the test took too long.
         HostError: the test could not run.
     """
     command = [sys.executable, "-P", "-m", "agent.diagnostics.kernel"]
-    if ipv6:
-        command.append("--ipv6")
     try:
         result = subprocess.run(
             command, capture_output=True, text=True, timeout=KERNEL_TIMEOUT, check=False

@@ -3,7 +3,8 @@
 Start reading at ``forward``, which runs the steps in order. An interrupted command can be resumed,
 because ``journal`` records its progress. ``docs/start/migrate.md`` describes the procedure.
 
-- ``check``, ``status`` and ``plan`` examine the host without changing it.
+- ``check``, ``status`` and ``plan`` examine the host without changing it. ``rehearsal`` runs
+  :mod:`agent.rehearsal`, which tries the host's networks and tasks.
 - ``takeover`` has the steps for a Docker manager, ``worker`` those for any other node, and ``host``
   the steps that they share. ``converter`` runs :mod:`manager.migrate` to convert Docker's state.
 - ``adoption``, ``dockerd`` and ``leftovers`` end swarm mode without stopping the tasks.

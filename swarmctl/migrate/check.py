@@ -6,20 +6,22 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from swarm.api.overswarm.v1.migration_pb2 import NodeWorkload
 from swarm.errors import PermissionDeniedError, PreconditionError
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.firewall import check_firewall
-from swarmctl.migrate.converter import Report, convert
-from swarmctl.migrate.docker import Docker, hostname
+from swarmctl.migrate.converter import Output, Report, convert
+from swarmctl.migrate.docker import Docker, hostname, manager_addresses
 from swarmctl.migrate.dockerd import is_mount_point
 from swarmctl.migrate.journal import SWARM_DIR, Plan
-from swarmctl.migrate.kernel import missing_features
 from swarmctl.migrate.pauses import role_bound_services
 from swarmctl.migrate.plan import announce
+from swarmctl.migrate.rehearsal import Rehearsal
 
 LOCAL_TASKS: Final = "local-tasks"
 UNSUPPORTED: Final = "unsupported"
 MOUNT_ADVICE: Final = "stop Docker, and replace the mount by a directory or a symbolic link"
+DRAIN_OPTION: Final = "--drain (in the playbook, overswarm_drain: true)"
 
 
 class CheckFailedError(PreconditionError):
@@ -32,58 +34,73 @@ class CheckFailedError(PreconditionError):
 
 def check_files(directory: Path, ask_key: Callable[[], str]) -> Report:
     """Check a Docker manager's state directory, calling ``ask_key`` if it needs an unlock key."""
-    try:
-        report, _ = convert(directory, "")
-    except PermissionDeniedError:
-        report, _ = convert(directory, ask_key())
+    report, _ = _convert(directory, ask_key)
     return _concluded(report)
 
 
-def check_swarm(docker: Docker, ask_key: Callable[[], str], plan: Plan, *, force: bool) -> Report:
+def _convert(
+    directory: Path, ask_key: Callable[[], str], output: Output | None = None
+) -> tuple[Report, bytes]:
+    try:
+        return convert(directory, "", output=output)
+    except PermissionDeniedError:
+        return convert(directory, ask_key(), output=output)
+
+
+def check_swarm(
+    rehearsal: Rehearsal, ask_key: Callable[[], str], plan: Plan, *, force: bool
+) -> Report:
     """Check whether the swarm that this host's engine manages can be taken over.
 
     With ``force``, data that a drain would strand is a warning instead of an error.
     """
+    docker = rehearsal.docker
     swarm = docker.swarm()
     require_active(swarm)
     if not swarm["ControlAvailable"]:
-        managers = ", ".join(peer["Addr"] for peer in swarm.get("RemoteManagers") or ())
+        managers = ", ".join(manager_addresses(swarm))
         raise PreconditionError(f"this host is a worker: run the check on a manager ({managers})")
     # Fails if there is no leader, in which case the files may be out of date.
     nodes = docker.nodes()
     own = next(node for node in nodes if node["ID"] == swarm["NodeID"])
     directory = docker.root() / SWARM_DIR
-    report = check_files(directory, ask_key)
+    report, workload = _convert(directory, ask_key, "workload")
     findings = [finding for finding in report["Findings"] if finding["Code"] != LOCAL_TASKS]
     findings += _unreachable_managers(nodes)
     findings += _election_stops_tasks(docker, own, nodes)
     findings += _host_findings(own, plan, directory)
-    findings += _system_findings(docker)
+    findings += rehearsal.run(NodeWorkload.FromString(workload))
+    findings += firewall_findings(docker)
     stranded = report["StrandedByDrain"] if plan.drains else ()
     for problem in stranded:
-        advice = "leave out --drain, or constrain the service to this node; --force accepts it"
+        advice = (
+            f"leave out {DRAIN_OPTION}, or constrain the service to this node;"
+            " 'swarm migrate --drain --force' accepts it"
+        )
         severity = "warning" if force else "error"
         findings.append(_finding("local-data", own, problem, advice) | {"Severity": severity})
     return _concluded(report | {"Findings": findings, "Plan": list(announce(plan))})
 
 
-def check_host(docker: Docker, plan: Plan) -> Report:
-    """Run only the checks of this host, which do not need a manager."""
-    findings = list(_host_findings(_own_node(docker), plan, docker.root() / SWARM_DIR))
-    findings += _system_findings(docker)
+def check_host(rehearsal: Rehearsal, plan: Plan) -> Report:
+    """Run only the checks of this host, which may be any manager or worker."""
+    docker = rehearsal.docker
+    swarm = docker.swarm()
+    directory = docker.root() / SWARM_DIR
+    findings = list(_host_findings(_own_node(docker), plan, directory))
+    if swarm["ControlAvailable"]:
+        _, workload = _convert(directory, docker.unlock_key, "workload")
+        findings += rehearsal.run(NodeWorkload.FromString(workload))
+        findings += firewall_findings(docker)
+    else:
+        findings += check_worker(rehearsal)["Findings"]
     return _concluded({"Findings": findings, "Plan": list(announce(plan))})
 
 
-def check_system(docker: Docker) -> Report:
-    """Check only this host's kernel and firewall."""
-    return _concluded({"Findings": list(_system_findings(docker))})
-
-
-def _system_findings(docker: Docker) -> Iterator[dict[str, str]]:
-    for missing in missing_features(docker):
-        finding = _finding("kernel", _own_node(docker), missing.problem, missing.advice)
-        yield finding | {"Severity": missing.severity}
-    yield from firewall_findings(docker)
+def check_worker(rehearsal: Rehearsal) -> Report:
+    """Rehearse a worker's networks and tasks, and check its firewall."""
+    findings = [*rehearsal.run_on_worker(), *firewall_findings(rehearsal.docker)]
+    return _concluded({"Findings": findings})
 
 
 def _own_node(docker: Docker) -> dict[str, Any]:
@@ -94,7 +111,9 @@ def _own_node(docker: Docker) -> dict[str, Any]:
 def _host_findings(own: dict[str, Any], plan: Plan, directory: Path) -> Iterator[dict[str, str]]:
     if plan.obstacles:
         problem = f"this host's tasks cannot keep running, because {'; '.join(plan.obstacles)}"
-        yield _finding(LOCAL_TASKS, own, problem, "change that, or add --drain to restart them")
+        yield _finding(
+            LOCAL_TASKS, own, problem, f"change that, or restart them with {DRAIN_OPTION}"
+        )
     if problem := immovable(directory):
         yield _finding("mount-point", own, problem, MOUNT_ADVICE)
 

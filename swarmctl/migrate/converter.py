@@ -7,18 +7,21 @@ import subprocess
 import sys
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 from swarm.errors import HostError, error_of
 
 Report: TypeAlias = dict[str, Any]
 """The JSON report of a migration check. See :func:`manager.migrate.report.describe`."""
 
+Output: TypeAlias = Literal["state", "workload"]
+"""What the converter can return besides the report: the swarm's state, or this node's workload."""
+
 
 def convert(
-    directory: Path, unlock_key: str, *, state: bool = False, drained: Iterable[str] = ()
+    directory: Path, unlock_key: str, *, output: Output | None = None, drained: Iterable[str] = ()
 ) -> tuple[Report, bytes]:
-    """Check a Docker manager's directory. Return the report and, optionally, the converted state.
+    """Check a Docker manager's directory. Return the report and the serialized ``output``, if any.
 
     ``drained`` are ids of tasks that must be replaced, whatever their restart condition.
 
@@ -26,7 +29,7 @@ def convert(
         PermissionDeniedError: the unlock key is missing or wrong.
         SwarmError: the files cannot be used.
     """
-    options = ["--state"] if state else []
+    options = [f"--output={output}"] if output else []
     options += [f"--drained={task_id}" for task_id in drained]
     result = subprocess.run(
         [sys.executable, "-P", "-m", "manager.migrate", *options, "--", str(directory)],

@@ -114,6 +114,11 @@ def hostname(node: Mapping[str, Any]) -> str:
     return str(node.get("Description", {}).get("Hostname") or node["ID"])
 
 
+def manager_addresses(swarm: Mapping[str, Any]) -> list[str]:
+    """Return the managers' addresses from the result of :meth:`Docker.swarm`."""
+    return [peer["Addr"] for peer in swarm.get("RemoteManagers") or ()]
+
+
 def _canonical(path: str) -> str:
     path = os.path.normpath(path)
     return path.removeprefix("/var") if path.startswith("/var/run/") else path

@@ -49,6 +49,14 @@ def inspect(
     return answer
 
 
+def workload(managers: Sequence[str], credentials: Credentials) -> migration_pb2.NodeWorkload:
+    """Fetch this node's tasks and networks. Raises UnimplementedError as :func:`inspect` does."""
+    answer: migration_pb2.NodeWorkload = asyncio.run(
+        _call(managers, credentials, "GetWorkload", migration_pb2.GetWorkloadRequest())
+    )
+    return answer
+
+
 def hold(host: Host, managers: Sequence[str], credentials: Credentials) -> None:
     """Keep the managers from replacing this node's tasks while it has no agent."""
 

@@ -11,11 +11,13 @@ from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import PreconditionError, SwarmError
 from swarm.model import Node, NodeRole
 from swarmctl.migrate import adoption, attached, plain_docker, takeover, worker
-from swarmctl.migrate.check import CheckFailedError, check_system, require_active
-from swarmctl.migrate.host import Host
+from swarmctl.migrate.check import CheckFailedError, check_worker, require_active
+from swarmctl.migrate.docker import manager_addresses
+from swarmctl.migrate.host import Host, new_record
 from swarmctl.migrate.inventory import Promise
 from swarmctl.migrate.journal import Plan, Record
 from swarmctl.migrate.plan import announce, make_plan, with_answers
+from swarmctl.migrate.rehearsal import Rehearsal
 from swarmctl.migrate.verify import verify
 
 UNFINISHED: Final = (
@@ -101,19 +103,20 @@ def _prepare(host: Host, earlier: Record | None, *, drain: bool, force: bool) ->
         raise PreconditionError("this host has already been migrated")
     swarm = host.docker.swarm()
     require_active(swarm)
-    record = host.new_record(swarm)
+    record = new_record(host.journal, swarm)
     if host.is_member(record):
         raise PreconditionError(
             "the Swarm daemon and Docker are both running as this node: stop one of them"
         )
     plan = make_plan(host.docker, drain=drain)
+    rehearsal = Rehearsal(host.docker, host.daemon.info().state_dir)
     if record.manager:
-        report = takeover.check(host, record, plan, force=force)
+        report = takeover.check(host, record, plan, rehearsal, force=force)
     else:
-        record.managers = worker.manager_addresses(swarm)
+        record.managers = manager_addresses(swarm)
         for risk in worker.check(host.journal, record.managers, plan, force=force):
             host.progress.warn(risk)
-        report = check_system(host.docker)
+        report = check_worker(rehearsal)
         if not report["Ready"]:
             raise CheckFailedError(report)
         for finding in report["Findings"]:
@@ -134,10 +137,14 @@ def _prepare(host: Host, earlier: Record | None, *, drain: bool, force: bool) ->
         host.progress.detail(line)
     host.journal.save_plan(plan)
     host.journal.save(record)
-    if record.manager:
-        takeover.prepare(host, record, plan, report)
-    else:
-        worker.prepare(host, record, plan, force=force)
+    try:
+        if record.manager:
+            takeover.prepare(host, record, plan, report)
+        else:
+            worker.prepare(host, record, plan, force=force)
+    except SwarmError:
+        host.progress.warn(UNFINISHED)  # nodes may already be demoted, paused or drained
+        raise
     attached.remember(host, record)
     host.journal.save(record)
     return record

@@ -119,20 +119,6 @@ class Host:
             )
         return bool(node_id)
 
-    def new_record(self, swarm: dict[str, Any]) -> Record:
-        """Create this host's migration record from the result of :meth:`Docker.swarm`."""
-        path = self.journal.swarm_dir / "docker-state.json"
-        saved = read_json(path)
-        if not isinstance(saved, dict):
-            raise HostError(f"{path} is missing or damaged")
-        return Record(
-            node_id=swarm["NodeID"],
-            manager=swarm["ControlAvailable"],
-            listen_addr=saved.get("ListenAddr") or "",
-            advertise_addr=saved.get("AdvertiseAddr") or swarm.get("NodeAddr") or "",
-            data_path_addr=saved.get("DataPathAddr") or "",
-        )
-
     def leave_swarm_mode(self, record: Record) -> None:
         """Move Docker's files aside, and take the engine out of swarm mode.
 
@@ -157,3 +143,18 @@ class Host:
             )
         self.journal.move_aside()
         return active
+
+
+def new_record(journal: Journal, swarm: dict[str, Any]) -> Record:
+    """Create this host's migration record from the result of :meth:`Docker.swarm`."""
+    path = journal.swarm_dir / "docker-state.json"
+    saved = read_json(path)
+    if not isinstance(saved, dict):
+        raise HostError(f"{path} is missing or damaged")
+    return Record(
+        node_id=swarm["NodeID"],
+        manager=swarm["ControlAvailable"],
+        listen_addr=saved.get("ListenAddr") or "",
+        advertise_addr=saved.get("AdvertiseAddr") or swarm.get("NodeAddr") or "",
+        data_path_addr=saved.get("DataPathAddr") or "",
+    )

@@ -5,17 +5,18 @@ from __future__ import annotations
 from swarm.errors import PreconditionError
 from swarmctl.migrate.check import check_host, check_swarm, require_active
 from swarmctl.migrate.converter import Report
-from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.forward import UNDOING
 from swarmctl.migrate.journal import Journal
 from swarmctl.migrate.plan import make_plan
+from swarmctl.migrate.rehearsal import Rehearsal
 
 
-def host_status(docker: Docker, *, drain: bool) -> Report:
+def host_status(rehearsal: Rehearsal, *, drain: bool) -> Report:
     """Report this host's migration progress.
 
     Before the migration, this also checks the host and, on the leader, the whole swarm.
     """
+    docker = rehearsal.docker
     journal = Journal(docker.root())
     swarm = docker.swarm()
     record = journal.load()
@@ -41,8 +42,8 @@ def host_status(docker: Docker, *, drain: bool) -> Report:
         started or docker.call("GET", f"/nodes/{node_id}")["ManagerStatus"].get("Leader", False)
     )
     if takes_over:
-        report = check_swarm(docker, docker.unlock_key, plan, force=False)
+        report = check_swarm(rehearsal, docker.unlock_key, plan, force=False)
     else:
-        report = check_host(docker, plan)
+        report = check_host(rehearsal, plan)
     progress = {"NodeID": node_id, "TakesOver": takes_over, "Started": started, "Finished": False}
     return report | progress

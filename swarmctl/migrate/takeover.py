@@ -20,12 +20,13 @@ from swarm.model import NodeState
 from swarm.net.sockets import split_target
 from swarmctl.migrate import pauses
 from swarmctl.migrate.changes import inventory
-from swarmctl.migrate.check import UNSUPPORTED, CheckFailedError, check_swarm
+from swarmctl.migrate.check import UNSUPPORTED, CheckFailedError, check_files, check_swarm
 from swarmctl.migrate.converter import Report, convert
 from swarmctl.migrate.docker import hostname
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.inventory import docker_tasks, our_tasks
 from swarmctl.migrate.journal import Plan, Record
+from swarmctl.migrate.rehearsal import Rehearsal
 
 PROBE_TIMEOUT: Final = 2.0
 RECONNECT_TIMEOUT: Final = 60.0
@@ -34,10 +35,10 @@ RECONNECT_TIMEOUT: Final = 60.0
 _ENDED: Final = frozenset({"complete", "shutdown", "failed", "rejected", "remove", "orphaned"})
 
 
-def check(host: Host, record: Record, plan: Plan, *, force: bool) -> Report:
+def check(host: Host, record: Record, plan: Plan, rehearsal: Rehearsal, *, force: bool) -> Report:
     """Check the swarm and add its running tasks to the plan. Raises CheckFailedError."""
     host.progress.step("Checking the swarm")
-    report = _checked(host, plan, force=force)
+    report = _require_ready(check_swarm(rehearsal, host.unlock_key, plan, force=force))
     for finding in report["Findings"]:
         host.progress.warn(f"{finding['Kind']} {finding['Name']}: {finding['Problem']}")
     running, elsewhere = docker_tasks(host.docker, record.node_id)
@@ -66,12 +67,10 @@ def prepare(host: Host, record: Record, plan: Plan, report: Report) -> None:
     for node in sorted(others, key=lambda node: node["ManagerStatus"].get("Leader", False)):
         host.progress.step(f"Demoting the manager {hostname(node)}; its containers keep running")
         host.wait(partial(_demote, host, node))
-    if record.demoted or plan.drains:
+    if record.demoted or plan.drains or _other_managers(report):
         host.progress.step("Checking the swarm again")
         host.wait(partial(_unsettled_nodes, host))
-        host.wait(partial(_remaining_managers, host, plan))
-    elif names := _other_managers(report):
-        raise PreconditionError(f"the role of {names} is changing: try again in a moment")
+        host.wait(partial(_remaining_managers, host))
 
 
 def converted(host: Host, record: Record, plan: Plan) -> bytes:
@@ -79,7 +78,7 @@ def converted(host: Host, record: Record, plan: Plan) -> bytes:
     key = host.unlock_key() if record.autolock else ""
     tasks = plan.before.tasks if plan.drains else []
     drained = [task.task_id for task in tasks if task.service in plan.before.running]  # no jobs
-    report, state = convert(host.journal.aside, key, state=True, drained=drained)
+    report, state = convert(host.journal.aside, key, output="state", drained=drained)
     # An update that has begun since the check is finished by our scheduler.
     for finding in report["Findings"]:
         if finding["Code"] == UNSUPPORTED:
@@ -135,8 +134,7 @@ def tasks(host: Host, record: Record) -> tuple[dict[str, int], dict[str, str]]:
     return running, elsewhere
 
 
-def _checked(host: Host, plan: Plan, *, force: bool) -> Report:
-    report = check_swarm(host.docker, host.unlock_key, plan, force=force)
+def _require_ready(report: Report) -> Report:
     if not report["Ready"]:
         raise CheckFailedError(report)
     return report
@@ -171,8 +169,8 @@ def _unsettled_nodes(host: Host) -> str:
     return f"{', '.join(sorted(names))} to reconnect" if names else ""
 
 
-def _remaining_managers(host: Host, plan: Plan) -> str:
-    names = _other_managers(_checked(host, plan, force=True))
+def _remaining_managers(host: Host) -> str:
+    names = _other_managers(_require_ready(check_files(host.journal.swarm_dir, host.unlock_key)))
     return f"{names} to get a worker's certificate" if names else ""
 
 

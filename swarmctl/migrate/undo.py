@@ -270,7 +270,7 @@ def _prepare_swarm(host: Host, record: Record, *, force: bool) -> None:
         return
     host.progress.step("Reading Docker's files")
     unlock_key = host.unlock_key() if record.autolock else ""
-    _, state = convert(host.journal.aside, unlock_key, state=True)
+    _, state = convert(host.journal.aside, unlock_key, output="state")
     try:
         rewind_keys(host, state)
     except SwarmError as error:

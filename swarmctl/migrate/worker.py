@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
 
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.errors import PreconditionError, UnimplementedError
@@ -17,10 +16,6 @@ from swarmctl.migrate.drain import drain, hold, inspect, resume, worker_credenti
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.inventory import Inventory
 from swarmctl.migrate.journal import Journal, Plan, Record
-
-
-def manager_addresses(swarm: dict[str, Any]) -> list[str]:
-    return [peer["Addr"] for peer in swarm.get("RemoteManagers") or ()]
 
 
 def check(journal: Journal, managers: list[str], plan: Plan, *, force: bool) -> list[str]:

@@ -85,6 +85,19 @@ def _multicast_dropped(nft: Nftables) -> int:
     return dropped
 
 
+def find_underlay(address: IPAddress) -> Link | None:
+    """Return the interface with a tunnel address in the calling thread's namespace, or None.
+
+    If the address is on ``lo``, as is usual with BGP to the host, this is the uplink.
+    """
+    with RouteSocket() as netlink:
+        index = netlink.find_address(address)
+        links = {link.index: link for link in netlink.links({index})}
+    if index == LOOPBACK:
+        return host_routes.uplink() or replace(links[index], mtu=ETHERNET_MTU)
+    return links.get(index)
+
+
 class Kernel:
     """Creates and removes routers, and reads and changes the kernel objects of each scope.
 
@@ -269,16 +282,9 @@ class Kernel:
     # --- the host ----------------------------------------------------------------------------
 
     def underlay(self) -> Link | None:
-        """Return the interface that carries the tunnels, or None if none has their address.
-
-        If the address is on ``lo``, as is usual with BGP to the host, this is the uplink.
-        """
-        with self._inside(HOST_SCOPE), RouteSocket() as netlink:
-            index = netlink.find_address(self._settings.source)
-            links = {link.index: link for link in netlink.links({index})}
-            if index == LOOPBACK:
-                return host_routes.uplink() or replace(links[index], mtu=ETHERNET_MTU)
-        return links.get(index)
+        """Return the interface that carries the tunnels, or None if none has their address."""
+        with self._inside(HOST_SCOPE):
+            return find_underlay(self._settings.source)
 
     def uplink_mtu(self) -> int:
         """Return the MTU of the interface through which the host reaches the outside."""

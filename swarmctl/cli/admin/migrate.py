@@ -26,14 +26,15 @@ from swarmctl.migrate.check import (
     CheckFailedError,
     check_files,
     check_swarm,
-    check_system,
+    check_worker,
     require_active,
 )
 from swarmctl.migrate.converter import Report
-from swarmctl.migrate.docker import Docker
+from swarmctl.migrate.docker import Docker, manager_addresses
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.journal import Journal, Record
 from swarmctl.migrate.plan import announce, make_plan
+from swarmctl.migrate.rehearsal import Rehearsal
 from swarmctl.migrate.status import host_status
 from swarmctl.migrate.undo import undo as undo_migration
 from swarmctl.migrate.verify import DiffersError
@@ -153,7 +154,8 @@ def check(
         report = check_files(docker_dir, ask_key)
     else:
         _require_root()
-        docker = Docker(engine or _engine_of(daemon))
+        rehearsal = _rehearsal(daemon, engine)
+        docker = rehearsal.docker
         journal = Journal(docker.root())
         swarm = docker.swarm()
         record = journal.load()
@@ -163,10 +165,10 @@ def check(
         plan = make_plan(docker, drain=drain)
         if swarm["ControlAvailable"]:
             get_key = ask_key if key_file else docker.unlock_key
-            report = check_swarm(docker, get_key, plan, force=force)
+            report = check_swarm(rehearsal, get_key, plan, force=force)
         else:
-            risks = worker.check(journal, worker.manager_addresses(swarm), plan, force=force)
-            report = check_system(docker) | {"Plan": [*announce(plan), *risks]}
+            risks = worker.check(journal, manager_addresses(swarm), plan, force=force)
+            report = check_worker(rehearsal) | {"Plan": [*announce(plan), *risks]}
     if form == "json":
         click.echo(json.dumps(report, indent=2))
     else:
@@ -184,7 +186,7 @@ def status(daemon: str | None, engine: str, drain: bool, form: str) -> int:
     The exit status is 2 if there are errors to resolve.
     """
     _require_root()
-    report = host_status(Docker(engine or _engine_of(daemon)), drain=drain)
+    report = host_status(_rehearsal(daemon, engine), drain=drain)
     if form == "json":
         click.echo(json.dumps(report, indent=2))
     else:
@@ -295,12 +297,13 @@ def _require_root() -> None:
         raise HostError("only root can read Docker's files: use sudo")
 
 
-def _engine_of(daemon: str | None) -> str:
+def _rehearsal(daemon: str | None, engine: str) -> Rehearsal:
     try:
         with connect(daemon) as client:
-            return str(client.info().engine)
+            info = client.info()
     except DaemonUnreachableError:  # the check also works without a daemon
-        return ""
+        return Rehearsal(Docker(engine))
+    return Rehearsal(Docker(engine or info.engine), info.state_dir)
 
 
 def _key_source(file: BinaryIO | None) -> Callable[[], str]:

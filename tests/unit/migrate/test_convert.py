@@ -11,6 +11,7 @@ from support.docker.docker_files import network, secret, service, state_of, task
 from manager.cluster.node_move import never_replaced, running_counts, with_role
 from manager.migrate.convert import convert
 from manager.migrate.report import Code, describe
+from manager.rpc.node_workload import node_workload
 from manager.scheduler.planner import plan_service
 from manager.store import Store
 from swarm.api.docker.swarmkit import objects_pb2, specs_pb2, types_pb2
@@ -72,6 +73,39 @@ def test_a_completed_job_does_not_run_again():
     view = restored(job, *(task(job, slot, state=COMPLETE, desired=COMPLETE) for slot in (0, 1)))
     plan = plan_service(view, view.services.require("job"), time.time_ns())
     assert not plan.created
+
+
+@pytest.mark.parametrize(("attempts", "is_trimmed"), [(3, False), (4, True)])
+def test_the_loss_of_old_job_runs_is_announced(attempts, is_trimmed):
+    job = service("job", replicated_job={"max_concurrent": 1, "total_completions": 1})
+    job.spec.task.restart.max_attempts = 3
+    runs = [task(job, 0, state=COMPLETE, desired=COMPLETE)]
+    for attempt in range(attempts):
+        runs.append(task(job, 0, state=types_pb2.TASK_STATE_FAILED, desired=SHUTDOWN))
+        runs[-1].id = f"attempt{attempt}"
+        runs[-1].job_iteration.index -= 1
+        runs[-1].meta.created_at.seconds -= 1
+    assert findings(job, *runs) == [(Code.DIFFERENT, "service", "job")] * is_trimmed
+
+
+def test_a_service_that_could_not_be_updated_is_announced():
+    web = service("web", "blue", "blue-id")
+    blue = network("blue")
+    blue.id = "blue-id"
+    (finding,) = converted(blue, web, task(web)).findings
+    assert finding.problem.endswith("updated as it is: network blue-id is given twice")
+
+
+def test_a_worker_is_told_only_about_its_own_tasks_and_secrets():
+    items = [network("private"), network("open", 2, attachable=True)]
+    for name in ("w1", "m1"):
+        own = service(name)
+        own.spec.task.container.secrets.add(secret_id=name, secret_name=name, file={"name": "a"})
+        items += [secret(name), own, task(own, node_id=name)]
+    workload = node_workload(converted(*items).view, "w1")
+    sent = [change.assignment for change in workload.assignments.changes]
+    assert [item.secret.id or item.task.id for item in sent] == ["w1", "w1-1"]
+    assert [listed.id for listed in workload.networks.networks] == ["open"]
 
 
 def test_a_parked_job_does_not_run():
