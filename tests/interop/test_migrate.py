@@ -121,6 +121,16 @@ def without(containers: dict[str, tuple[str, ...]], *prefixes: str) -> dict[str,
     return {key: each for key, each in containers.items() if not each[1].startswith(prefixes)}
 
 
+def remove_failed_containers(swarm: DockerSwarm) -> None:
+    """Remove the containers of tasks that have failed, with or without starting."""
+    for engine in swarm.mixed.engines.values():
+        template = "--format={{.ID}} {{.Status}}"
+        for line in engine.docker("ps", "-a", template).splitlines():
+            container, status = line.split(maxsplit=1)
+            if not status.startswith(("Up", "Exited (0)")):
+                engine.attempt("rm", container)
+
+
 def addresses(swarm: DockerSwarm, host: str, *names: str) -> str:
     template = "{{.NetworkSettings.Networks.shop_blue.IPAddress}}"
     return swarm[host].docker("inspect", "--format", template, *names)
@@ -148,6 +158,7 @@ def deploy_again(swarm: DockerSwarm, command: tuple[str, ...]) -> None:
     assert read(swarm, "shop_web.", "/run/secrets/password", "/motd") == ["hunter2welcome"] * 3
 
 
+@pytest.mark.release
 def test_a_swarm_of_one_host_keeps_its_containers(tmp_path: Path) -> None:
     with docker_swarm("one", managers=("m1",)) as swarm:
         engine, cluster = swarm["m1"], swarm.mixed.cluster
@@ -170,12 +181,17 @@ def test_a_swarm_of_one_host_keeps_its_containers(tmp_path: Path) -> None:
         assert "daemon.json has live-restore" in check
         assert "get a new container on this host: shop_proxy." in check
 
-        # The daemon cannot start its manager, which interrupts the takeover after Docker's has
+        leftover = cluster.lab.state.state_dir("m1") / "leftover"
+        leftover.touch()
+        assert "is not empty (leftover)" in swarm.migrate("m1", status=2)
+        leftover.unlink()
+
+        # The daemon cannot reach its manager, which interrupts the takeover after Docker's has
         # stopped.
-        obstacle = cluster.lab.state.state_dir("m1") / "obstacle"
+        obstacle = cluster.lab.state.run_dir("m1") / "dial"
         obstacle.touch()
         assert "run 'swarm migrate' again" in swarm.migrate("m1", status=1)
-        obstacle.unlink()
+        obstacle.unlink(missing_ok=True)
         for words in ("swarm migrate check", "swarm init", "swarm node ls", "docker service ls"):
             assert "run 'swarm migrate' to continue" in cluster.lab.run("m1", *words.split()).stderr
 
@@ -267,7 +283,10 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
         assert any(path.suffix == ".snap" for path in swarm.digests("swarm"))
         report = json.loads(swarm.migrate("m1", "check", "--format", "json"))
         assert (report["Ready"], report["Counts"]["Services"]) == (True, 9)
-        (finding,) = report["Findings"]
+        # The first backup fails until the database is ready. On a slow host, that leaves more tasks
+        # than the history limit, which only our managers apply to jobs.
+        (finding,) = (found for found in report["Findings"] if found["Name"] != "shop_backup")
+        remove_failed_containers(swarm)
         assert finding["Advice"].endswith("swarm network update --policy enforce shop_back")
         assert "take the swarm over on m1" in swarm.migrate("m2", "check", status=2)
         assert "--unlock-key-file" in mixed.cluster.refused(
@@ -333,6 +352,7 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
         assert swarm.digests("swarm.before-overswarm") == files
 
 
+@pytest.mark.release
 def test_a_drained_worker_keeps_its_services_reachable() -> None:
     with docker_swarm("drain", managers=("m1",), workers=("w1",), daemons=("m1", "w1")) as swarm:
         docker = swarm["m1"].docker
@@ -372,7 +392,7 @@ def test_a_drained_worker_keeps_its_services_reachable() -> None:
         swarm.mixed.eventually_pings("m1", "left", "visitor")
 
 
-@pytest.mark.distribution
+@pytest.mark.release
 def test_the_swarm_goes_back_to_docker() -> None:
     with docker_swarm(
         "undo", managers=("m1", "m2"), init=("--autolock", "--availability", "drain")
@@ -430,7 +450,8 @@ def test_the_swarm_goes_back_to_docker() -> None:
         swarm["m1"].start()
         swarm.migrate("m1", "undo")
 
-        nodes = docker("node", "ls", "--format", "{{.Availability}} {{.ManagerStatus}}")
+        # The idle daemon's socket shows Docker's swarm, too.
+        nodes = swarm.ours("node", "ls", "--format", "{{.Availability}} {{.ManagerStatus}}")
         assert sorted(nodes.splitlines()) == ["Active Leader", "Active Reachable"]
         swarm.await_running(steady=1, grows=1, local=1)
         assert containers.items() <= swarm.containers().items()

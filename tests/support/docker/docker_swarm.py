@@ -9,7 +9,7 @@ import hashlib
 import json
 import os
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +21,7 @@ from support.application.registry import Registry
 from support.application.stack import PROXY_PORT, WITHOUT_IPVS, Stack
 from support.docker.mixed import Mixed, engine_lab
 from support.lab.cluster import Cluster
+from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
 from swarmctl.lab.processes import wait_until
 from swarmctl.migrate.docker import Docker
@@ -164,14 +165,19 @@ class DockerSwarm:
 
         wait_until(reached, seconds=SECONDS, what=lambda: f"running: {seen}")
 
-    def await_ready_to_migrate(self, **counts: int) -> None:
-        """Wait until Docker's manager knows that these tasks run, and the check passes."""
-        docker, results = Docker(str(self["m1"].socket)), []
+    def await_tasks(self, **counts: int) -> None:
+        """Wait until Docker's manager knows that these tasks run."""
+        docker = Docker(str(self["m1"].socket))
         wait_until(
             lambda: counts.items() <= docker_tasks(docker, "")[0].items(),
             seconds=SECONDS,
             what=lambda: f"running: {docker_tasks(docker, '')[0]}",
         )
+
+    def await_ready_to_migrate(self, **counts: int) -> None:
+        """Wait until these tasks run, and the check passes."""
+        self.await_tasks(**counts)
+        results = []
 
         def passes() -> bool:
             results.append(self.swarm("m1", "migrate", "check"))
@@ -218,22 +224,30 @@ def docker_swarm(
     workers: Sequence[str] = (),
     daemons: Sequence[str] = ("m1",),
     init: Sequence[str] = (),
+    mtu: int = 1500,
+    configure: Callable[[Lab, str], str] = lambda lab, host: lab.state.require(host).address,
 ) -> Iterator[DockerSwarm]:
-    """Provide a swarm; ``init`` are flags of ``docker swarm init``."""
+    """Provide a swarm; ``init`` are flags of ``docker swarm init``.
+
+    ``configure`` prepares a host before its engine starts, and returns the address to advertise.
+    """
     with engine_lab(purpose) as lab:
-        lab.build(daemons)
+        lab.build(daemons, mtu=mtu)
         hosts = [*managers, *workers]
         for host in hosts:
             if host not in daemons:
                 lab.add_bare(host)
+        addresses = {host: configure(lab, host) for host in hosts}
         engines = start_engines(lab, hosts, program=os.environ.get("SWARM_TEST_DOCKERD", "dockerd"))
         try:
             first = engines[hosts[0]]
-            first.docker("swarm", "init", "--advertise-addr", first.address, *init)
+            first.docker("swarm", "init", "--advertise-addr", addresses[hosts[0]], *init)
             for host in hosts[1:]:
                 role = "manager" if host in managers else "worker"
                 token = first.docker("swarm", "join-token", "-q", role).strip()
-                engines[host].docker("swarm", "join", "--token", token, f"{first.address}:2377")
+                engines[host].docker(
+                    "swarm", "join", "--token", token, f"{addresses[hosts[0]]}:2377"
+                )
             key = first.docker("swarm", "unlock-key", "-q") if "--autolock" in init else ""
             yield DockerSwarm(Mixed(Cluster(lab), engines), key)
         finally:

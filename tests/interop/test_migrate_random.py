@@ -1,0 +1,250 @@
+"""Random Docker swarms: either the check refuses and nothing changes, or all works afterwards."""
+
+from __future__ import annotations
+
+import json
+import socket
+import subprocess
+import threading
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from ipaddress import ip_address, ip_network
+
+import dns.message
+import dns.rrset
+import pytest
+from support.docker.docker_swarm import SECONDS, DockerSwarm, docker_swarm
+from support.docker.random_swarm import Design, draw
+from support.waiting import eventually
+
+from swarm.linux.netns import in_netns
+from swarmctl.lab.engine import BUSYBOX, installed_version
+
+pytestmark = [pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]
+
+CI_SEED = 4
+SEEDS = [pytest.param(seed, marks=[pytest.mark.release] * (seed != CI_SEED)) for seed in range(21)]
+
+PAGE = "hello from docker\n"
+OUTSIDE = "192.0.2.200"
+"""The address of a host that is not in the swarm."""
+
+HOST_STATE = """
+iptables -w -S; iptables -w -t nat -S; nft list tables; ip -o link; ip route show table all
+ls -A "$0" "$1"; swarm info --format {{.Swarm}}
+"""
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_swarm_is_refused_unchanged_or_works_afterwards(seed, tmp_path):
+    design = draw(seed)
+    managers, workers = design.hosts[:1], design.hosts[1:]
+    with docker_swarm(
+        "rnd",
+        managers=managers,
+        workers=workers,
+        daemons=design.hosts,
+        init=design.init,
+        mtu=design.mtu,
+        configure=partial(configure_host, design),
+    ) as swarm:
+        deploy(swarm, design, tmp_path)
+        assert "m1" in swarm.ours("node", "ls"), "the idle daemon hides Docker's swarm"
+        containers = swarm.containers()
+        for host in design.hosts:
+            before = snapshot(swarm, host)
+            result = swarm.swarm(host, "migrate", f"--timeout={SECONDS}", "--unlock-key-file=-")
+            output = result.stdout + result.stderr
+            if result.returncode == 2 and design.obstacle:
+                assert snapshot(swarm, host) == before
+                return
+            assert result.returncode == 0, output
+            if host == "m1":
+                assert ("job: ended tasks beyond the history" in output) == design.has_old_jobs
+                assert ("overlaps the hosts' route" in output) >= hides_lan(swarm, design)
+        assert not design.obstacle, "take it out of OBSTACLES if it is supported now"
+
+        def lost():
+            now = swarm.containers().items()
+            return [item[1][1][:4] for item in containers.items() if item not in now]
+
+        eventually(lost, ["job."] * design.has_old_jobs, seconds=SECONDS)
+        with outside_world(swarm, design, tmp_path) as clients:
+            await_working(swarm, design, clients)
+            old = set(swarm.running("web"))
+            for service in design.services:
+                swarm.ours("service", "update", "-d", "--no-resolve-image", "--force", service.name)
+            eventually(lambda: old & set(swarm.running("web")), set(), seconds=SECONDS)
+            await_working(swarm, design, clients)
+
+
+def configure_host(design: Design, lab, host) -> str:
+    """Give a host the design's routes, and return the address that it advertises."""
+    commands = [f"ip route replace {route}" for route in design.routes]
+    address = lab.state.require(host).address
+    if design.lan:
+        address = str(design.lan.ip + 1 + design.hosts.index(host))
+        commands.append(f"ip address add {address}/{design.lan.network.prefixlen} dev eth0")
+    result = lab.run(host, "sh", "-ec", "\n".join(commands))
+    assert result.returncode == 0, result.stderr
+    return address
+
+
+def deploy(swarm: DockerSwarm, design: Design, folder) -> None:
+    docker = swarm["m1"].docker
+    (folder / "motd").write_text("{{.Service.Name}}")
+    docker("secret", "create", "word", str(folder / "motd"))
+    docker("config", "create", "--template-driver=golang", "motd", str(folder / "motd"))
+    for network in design.networks:
+        attachable = ["--attachable"] * (network is design.networks[0])
+        docker("network", "create", "-d", "overlay", *attachable, *network.flags, network.name)
+    for service in design.services:
+        swarm.service(service.name, "--update-parallelism=0", *service.flags)
+    if design.has_old_jobs:
+        swarm.service("job", "--mode=replicated-job", command=["echo"])
+
+        def completed():
+            return docker("service", "ps", "--format={{.CurrentState}}", "job").count("Complete")
+
+        eventually(completed, 1, seconds=SECONDS)
+        docker("service", "update", "-d", "--no-resolve-image", "--force", "job")
+        eventually(completed, 2, seconds=SECONDS)
+    swarm.await_tasks(**{service.name: service.tasks for service in design.services})
+    for host in design.hosts:
+        swarm.mixed.serve(host, f"guest-{host}", "net0", (f"--network-alias=visitor-{host}",))
+    if design.obstacle == "paused node":  # our agent connects no standalone containers there
+        docker("node", "update", "--availability=pause", design.hosts[-1])
+
+
+def snapshot(swarm: DockerSwarm, host: str) -> list[object]:
+    """Return what a refused migration must not change."""
+    lab = swarm.mixed.cluster.lab
+    engine = swarm[host]
+    directories = (str(engine.folder / "data"), str(lab.state.state_dir(host)))
+    state = lab.run(host, "sh", "-c", HOST_STATE, *directories).stdout
+    return [
+        # IPv6 link-local addresses appear a moment after their interface.
+        [line for line in state.splitlines() if "fe80:" not in line and "ff00:" not in line],
+        swarm.containers(),
+        (engine.folder / "daemon.json").read_text(),
+        engine.docker("info", "--format={{.Swarm.LocalNodeState}} {{.LiveRestoreEnabled}}"),
+        swarm.ours("node", "inspect", "--format={{json .Spec}}", *swarm.mixed.engines),
+    ]
+
+
+def subnets(swarm: DockerSwarm, *networks: str) -> list:
+    described = json.loads(swarm.ours("network", "inspect", *networks))
+    return [ip_network(network["IPAM"]["Config"][0]["Subnet"], False) for network in described]
+
+
+def hides_lan(swarm: DockerSwarm, design: Design) -> bool:
+    overlays = subnets(swarm, "ingress", "net0")
+    return bool(design.lan) and any(design.lan.network.overlaps(cidr) for cidr in overlays)
+
+
+@contextmanager
+def outside_world(swarm: DockerSwarm, design: Design, folder):
+    """Add a host with a web server, and the hosts' name servers. Yield the new host's addresses.
+
+    Where the hosts' LAN allows it, they include addresses that tasks and routers have, too.
+    """
+    lab = swarm.mixed.cluster.lab
+    lab.add_bare("out")
+    addresses = [f"{OUTSIDE}/24"]
+    if design.lan:
+        lan = design.lan.network
+        hidden = [cidr[i] for cidr in subnets(swarm, "ingress", "net0") for i in (1, 3, 5)]
+        addresses += [f"{ip}/{lan.prefixlen}" for ip in (design.lan.ip, *hidden) if ip in lan]
+    for address in addresses:
+        lab.run("out", "ip", "address", "add", address, "dev", "eth0").check_returncode()
+    (folder / "index.html").write_text(PAGE)
+    command, _ = lab.argv("out", [str(BUSYBOX), "httpd", "-f", "-p", "8080", "-h", str(folder)])
+    with ExitStack() as stack:
+        stack.callback(stack.enter_context(subprocess.Popen(command)).kill)
+        for host in design.hosts:
+            stack.enter_context(name_server(lab, host))
+        yield [address.partition("/")[0] for address in addresses]
+
+
+@contextmanager
+def name_server(lab, host):
+    """Answer every query for an IPv4 address with ``OUTSIDE``, at the host's lab address."""
+    with in_netns(lab.state.netns(host)):
+        server = socket.socket(type=socket.SOCK_DGRAM)
+    server.bind((lab.state.require(host).address, 53))
+    server.settimeout(0.2)
+    stop = threading.Event()
+
+    def serve():
+        while not stop.is_set():
+            with suppress(TimeoutError):
+                data, client = server.recvfrom(4096)
+                reply = dns.message.make_response(dns.message.from_wire(data), True)
+                (question,) = reply.question
+                if question.rdtype == 1 and str(question.name) == "outside.example.":
+                    reply.answer.append(dns.rrset.from_text(question.name, 0, "IN", "A", OUTSIDE))
+                server.sendto(reply.to_wire(), client)
+
+    thread = threading.Thread(target=serve)
+    thread.start()
+    with server:
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.join()
+
+
+def await_working(swarm: DockerSwarm, design: Design, clients: list[str]) -> None:
+    swarm.await_running(**{service.name: service.tasks for service in design.services})
+    eventually(lambda: list(problems(swarm, design, clients)), [], seconds=SECONDS)
+
+
+def problems(swarm: DockerSwarm, design: Design, clients: list[str]):
+    """Yield the first thing that fails: a name, a task, outbound access or a published port."""
+    mixed = swarm.mixed
+    # Before 28, Docker queries the host's name servers from inside the container.
+    is_recent = int(installed_version().partition(".")[0]) >= 28
+    outside = "outside.example" if is_recent else OUTSIDE
+    members = {f"guest-{host}": design.networks[:1] for host in design.hosts}
+    members |= {f"{service.name}.": service.networks for service in design.services}
+    for prefix, networks in members.items():
+        for host, container in swarm.running(prefix):
+            targets = [outside, *(f"visitor-{other}" for other in design.hosts)]
+            for service in design.services:
+                targets += [service.name, f"{service.name}-alias"]
+                for network in networks:
+                    if network in service.networks:
+                        name = f"tasks.{service.name}.{network.name}"
+                        tasks = mixed.addresses(host, container, name)
+                        if len(tasks) != service.tasks:
+                            yield f"{container} resolves {name} to {tasks}"
+                            return
+                        targets += sorted(tasks)
+            script = 'for to; do wget -qO- "http://$to:8080/" || exit; done'
+            result = mixed.busybox(host, container, "sh", "-c", script, "sh", *targets, seconds=30)
+            if result.stdout != PAGE * len(targets):
+                yield f"{container}: {targets[result.stdout.count(PAGE) :]}: {result.stderr}"
+                return
+    lab = mixed.cluster.lab
+    ports = [service.port for service in design.services if service.port]
+    for client in clients:
+        for number, host in enumerate(design.hosts, start=1):
+            is_on_lan = design.lan and ip_address(client) in design.lan.network
+            node = str(design.lan.ip + number) if is_on_lan else swarm[host].address
+            for port in ports:
+                if (page := fetch(lab, client, node, port)) != PAGE:
+                    yield f"{client} -> {node}:{port}: {page}"
+                    return
+
+
+def fetch(lab, client: str, node: str, port: int) -> str:
+    """Return the page that the outside host gets from one of its addresses, or the error."""
+    try:
+        with in_netns(lab.state.netns("out")):
+            connection = socket.create_connection((node, port), 10, (client, 0))
+        with connection, connection.makefile() as response:
+            connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            return response.read().partition("\n\n")[2]
+    except OSError as error:
+        return str(error)
