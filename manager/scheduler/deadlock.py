@@ -6,33 +6,37 @@ does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from manager.cluster.homes import homes_of
 from manager.cluster.tasks import is_active, is_assigned, is_live, is_on_down_node
 from manager.scheduler.nodes import NodeChooser
 from manager.store import View
-from swarm.model import Task, TaskState
+from swarm.model import Node, Task, TaskState
 
 
-def is_deadlocked(view: View, task: Task, now: int) -> bool:
-    """Return whether a task's pending replacement can get a node only if the task stops first."""
-    if task not in view.tasks.reserving(task.node_id):
-        return False
+def first_deadlocked(view: View, tasks: Iterable[Task], now: int) -> Task | None:
+    """Return the first of some tasks that is part of a cycle of waiting updates, if any.
+
+    A task that merely waits for such a cycle is not part of it: stopping it would help nobody.
+    """
+    candidates = [task for task in tasks if task in view.tasks.reserving(task.node_id)]
+    if not candidates:
+        return None
     waiting = []
     for node in view.nodes:
-        for other in view.tasks.reserving(node.id):
-            if _has_pending_replacement(view, other):
-                waiting.append(other)
-    if len({other.service_id for other in waiting}) < 2:
-        return False
+        for task in view.tasks.reserving(node.id):
+            if _has_pending_replacement(view, task):
+                waiting.append(task)
+    if len({task.service_id for task in waiting}) < 2:
+        return None
     # Drop the tasks that wait for something else, and then those that wait for these.
-    while task in waiting:
-        remaining = [other for other in waiting if _waits_only_for(view, other, waiting, now)]
-        if len(remaining) == len(waiting):
-            return True
-        waiting = remaining
-    return False
+    while any(task in waiting for task in candidates):
+        blockers = {task.id: _blockers(view, task, waiting, now) for task in waiting}
+        if all(blockers.values()):
+            return next((task for task in candidates if _is_in_cycle(task.id, blockers)), None)
+        waiting = [task for task in waiting if blockers[task.id]]
+    return None
 
 
 def _has_pending_replacement(view: View, task: Task) -> bool:
@@ -46,21 +50,47 @@ def _has_pending_replacement(view: View, task: Task) -> bool:
     return False
 
 
-def _waits_only_for(view: View, task: Task, waiting: Sequence[Task], now: int) -> bool:
-    """Return whether a task's replacement is blocked only by other services' waiting tasks."""
-    others = [other.id for other in waiting if other.service_id != task.service_id]
-    return _fits(view, task, others, now) and not _fits(view, task, [], now)
+def _blockers(view: View, task: Task, waiting: Sequence[Task], now: int) -> set[str]:
+    """Return the IDs of other services' waiting tasks whose room a task's replacement needs.
 
-
-def _fits(view: View, task: Task, stopping: Sequence[str], now: int) -> bool:
-    """Return whether a task's replacement would get a node if some other tasks stopped."""
+    The result is empty if the replacement fits already, or would not fit even without them.
+    """
     service = view.services.require(task.service_id)
     nodes = view.nodes.all()
     if not task.slot or task.slot in homes_of(view, service.spec):
         nodes = (view.nodes.require(task.node_id),)
+    others: dict[str, set[str]] = {}
+    for other in waiting:
+        if other.service_id != task.service_id:
+            others.setdefault(other.node_id, set()).add(other.id)
     chooser = NodeChooser(view, service, now, {})
-    for node in nodes:
+
+    def fits(node: Node, stopping: Collection[str]) -> bool:
+        nonlocal chooser
         kept = [task.id] if node.id == task.node_id else []
-        if chooser.choose_in_place(node, stopping={task.id, *stopping}, kept=kept):
-            return True
-    return False
+        if chooser.choose_in_place(node, stopping={task.id, *stopping}, kept=kept) is None:
+            return False
+        chooser = NodeChooser(view, service, now, {})  # the old one has reserved the room
+        return True
+
+    blockers: set[str] = set()
+    for node in nodes:
+        if fits(node, ()):
+            return set()
+        needed = others.get(node.id, set())
+        if needed and fits(node, needed):
+            for other_id in sorted(needed):
+                if fits(node, needed - {other_id}):
+                    needed.remove(other_id)
+            blockers |= needed
+    return blockers
+
+
+def _is_in_cycle(task_id: str, blockers: Mapping[str, set[str]]) -> bool:
+    """Return whether a task waits, directly or through others, for itself."""
+    reached: set[str] = set()
+    found = blockers.get(task_id, set())
+    while found:
+        reached |= found
+        found = {blocker for other in found for blocker in blockers[other]} - reached
+    return task_id in reached

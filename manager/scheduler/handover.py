@@ -18,7 +18,7 @@ from manager.cluster.tasks import (
     is_pull_only,
 )
 from manager.scheduler.capacity import Capacity
-from manager.scheduler.deadlock import is_deadlocked
+from manager.scheduler.deadlock import first_deadlocked
 from manager.scheduler.nodes import has_lost_engine, lacks_resources
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import Slot, SlotKey
@@ -144,14 +144,11 @@ class Handover:
 
     @cached_property
     def _deadlocked(self) -> Slot | None:
-        """A slot whose task must stop before its replacement can get a node.
-
-        The check is expensive, so each plan examines only one slot.
-        """
-        for slot in self._slots:
-            if slot.kept is not None and _placement_error(slot) and self.is_serving(slot):
-                return slot if is_deadlocked(self._view, slot.kept, self._now) else None
-        return None
+        """A slot whose task must stop before its replacement can get a node."""
+        waiting = [slot for slot in self._slots if _placement_error(slot) and self.is_serving(slot)]
+        kept = [slot.kept for slot in waiting if slot.kept is not None]
+        task = first_deadlocked(self._view, kept, self._now)
+        return next((slot for slot in waiting if task is not None and slot.kept is task), None)
 
     @cached_property
     def _unavailable(self) -> set[SlotKey]:
