@@ -7,14 +7,17 @@ parses them, and they apply Docker's defaults. Durations are nanoseconds. All ra
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
+from google.protobuf import any_pb2
 from google.protobuf.message import DecodeError, Message
 
 from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
+from swarm.api.overswarm.v1 import scheduler_pb2
+from swarm.contract import PROCESS_KIND
 from swarm.errors import WireError
 from swarm.model import GenericResource, Platform, Resources, ServiceSpec, Task, TaskSpec
 from swarm.util.caching import bytes_cache
@@ -84,8 +87,23 @@ def parse(message: M, data: bytes | None) -> M:
 
 
 def container_of(spec: TaskSpec) -> specs_pb2.ContainerSpec:
-    """Return a mutable copy of a task's container spec, which is empty if the task has none."""
+    """Return a mutable copy of a task's container spec, which is empty if the task has no image.
+
+    Such a task may still have mounts: see :func:`mounts_of`.
+    """
     return parse(specs_pb2.ContainerSpec(), spec.container)
+
+
+def mounts_of(spec: TaskSpec) -> Sequence[specs_pb2.Mount]:
+    """Return the mounts of a task, whether it has an image or not."""
+    payload = _process_payload(spec)
+    return _container_mounts(spec.container) if payload is None else _process_mounts(payload)
+
+
+def writable_sources_of(spec: TaskSpec) -> frozenset[str]:
+    """Return the volumes and host paths that a task mounts read-write."""
+    payload = _process_payload(spec)
+    return _container_sources(spec.container) if payload is None else _process_sources(payload)
 
 
 def resources_of(spec: TaskSpec) -> ResourceRequirements:
@@ -128,6 +146,33 @@ def parse_placement(data: bytes | None) -> Placement:
         platforms=tuple(codec.decode(Platform, platform) for platform in message.platforms),
         max_replicas=message.max_replicas,
     )
+
+
+def _process_payload(spec: TaskSpec) -> bytes | None:
+    generic = spec.generic
+    return generic.payload if generic is not None and generic.kind == PROCESS_KIND else None
+
+
+def _container_mounts(container: bytes | None) -> Sequence[specs_pb2.Mount]:
+    return parse(specs_pb2.ContainerSpec(), container).mounts
+
+
+def _process_mounts(payload: bytes | None) -> Sequence[specs_pb2.Mount]:
+    return parse(scheduler_pb2.Process(), parse(any_pb2.Any(), payload).value).mounts
+
+
+def _writable(mounts: Iterable[specs_pb2.Mount]) -> frozenset[str]:
+    return frozenset(mount.source for mount in mounts if mount.source and not mount.read_only)
+
+
+@bytes_cache(maxsize=4096)
+def _container_sources(container: bytes | None) -> frozenset[str]:
+    return _writable(_container_mounts(container))
+
+
+@bytes_cache(maxsize=4096)
+def _process_sources(payload: bytes | None) -> frozenset[str]:
+    return _writable(_process_mounts(payload))
 
 
 @bytes_cache(maxsize=1024)

@@ -11,11 +11,10 @@ from collections.abc import Callable
 from manager.cluster.tasks import is_assigned
 from manager.scheduler.slots import Slot
 from manager.store import View, name_of
-from swarm.model import Node, Service, SlotHome, Task, TaskSpec
+from swarm.model import Node, Service, SlotHome, Task
 from swarm.reports.homes import status_of
 from swarm.settings.local_data import is_sticky
-from swarm.specs import container_of
-from swarm.util.caching import bytes_cache
+from swarm.specs import writable_sources_of
 
 
 def why_wait(
@@ -27,7 +26,7 @@ def why_wait(
     may be shared. A service that has been started already was meant to run beside the other one,
     but a sticky slot always waits for its own predecessor.
     """
-    sources = _writable_sources(service.spec.task.container)
+    sources = writable_sources_of(service.spec.task)
     if not sources:
         return {}
     has_started = any(map(is_assigned, view.tasks.by_service(service.id)))
@@ -40,7 +39,7 @@ def why_wait(
             continue
         if has_started and owner != service.spec.annotations.name:
             continue
-        shared = sources & _writable_sources(task.spec.container)
+        shared = sources & writable_sources_of(task.spec)
         if shared and may_be_running(task):
             node = name_of(view.nodes.require(task.node_id)) or task.node_id
             reasons.setdefault(
@@ -70,9 +69,3 @@ def why_not_home(view: View, service: Service, slot: Slot, explain: Callable[[No
         f"waiting for node {status.hostname}, which has this slot's data and {problem};"
         f" {status.advice}"
     )
-
-
-@bytes_cache(maxsize=256)
-def _writable_sources(container: bytes | None) -> frozenset[str]:
-    mounts = container_of(TaskSpec(container=container)).mounts
-    return frozenset(mount.source for mount in mounts if mount.source and not mount.read_only)

@@ -26,7 +26,7 @@ from swarm.model import (
 from swarm.settings import addressing
 from swarm.settings.local_data import is_sticky
 from swarm.settings.policy import STACK_LABEL
-from swarm.specs import container_of
+from swarm.specs import container_of, writable_sources_of
 from swarm.util.caching import bytes_cache
 from swarm.util.ip import IPAddress
 from swarm.util.lookup import lookup
@@ -336,9 +336,9 @@ class ServiceTable(ObjectTable[Service]):
 
     def _keys(self, item: Service) -> Iterator[IndexKey]:
         yield from super()._keys(item)
-        yield from _container_keys(item.spec.task.container)
+        yield from _file_keys(item.spec.task.container)
         if item.previous_spec is not None:
-            for key in _container_keys(item.previous_spec.task.container):
+            for key in _file_keys(item.previous_spec.task.container):
                 yield "previous", *key
         if is_sticky(item.spec):
             yield ("sticky",)
@@ -434,7 +434,8 @@ class TaskTable(ObjectTable[Task]):
         yield "service", item.service_id
         yield "slot", item.service_id, item.slot
         yield from _stack_keys(item.annotations.labels, item.service_annotations.labels)
-        yield from _container_keys(item.spec.container)
+        yield from _file_keys(item.spec.container)
+        yield from _write_keys(item.spec)
         state = item.status.state
         if state in _FAILURES:
             yield "failed", item.service_id
@@ -455,18 +456,23 @@ def _stack_keys(*labels: Mapping[str, str]) -> list[IndexKey]:
     return [("stack", label_set[STACK_LABEL]) for label_set in labels if STACK_LABEL in label_set]
 
 
+def _write_keys(spec: TaskSpec) -> list[IndexKey]:
+    """Return the index keys for a task's writable mounts."""
+    try:
+        return [("writes", source) for source in writable_sources_of(spec)]
+    except WireError:  # a committed entry must still be applied
+        return []
+
+
 @bytes_cache(maxsize=4096)
-def _container_keys(container: bytes | None) -> tuple[IndexKey, ...]:
-    """Return the index keys for a container's secrets, configs and writable mounts."""
+def _file_keys(container: bytes | None) -> tuple[IndexKey, ...]:
+    """Return the index keys for a container's secrets and configs."""
     try:
         spec = container_of(TaskSpec(container=container))
     except WireError:  # a committed entry must still be applied
         return ()
     keys: list[IndexKey] = [("file", secret.secret_id) for secret in spec.secrets]
     keys += [("file", config.config_id) for config in spec.configs]
-    keys += [
-        ("writes", mount.source) for mount in spec.mounts if mount.source and not mount.read_only
-    ]
     return tuple(keys)
 
 

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from swarm.contract import SCHEDULER_LABEL, STICKY_LABEL
 from swarm.model import ServiceSpec
 from swarm.settings.local_data import is_data, is_sticky
-from swarm.specs import container_of, placement_of, update_config_of
+from swarm.specs import mounts_of, placement_of, update_config_of
 
 _PER_TASK: Final = re.compile(r"\.Task\.(ID|Name)\b")
 
@@ -22,7 +22,7 @@ class Risk(NamedTuple):
 
 def inherited_data(spec: ServiceSpec) -> list[str]:
     """Return the volumes and host paths that both a task and its replacement write to."""
-    sources = {mount.source for mount in container_of(spec.task).mounts if is_data(mount)}
+    sources = {mount.source for mount in mounts_of(spec.task) if is_data(mount)}
     return sorted(source for source in sources if not _PER_TASK.search(source))
 
 

@@ -10,7 +10,7 @@ from swarm.contract import SCHEDULER_LABEL, STICKY_LABEL
 from swarm.model import Node, ServiceSpec
 from swarm.scheduler.constraints import satisfies
 from swarm.settings.label_values import boolean_of, is_on
-from swarm.specs import container_of
+from swarm.specs import mounts_of
 
 _SYSTEM_PATHS: Final = ("/dev/", "/etc/", "/proc/", "/run/", "/sys/", "/var/run/")
 """System directories whose bind mounts do not count as a service's data."""
@@ -31,8 +31,7 @@ def unprotected_data(spec: ServiceSpec) -> list[str]:
     """
     if spec.replicated is None or boolean_of(spec.annotations.labels, STICKY_LABEL) is not None:
         return []
-    mounts = container_of(spec.task).mounts
-    return sorted({mount.source for mount in mounts if is_local_data(mount)})
+    return sorted({mount.source for mount in mounts_of(spec.task) if is_local_data(mount)})
 
 
 def risk_of(spec: ServiceSpec, nodes: Iterable[Node]) -> str:

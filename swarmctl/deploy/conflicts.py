@@ -20,9 +20,9 @@ from swarmctl.deploy.model import (
     Report,
     Stack,
     StackService,
-    container_of,
     is_job,
     mode_of,
+    mounts_of,
     stack_of,
 )
 from swarmctl.deploy.networks import PREDEFINED
@@ -104,8 +104,7 @@ def _check_writers(stack: Stack, cluster: ClusterState) -> None:
 
 
 def _written(spec: Json) -> set[str]:
-    mounts = container_of(spec).get("Mounts", ())
-    return {mount["Source"] for mount in mounts if is_data(from_json(Mount, mount))}
+    return {mount["Source"] for mount in mounts_of(spec) if is_data(from_json(Mount, mount))}
 
 
 def _check_network(request: Json, cluster: ClusterState, report: Report) -> None:
@@ -166,7 +165,7 @@ def _check_external_volumes(
     if service.name in cluster.homes or _has_own_constraints(project, service):
         return
     missing = set(_external(project, "volume")) - cluster.volumes.keys()
-    for mount in container_of(service.spec).get("Mounts", ()):
+    for mount in mounts_of(service.spec):
         if mount.get("Source") in missing:
             report.refuse(
                 f"this node lacks the external volume {mount['Source']}: create it, or add a"

@@ -175,6 +175,12 @@ def container_of(spec: Json) -> Json:
     return spec["TaskTemplate"].get("ContainerSpec") or {}
 
 
+def mounts_of(spec: Json) -> list[Json]:
+    """Return the mounts in a service's spec. A deployed service may have no image."""
+    settings = spec["TaskTemplate"].get("ProcessSpec") or container_of(spec)
+    return list(settings.get("Mounts", ()))
+
+
 def mode_of(spec: Json) -> str:
     """Return ``Replicated``, ``Global``, ``ReplicatedJob`` or ``GlobalJob``."""
     return str(next(iter(spec["Mode"])))

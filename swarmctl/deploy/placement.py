@@ -24,8 +24,8 @@ from swarmctl.deploy.model import (
     Project,
     Stack,
     StackService,
-    container_of,
     mode_of,
+    mounts_of,
     stack_of,
 )
 from swarmctl.text import listed
@@ -49,7 +49,7 @@ def place(project: Project, stack: Stack, cluster: ClusterState) -> None:
 
 def local_data(spec: Json) -> dict[str, str]:
     """Return the local volumes and host paths that a service writes to, each with its target."""
-    mounts = container_of(spec).get("Mounts", ())
+    mounts = mounts_of(spec)
     return {mount["Source"]: mount["Target"] for mount in mounts if _is_local_data(mount)}
 
 
@@ -91,7 +91,7 @@ def _volumes(spec: Json) -> set[str]:
     if mode_of(spec).startswith("Global") or boolean_of(spec["Labels"], STICKY_LABEL) is False:
         return set()
     names = set()
-    for mount in container_of(spec).get("Mounts", ()):
+    for mount in mounts_of(spec):
         if mount["Type"] == "volume" and _is_local_data(mount | {"ReadOnly": False}):
             names.add(mount["Source"])
     return {name for name in names if "{{" not in name}
@@ -114,7 +114,7 @@ def _volume_groups(stack: Stack) -> list[list[StackService]]:
 def _host_paths(spec: Json) -> list[str]:
     """Return the host paths that a service mounts, directly or as the device of a volume."""
     paths = []
-    for mount in container_of(spec).get("Mounts", ()):
+    for mount in mounts_of(spec):
         options = mount.get("VolumeOptions", {}).get("DriverConfig", {}).get("Options", {})
         if mount["Type"] == "bind":
             paths.append(mount["Source"])

@@ -57,7 +57,7 @@ def unstick_warnings(old: specs_pb2.ServiceSpec, new: specs_pb2.ServiceSpec) -> 
 async def _has_data_at_home(
     call: Call, spec: specs_pb2.ServiceSpec, current: specs_pb2.ServiceSpec | None
 ) -> bool:
-    if not spec.task.container.mounts or spec.WhichOneof("mode") in {"global", "global_job"}:
+    if spec.WhichOneof("mode") in {"global", "global_job"}:
         return False
     if not inherited_data(codec.decode(ServiceSpec, spec)):
         return False
