@@ -13,7 +13,7 @@ Start with ``networks`` or ``services``.
 - ``file_versions``: updates the content of secrets and configs.
 - ``schedules``: jobs with a cron expression.
 - ``ingress``: the ingress network of a new swarm.
-- ``removed_networks``: networks that wait for their last tasks to stop.
+- ``removed_networks``: frees a removed network's subnets and VNIs once that is safe.
 - ``node_move``: nodes that migrate between Docker and Overswarm.
 - ``placement``: creates the tasks that a scheduler places on nodes.
 - ``homes``: records which node has the data of each sticky slot.

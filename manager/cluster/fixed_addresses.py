@@ -16,7 +16,8 @@ from manager.cluster.network_spec import is_local
 from manager.cluster.service_addressing import addressing_of
 from manager.store import Address, Transaction, View, holds_addresses, parse_address
 from swarm.errors import ConflictError, InvalidArgumentError
-from swarm.model import Network, NodeState, Service, Task, TaskState
+from swarm.model import Network, Service, Task, TaskState
+from swarm.presence import meaning_of
 from swarm.settings.addressing import ADDRESS, VIP
 
 
@@ -146,8 +147,7 @@ def _is_leaving(view: View, task: Task) -> bool:
 
 
 def _is_lost(view: View, task: Task) -> bool:
-    node = view.nodes.get(task.node_id)
-    return node is None or node.status.state is NodeState.DOWN
+    return not meaning_of(view.nodes.get(task.node_id)).runs_tasks
 
 
 def _without(task: Task, address: Address) -> Task:

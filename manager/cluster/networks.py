@@ -18,11 +18,15 @@ from manager.cluster.network_spec import (
     driver_of,
     is_local,
 )
-from manager.cluster.removed_networks import check_released, explain_down_nodes
+from manager.cluster.removed_networks import (
+    check_released,
+    explain_down_nodes,
+    finish_removal,
+    is_on_absent_node,
+)
 from manager.cluster.requirements import use_features
 from manager.cluster.service_spec import service_networks
 from manager.cluster.subnets import allocate_subnets, allocate_vnis, requested_subnets
-from manager.cluster.tasks import is_on_down_node
 from manager.store import (
     Transaction,
     View,
@@ -98,9 +102,9 @@ def remove_network(tx: Transaction, network_id: str) -> None:
         raise PreconditionError(f"network {network_id} is in use by service {service.id}")
     tasks = [task for task in tx.tasks.by_network(network_id) if holds_addresses(task)]
     for task in tasks:
-        # A service's task on a node that is down will be updated when the node returns.
+        # A service's task on an absent node will be updated when the node returns.
         is_ending = task.service_id and (
-            task.service_id not in tx.services or is_on_down_node(tx, task)
+            task.service_id not in tx.services or is_on_absent_node(tx, task)
         )
         if task.desired_state <= TaskState.RUNNING and not is_ending:
             remedy = explain_down_nodes(tx, [task])
@@ -108,26 +112,7 @@ def remove_network(tx: Transaction, network_id: str) -> None:
     if tasks:
         tx.update(replace(network, pending_delete=True))
     else:
-        _delete_network(tx, network)
-
-
-def finish_removal(tx: Transaction, network_id: str) -> None:
-    """Delete a removed network if its last task has ended."""
-    network = tx.networks.get(network_id)
-    if network is not None and not any(map(holds_addresses, tx.tasks.by_network(network_id))):
-        _delete_network(tx, network)
-
-
-def _delete_network(tx: Transaction, network: Network) -> None:
-    """Delete a network, its terminated tasks and the nodes' load-balancer addresses on it."""
-    for task in tx.tasks.by_network(network.id):
-        tx.delete(task)
-    for node in tx.nodes.by_network(network.id):
-        kept = tuple(
-            attachment for attachment in node.attachments if attachment.network.id != network.id
-        )
-        tx.update(replace(node, attachments=kept))
-    tx.delete(network)
+        finish_removal(tx, network_id)
 
 
 def allocate_network(view: View, network: Network) -> Network:

@@ -2,7 +2,8 @@
 
 - A task whose desired state is REMOVE, or whose service was removed, is stopped and then deleted.
 - Of the tasks in a slot of a service, the newest are kept as history, up to the cluster's limit.
-- A network that was removed while its tasks were shutting down is deleted after them.
+- A network that was removed while its tasks were shutting down is deleted after them. Its subnets
+  do not wait for absent nodes.
 - An attachment that ended is kept for a minute, in which its engine normally detaches it.
 - An earlier version of a secret or config is deleted when no service, rollback or task needs it.
 
@@ -26,10 +27,15 @@ from manager.cluster.file_versions import (
     unused,
     unused_by_services,
 )
-from manager.cluster.networks import finish_removal
+from manager.cluster.removed_networks import (
+    can_advance,
+    detach_task,
+    finish_removal,
+    tasks_to_detach,
+)
 from manager.cluster.services import has_external_scheduler
 from manager.cluster.tasks import is_active, remove_task
-from manager.store import Change, Store, Transaction, View, holds_addresses
+from manager.store import Change, Store, Transaction, View
 from swarm.errors import InvariantError, SwarmError
 from swarm.model import Config, Network, Node, Secret, Service, Task, TaskState
 from swarm.specs import restart_policy_of
@@ -126,15 +132,24 @@ class TaskReaper:
             del self._attachments[task_id]
             self._remove[task_id] = None
         for network_id in tuple(self._networks):
-            if not any(map(holds_addresses, self._store.view.tasks.by_network(network_id))):
-                await self._store.transact(partial(finish_removal, network_id=network_id))
-                self._networks.discard(network_id)
+            await self._advance_removal(network_id)
         task_ids = tuple(self._remove)
         await transact_in_batches(self._store, task_ids, _remove)
         for task_id in task_ids:
             del self._remove[task_id]
         file_ids = sorted(unused(self._store.view, self._files))
         await transact_in_batches(self._store, file_ids, delete_if_unused)
+
+    async def _advance_removal(self, network_id: str) -> None:
+        """Free as much of a removed network as its remaining tasks allow."""
+        store = self._store
+        task_ids = tasks_to_detach(store.view, network_id)
+        await transact_in_batches(store, task_ids, partial(detach_task, network_id=network_id))
+        network = store.view.networks.get(network_id)
+        if network is not None and can_advance(store.view, network):
+            await store.transact(partial(finish_removal, network_id=network_id))
+        if network_id not in store.view.networks:
+            self._networks.discard(network_id)
 
     def _trim_history(self) -> None:
         """Remove the oldest ended tasks of slots that exceed the history limit."""

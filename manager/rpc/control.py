@@ -30,7 +30,7 @@ from manager.cluster.services import (
     update_service,
 )
 from manager.cluster.stored_labels import check_changes
-from manager.cluster.tasks import delete_task, runtime_of
+from manager.cluster.tasks import delete_task, is_on_down_node, runtime_of
 from manager.rpc.access import Caller
 from manager.rpc.filters import bounded, has_labels, one_of, select
 from manager.rpc.passwords import hide_passwords
@@ -61,7 +61,9 @@ from swarm.model import (
     Service,
     ServiceSpec,
     Task,
+    TaskState,
 )
+from swarm.settings.policy import STACK_LABEL
 
 DEMOTION_SECONDS: Final = 10
 """Maximum time that removing a node waits for its pending demotion, in seconds."""
@@ -254,6 +256,7 @@ class Control(FileCalls):
                 and one_of(int(desired_state(task)), filters.desired_states)
                 and one_of(runtime_of(task.spec), filters.runtimes)
                 and (not filters.up_to_date or is_up_to_date(view, task))
+                and not (STACK_LABEL in filters.labels and _has_left_stack(view, task))
             )
 
         tasks = list(filter(matches, select(view.tasks, filters, _indexed_tasks(view, filters))))
@@ -398,6 +401,17 @@ def _services_on(view: View, network_ids: Iterable[str]) -> set[str]:
         if network is not None:
             service_ids.update(service.id for service in view.services.by_network(network))
     return service_ids
+
+
+def _has_left_stack(view: View, task: Task) -> bool:
+    """Return whether a task of a removed service has ended, or is on a node that is down.
+
+    ``docker stack rm --detach=false`` polls the stack's tasks. It would wait for a dead node, and
+    it miscounts, and never ends, if it sees a task that has ended and is deleted afterwards.
+    """
+    if task.service_id in view.services:
+        return False
+    return task.status.state > TaskState.RUNNING or is_on_down_node(view, task)
 
 
 def _indexed_tasks(view: View, filters: pb.ListTasksRequest.Filters) -> list[Task] | None:

@@ -11,8 +11,11 @@ from manager.rpc import requests
 from swarm.api.docker.swarmkit import control_pb2, types_pb2
 from swarm.contract import VNI_OPTION
 from swarm.model import NodeState
+from swarm.settings.policy import STACK_LABEL
 
 pytestmark = pytest.mark.long
+
+STACK = {STACK_LABEL: "shop"}
 
 
 @pytest.fixture
@@ -37,7 +40,7 @@ async def stopping(swarm):
     await swarm.use_scheduler()
     network = (await create(swarm)).network
     spec = {
-        "annotations": {"name": "web"},
+        "annotations": {"name": "web", "labels": STACK},
         "task": {"container": {"image": "nginx"}, "networks": [{"target": network.id}]},
         "replicated": {"replicas": 1},
     }
@@ -53,7 +56,7 @@ async def test_a_new_network_waits_for_the_tasks(swarm, stopping, code_of, monke
     engine, session, task_id = stopping
     with monkeypatch.context() as patch:
         patch.setattr(requests, "REMOVAL_SECONDS", 0)
-        assert await code_of(create(swarm)) == (
+        assert await code_of(create(swarm, vni="5001")) == (
             "ALREADY_EXISTS",
             (
                 "subnet 10.78.0.0/24 belongs to the removed network back until its last tasks have"
@@ -67,17 +70,21 @@ async def test_a_new_network_waits_for_the_tasks(swarm, stopping, code_of, monke
     assert (await creating).network.ipam.configs[0].subnet == "10.78.0.0/24"
 
 
-async def test_a_node_that_is_down_is_named_with_a_remedy_that_works(swarm, stopping, code_of):
+async def test_a_node_that_is_down_holds_back_only_a_chosen_vni(swarm, stopping, code_of):
+    async def listed(**filters):
+        response = await swarm.control.ListTasks(control_pb2.ListTasksRequest(filters=filters))
+        return len(response.tasks)
+
     node_id = stopping[0].node_id
+    assert await listed(labels=STACK) == 1
+    creating = asyncio.ensure_future(create(swarm, "10.78.0.0/25", "5001"))
     await swarm.manager.store.transact(lambda tx: set_node_state(tx, node_id, NodeState.DOWN, ""))
-    for call, what in (
-        (lambda: create(swarm, "10.78.0.0/25", "5001"), "subnet 10.78.0.0/24"),
-        (lambda: create(swarm, "10.79.0.0/24"), "VNI 5000"),
-    ):
-        assert (await code_of(call()))[1] == (
-            f"{what} belongs to the removed network back until its last tasks have "
-            f"stopped, and node"
-            " w1 is down: start it, or run 'docker node rm w1' if it will not return"
-        )
+    network = (await creating).network
+    assert (await listed(labels=STACK), await listed()) == (0, 1)
+    await swarm.control.RemoveNetwork(control_pb2.RemoveNetworkRequest(network_id=network.id))
+    assert (await code_of(create(swarm)))[1] == (
+        "VNI 5000 belongs to the removed network back until its last tasks have stopped, and node"
+        " w1 is down: start it, or run 'docker node rm w1' if it will not return"
+    )
     await swarm.control.RemoveNode(control_pb2.RemoveNodeRequest(node_id=node_id))
     assert (await create(swarm)).network.spec.annotations.name == "back"

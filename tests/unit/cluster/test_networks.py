@@ -14,9 +14,9 @@ from manager.cluster.network_spec import check_network_spec
 from manager.cluster.networks import (
     allocate_network,
     create_network,
-    finish_removal,
     remove_network,
 )
+from manager.cluster.removed_networks import finish_removal
 from swarm.errors import (
     ConflictError,
     ExhaustedError,
