@@ -111,6 +111,12 @@ FROM_MANAGER_KEY: Final = "overswarm-again"
 The value ``true`` means that the caller should retry with the new leader.
 """
 
+OPTIONAL_KEY: Final = "overswarm-optional"
+"""gRPC metadata key for a call whose client can do without the answer.
+
+Such a call waits for an election, but fails at once if the leader has been missing for longer.
+"""
+
 RETRY_AFTER_KEY: Final = "overswarm-retry-after"
 """gRPC trailer with the number of seconds to wait before retrying a call to a busy manager."""
 

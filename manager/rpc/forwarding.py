@@ -22,7 +22,7 @@ from manager.dispatcher.admission import TermEndedError
 from manager.replication import DroppedError, NotLeaderError, QuorumLostError
 from manager.rpc.access import Caller, forwarding_metadata
 from manager.rpc.leader import Leader, LeaderTracker
-from swarm.contract import FROM_MANAGER_KEY, REQUEST_ID_KEY
+from swarm.contract import FROM_MANAGER_KEY, OPTIONAL_KEY, REQUEST_ID_KEY
 from swarm.errors import SwarmError
 from swarm.net import grpc_options
 from swarm.net.dialer import TlsDialer
@@ -113,6 +113,8 @@ class Forwarder:
         remaining: float | None = context.time_remaining()
         if remaining is not None:
             max_wait = min(remaining, max_wait)
+        if OPTIONAL_KEY in caller.metadata:
+            max_wait = min(MAX_WAIT - self._leader.outage_seconds, max_wait)
         deadline = now() + max_wait
         while True:
             leader = await self._leader.wait_for_leader(deadline - now())

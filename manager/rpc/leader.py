@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -31,6 +32,7 @@ class LeaderTracker:
         """The current leader, or None if there is none."""
         self.outage = "The swarm does not have a leader: this manager is starting."
         """The error message that users get while there is no leader."""
+        self._changed_at = time.monotonic()
         self._changed = asyncio.Event()
         self._listeners: list[Callable[[Leader | None], None]] = []
 
@@ -45,10 +47,16 @@ class LeaderTracker:
             leader = Leader(term=status.term, addr=addr, is_self=is_self)
         if leader != self.current:
             self.current = leader
+            self._changed_at = time.monotonic()
             self._changed.set()
             self._changed = asyncio.Event()
             for listener in self._listeners:
                 listener(leader)
+
+    @property
+    def outage_seconds(self) -> float:
+        """How long there has been no leader, or 0 if there is one."""
+        return 0.0 if self.current is not None else time.monotonic() - self._changed_at
 
     def on_change(self, listener: Callable[[Leader | None], None]) -> None:
         """Call ``listener`` whenever the leader changes."""

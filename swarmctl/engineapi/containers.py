@@ -14,12 +14,11 @@ from urllib.parse import quote, urlencode
 
 from swarm.docker.convert import Json, fields
 from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.known_networks import known_networks
 from swarmctl.engineapi.networks import (
     drop_swarm_id,
-    find_network,
     names_by_id,
     shown_ids,
-    swarm_networks,
 )
 from swarmctl.engineapi.new_networks import engine_has, wait_for_engine
 from swarmctl.engineapi.request import Call
@@ -175,10 +174,12 @@ async def _wait_for_networks(call: Call, names: list[str]) -> None:
     Raises:
         RefusedError: only services may use a network.
     """
-    if (await call.daemon.info()).manager:
-        networks = await swarm_networks(call, names)
+    known = await known_networks(call, names)
+    if known.outage is not None:
+        return  # no network can appear
+    if known.from_managers:
         for name in names:
-            network = find_network(networks, name)
+            network = known.find(name)
             if network is None:
                 # Let the container fail at start. A 404 here would make clients pull the image.
                 return

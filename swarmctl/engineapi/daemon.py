@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import AsyncGenerator, Collection, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -19,6 +20,7 @@ from swarm.api.overswarm.v1.events_pb2_grpc import EventsStub
 from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
 from swarm.api.overswarm.v1.networks_pb2_grpc import NetworksStub
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub
+from swarm.contract import OPTIONAL_KEY
 from swarm.identity.ids import ID_LENGTH
 from swarm.net import grpc_options
 from swarm.net.grpc_errors import explain
@@ -49,6 +51,16 @@ class Daemon:
         self._networks: Any = NetworksStub(self._channel)
         self._events: Any = EventsStub(self._channel)
         self._logs: Any = LogsStub(self._channel)
+        self._metadata: tuple[tuple[str, str], ...] = ()
+
+    def optional(self) -> Daemon:
+        """Return a client whose manager calls fail at once if the quorum is lost.
+
+        It is for requests that can be answered without the managers.
+        """
+        client = copy.copy(self)
+        client._metadata = ((OPTIONAL_KEY, "true"),)  # noqa: SLF001  # an instance of this class
+        return client
 
     async def close(self) -> None:
         await self._channel.close()
@@ -69,7 +81,9 @@ class Daemon:
         stubs = (self._control, self._ca, self._certificates, self._networks)
         stub = next(candidate for candidate in stubs if hasattr(candidate, method))
         try:
-            return await getattr(stub, method)(request, timeout=CALL_TIMEOUT)
+            return await getattr(stub, method)(
+                request, timeout=CALL_TIMEOUT, metadata=self._metadata
+            )
         except grpc.aio.AioRpcError as error:
             text = explain(error, "the daemon")
             raise manager_refusal(error.code().name, text, await self.info()) from error

@@ -11,16 +11,17 @@ from dataclasses import replace
 from typing import Final
 from urllib.parse import quote
 
+import structlog
+
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2, networks_pb2
-from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.convert import Json, fields
 from swarm.docker.predefined import PREDEFINED
 from swarm.settings.policy import STACK_LABEL, is_policy_label
-from swarm.util.lookup import lookup
 from swarmctl.engineapi import network_filters
 from swarmctl.engineapi.errors import RefusedError, not_found
+from swarmctl.engineapi.known_networks import KnownNetworks, find_network, known_networks
 from swarmctl.engineapi.new_networks import (
     engine_has,
     overlap_warnings,
@@ -61,24 +62,27 @@ _WORKER: Final = (
     " manager node."
 )
 
+log = structlog.get_logger(component="engineapi")
+
 
 async def list_(call: Call) -> Response:
     names = ("driver", "type", "name", "id", "label", "scope", "dangling")
     filters = call.filters(names)
     stack = labels_of(filters.get("label", ())).get(STACK_LABEL, "")
-    networks, others = await asyncio.gather(
-        swarm_networks(call, stack=stack if stack.isascii() else ""),
+    is_required = filters.get("scope") == ["swarm"]
+    known, others = await asyncio.gather(
+        known_networks(call, stack=stack if stack.isascii() else "", is_required=is_required),
         _engine_networks(call, filters),
     )
-    ours = [network_json(network) for network in networks]
+    ours = [network_json(network) for network in known.networks]
     if "dangling" in filters:
         unused = network_filters.dangling(filters["dangling"])
-        used = await _used_networks(call)
+        used = await _used_networks(call, known)
         ours = [
             network for network in ours if (network["Id"] in used or network["Ingress"]) != unused
         ]
     ours = await network_filters.select(ours, filters)
-    return answer([*ours, *_without_copies(others, networks)])
+    return answer([*ours, *_without_copies(others, known.networks)])
 
 
 async def _engine_networks(call: Call, filters: dict[str, list[str]]) -> list[Json]:
@@ -100,17 +104,26 @@ def _without_copies(engine_networks: list[Json], networks: list[objects_pb2.Netw
 async def inspect(call: Call) -> Response:
     scope = call.query.get("scope")
     if scope == "swarm" and (await call.daemon.info()).manager:
-        network = find_network(await _service_networks(call, [call.name]), call.name)
+        networks = await _service_networks(call, [call.name])
+        known = KnownNetworks(networks=networks, from_managers=True)
+    elif scope == "local":
+        known = KnownNetworks(networks=[])
     else:
-        network = None if scope == "local" else await _find(call)
+        known = await known_networks(call, [call.name])
+    network = known.find(call.name)
     if network is None:
+        if known.outage is not None and await _engine_network(call, call.name) is None:
+            # Compose creates a missing network only after this status.
+            text = f"network {call.name} not found on this node; the managers did not answer"
+            raise RefusedError(404, f"{text}: {known.outage}")
         answered = await _ask_engine(call)
         local = json.loads(answered.body or b"{}") if answered.status == 200 else {}
         if local.get("Driver") != ENGINE_DRIVER:
             return answered
         if scope == "local":
             raise not_found("network", call.name)
-        network = find_network(await swarm_networks(call, [swarm_id(local)]), swarm_id(local))
+        known = await known_networks(call, [swarm_id(local)])
+        network = known.find(swarm_id(local))
         if network is None:  # a worker knows a network of the swarm only while it is in use there
             return answer({**local, "Id": swarm_id(local), "Scope": "swarm", "Driver": "overlay"})
     if is_node_local(network):
@@ -130,10 +143,10 @@ async def inspect(call: Call) -> Response:
         result["Peers"] = [own, *result.get("Peers", ())]
     if call.flag("verbose"):
         filters = {"network_ids": [network.id]}
-        services = await call.daemon.list("service", **filters) if info.manager else ()
+        services = await call.daemon.list("service", **filters) if known.from_managers else ()
         if shown := services_json(network.id, endpoints, services, info.advertise_addr):
             result["Services"] = shown
-    if info.manager and call.version >= _STATUS_SINCE:
+    if known.from_managers and call.version >= _STATUS_SINCE:
         result |= await _status(call, network.id)
     return answer(result)
 
@@ -209,8 +222,8 @@ async def create(call: Call) -> Response:
 
 
 async def _is_swarm_name(call: Call, name: str) -> bool:
-    with contextlib.suppress(RefusedError):  # the engine's own networks work without the swarm
-        similar = await swarm_networks(call, [name])
+    with contextlib.suppress(RefusedError):  # the engine's own networks work without the daemon
+        similar = (await known_networks(call, [name])).networks
         return any(network.spec.annotations.name == name for network in similar)
     return False
 
@@ -231,10 +244,11 @@ async def prune(call: Call) -> Response:
         is_old = network_filters.created(network) <= until
         return is_old and network_filters.matches(network, filters)
 
-    networks = await swarm_networks(call)
+    known = await known_networks(call)
+    if known.outage is not None:  # the response has no field for a warning
+        log.warning("networks.prune.only_local", reason=str(known.outage))
     deleted = []
-    is_manager = (await call.daemon.info()).manager
-    removable = networks if is_manager else []
+    removable = known.networks if known.from_managers else []
     for network in removable:
         if network.spec.ingress or not is_selected(network_json(network)):
             continue
@@ -247,7 +261,7 @@ async def prune(call: Call) -> Response:
         else:
             deleted.append(network.spec.annotations.name)
     unused = await _engine_networks(call, {"dangling": ["true"]})
-    for other in _without_copies(unused, networks):
+    for other in _without_copies(unused, known.networks):
         if not other.get("ConfigOnly") and is_selected(other):
             status, _, _ = await call.engine.forward("DELETE", f"/networks/{other['Id']}", None)
             if status < 300:
@@ -256,7 +270,13 @@ async def prune(call: Call) -> Response:
 
 
 async def remove(call: Call) -> Response:
-    network = await _find(call)
+    known = await known_networks(call, [call.name])
+    network = known.find(call.name)
+    if network is None and known.outage is not None:
+        local = await _engine_network(call, call.name)
+        if local is None or local["Driver"] == ENGINE_DRIVER:  # it may be one of the swarm's
+            known = await known_networks(call, [call.name], is_required=True)
+            network = known.find(call.name)
     if network is None:
         return await _ask_engine(call)
     request = control_pb2.RemoveNetworkRequest(network_id=network.id)
@@ -266,7 +286,7 @@ async def remove(call: Call) -> Response:
 
 async def attach(call: Call) -> Response:
     """Connect or disconnect a container, passing a swarm network to the engine by name."""
-    network = await _find(call)
+    network = (await known_networks(call, [call.name])).find(call.name)
     body = await call.body()
     check_connect(await call.gap(), body)
     drop_swarm_id(fields(body).get("endpointconfig"))
@@ -287,28 +307,6 @@ def drop_swarm_id(endpoint: object) -> None:
     """Clear a swarm network ID in endpoint settings, so that the engine uses the name instead."""
     if isinstance(endpoint, dict) and _SWARM_ID.fullmatch(str(fields(endpoint).get("networkid"))):
         set_key(endpoint, "NetworkID", "")
-
-
-async def swarm_networks(
-    call: Call, texts: Collection[str] = (), *, stack: str = ""
-) -> list[objects_pb2.Network]:
-    """Return the swarm's networks. A worker returns only the networks that it uses.
-
-    ``texts`` (names, IDs or ID prefixes) and ``stack`` are optimisation hints: networks that do not
-    match them may be omitted. Outside a swarm, the result is empty.
-    """
-    info = await call.daemon.info()
-    if info.manager and texts:
-        networks = await call.daemon.networks(texts)
-    elif info.manager:
-        labels = {STACK_LABEL: stack} if stack else {}
-        networks = await call.daemon.list("network", labels=labels)
-    else:
-        answer = await call.daemon.local("ListLocalNetworks", local_pb2.ListLocalNetworksRequest())
-        networks = [local.network for local in answer.networks]
-    return [
-        network for network in networks if PREDEFINED_LABEL not in network.spec.annotations.labels
-    ]
 
 
 async def _service_networks(call: Call, texts: Collection[str]) -> list[objects_pb2.Network]:
@@ -343,13 +341,6 @@ async def resolve_targets(call: Call, configs: Sequence[types_pb2.NetworkAttachm
         config.target = network.id
 
 
-def find_network(networks: list[objects_pb2.Network], text: str) -> objects_pb2.Network | None:
-    """Look up a network by ID, name or ID prefix, in that order."""
-    return lookup(
-        "network", text, networks, lambda network: (network.id, network.spec.annotations.name)
-    )
-
-
 def swarm_id(network: Json) -> str:
     """Extract the swarm's network ID from the engine's JSON for a network."""
     return str((network["IPAM"]["Options"] or {}).get("network") or network["Id"])
@@ -375,7 +366,7 @@ async def names_by_id(call: Call, texts: list[str]) -> dict[str, str]:
     filters = json.dumps({"driver": [ENGINE_DRIVER]})
     engine_networks = await call.engine.get("/networks", filters=filters) or ()
     names = {swarm_id(network): network["Name"] for network in engine_networks}
-    for network in await swarm_networks(call, texts):
+    for network in (await known_networks(call, texts)).networks:
         names[network.id] = network.spec.annotations.name
     resolved = {}
     for text in texts:
@@ -385,10 +376,6 @@ async def names_by_id(call: Call, texts: list[str]) -> dict[str, str]:
     return resolved
 
 
-async def _find(call: Call) -> objects_pb2.Network | None:
-    return find_network(await swarm_networks(call, [call.name]), call.name)
-
-
 async def _ask_engine(call: Call, body: Json | None = None) -> Response:
     """Forward a request about a local network to the host's engine."""
     if call.name and (call.engine.find() is None or call.query.get("scope") == "swarm"):
@@ -396,9 +383,9 @@ async def _ask_engine(call: Call, body: Json | None = None) -> Response:
     return await call.ask_engine(body)
 
 
-async def _used_networks(call: Call) -> set[str]:
-    """Return the IDs of the networks in use. A worker considers only its own endpoints."""
-    if not (await call.daemon.info()).manager:
+async def _used_networks(call: Call, known: KnownNetworks) -> set[str]:
+    """Return the IDs of the networks in use. Without the managers, only local endpoints count."""
+    if not known.from_managers:
         endpoints = await call.daemon.local("ListEndpoints", local_pb2.ListEndpointsRequest())
         return {endpoint.network_id for endpoint in endpoints.local}
     tasks = await call.daemon.list("task")

@@ -28,6 +28,8 @@ from manager.raft import (
     is_locked,
 )
 from manager.replication import RemovedError
+from manager.rpc import forwarding
+from manager.rpc.leader import LeaderTracker
 from manager.rpc.membership import NEW_MEMBER, RAFT_ID_KEY
 from swarm.api.docker.swarmkit import (
     ca_pb2,
@@ -38,7 +40,7 @@ from swarm.api.docker.swarmkit import (
     membership_pb2_grpc,
     types_pb2,
 )
-from swarm.contract import REQUEST_ID_KEY, RETRY_AFTER_KEY, VERSION_KEY
+from swarm.contract import OPTIONAL_KEY, REQUEST_ID_KEY, RETRY_AFTER_KEY, VERSION_KEY
 from swarm.errors import UnavailableError
 from swarm.identity.certs import Credentials, certificates_untrusted
 from swarm.identity.keystore import KeyStore, LockedError
@@ -165,7 +167,9 @@ async def test_calls_continue_while_leadership_is_transferred(three: Group) -> N
 
 @pytest.mark.long
 @only_raft
-async def test_without_a_majority_every_call_fails(three: Group, code_of: Code) -> None:
+async def test_without_a_majority_every_call_fails(
+    three: Group, code_of: Code, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """With Docker's message. Calls work again when the majority is back."""
     last, *others = three.running
     for other in others:
@@ -175,6 +179,19 @@ async def test_without_a_majority_every_call_fails(three: Group, code_of: Code) 
     assert text.startswith("The swarm does not have a leader.")
     code, text = await code_of(last.control.ListNodes(control_pb2.ListNodesRequest()))
     assert (code, "does not have a leader" in text) == ("UNAVAILABLE", True)
+
+    # A client that can do without the answer does not wait for a leader any more.
+    waits, wait = [], LeaderTracker.wait_for_leader
+
+    async def record_wait(tracker: LeaderTracker, max_wait: float) -> Any:
+        waits.append(max_wait)
+        return await wait(tracker, max_wait)
+
+    monkeypatch.setattr(LeaderTracker, "wait_for_leader", record_wait)
+    await until(lambda: last.manager._leader.outage_seconds >= forwarding.MAX_WAIT)
+    call = last.control.ListNodes(control_pb2.ListNodesRequest(), metadata=[(OPTIONAL_KEY, "true")])
+    assert await code_of(call) == (code, text)
+    assert min(waits) <= 0
     await others[0].start()
     await last.network("after")  # what was refused above may take effect now, too
 

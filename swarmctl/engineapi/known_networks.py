@@ -1,0 +1,80 @@
+"""Finds out which networks belong to the swarm, also while the managers cannot answer.
+
+Requests about the engine's own networks and containers need this too, and must work without a
+quorum. Source: dockerd ignores the cluster's errors in such requests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+
+from swarm.api.docker.swarmkit import objects_pb2
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.contract import PREDEFINED_LABEL
+from swarm.settings.policy import STACK_LABEL
+from swarm.util.lookup import lookup
+from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.request import Call
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KnownNetworks:
+    """The swarm's networks, as far as this node knows them.
+
+    Attributes:
+        from_managers: whether the managers have listed them. Otherwise, they are only those in use
+            on this node.
+        outage: why the managers have not answered, if this node is one of them.
+    """
+
+    networks: list[objects_pb2.Network]
+    from_managers: bool = False
+    outage: RefusedError | None = None
+
+    def find(self, text: str) -> objects_pb2.Network | None:
+        return find_network(self.networks, text)
+
+
+async def known_networks(
+    call: Call, texts: Collection[str] = (), *, stack: str = "", is_required: bool = False
+) -> KnownNetworks:
+    """Return the swarm's networks. Outside a swarm, there are none.
+
+    ``texts`` (names, IDs or ID prefixes) and ``stack`` are optimisation hints: networks that do not
+    match them may be omitted.
+
+    Raises:
+        RefusedError: the managers do not answer, and ``is_required`` is set.
+    """
+    outage = None
+    if (await call.daemon.info()).manager:
+        daemon = call.daemon if is_required else call.daemon.optional()
+        labels = {STACK_LABEL: stack} if stack else {}
+        try:
+            if texts:
+                stored = await daemon.networks(texts)
+            else:
+                stored = await daemon.list("network", labels=labels)
+        except RefusedError as error:
+            if is_required or error.code < 500:
+                raise
+            outage = error
+        else:
+            return KnownNetworks(networks=_without_predefined(stored), from_managers=True)
+    answer = await call.daemon.local("ListLocalNetworks", local_pb2.ListLocalNetworksRequest())
+    in_use = _without_predefined(local.network for local in answer.networks)
+    return KnownNetworks(networks=in_use, outage=outage)
+
+
+def find_network(networks: list[objects_pb2.Network], text: str) -> objects_pb2.Network | None:
+    """Look up a network by ID, name or ID prefix, in that order."""
+    return lookup(
+        "network", text, networks, lambda network: (network.id, network.spec.annotations.name)
+    )
+
+
+def _without_predefined(networks: Iterable[objects_pb2.Network]) -> list[objects_pb2.Network]:
+    return [
+        network for network in networks if PREDEFINED_LABEL not in network.spec.annotations.labels
+    ]
