@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -23,7 +24,7 @@ from swarm.api.docker.swarmkit import (
     specs_pb2,
     types_pb2,
 )
-from swarm.api.overswarm.v1 import backup_pb2, backup_pb2_grpc
+from swarm.api.overswarm.v1 import backup_pb2, backup_pb2_grpc, images_pb2, images_pb2_grpc
 from swarm.contract import FROM_MANAGER_KEY, MANAGER_SOCKET
 from swarm.docker.jobs import job_size
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
@@ -38,6 +39,8 @@ UNLOCK_KEY_TIMEOUT: Final = 75.0
 LIST_TIMEOUT: Final = 15.0
 EXPORT_TIMEOUT: Final = 60.0
 STATUS_TIMEOUT: Final = 3.0
+EVACUATION_TIMEOUT: Final = 300.0
+"""Maximum time that leaving waits for images to be copied, in seconds. Clients wait for 600."""
 
 _OPTIONS: Final = grpc_options.client(grpc_options.UNLIMITED)
 
@@ -136,7 +139,7 @@ class ManagerClient:
         """Raise PreconditionError if the cluster might not survive this manager leaving.
 
         With ``majority``, more than half of the other managers must be reachable. Otherwise, one is
-        enough.
+        enough. Images in use that only this manager has are copied to another one first.
         """
         try:
             others = _reachable_managers(await self._nodes())
@@ -151,6 +154,17 @@ class ManagerClient:
         if reachable < required:
             counts = NO_QUORUM.format(left=reachable, all=len(others))
             raise PreconditionError(LEAVING + counts + RECOVERY)
+        await self._evacuate_images()
+
+    async def _evacuate_images(self) -> None:
+        try:
+            async with asyncio.timeout(EVACUATION_TIMEOUT), self._channel() as channel:
+                await images_pb2_grpc.ImagesStub(channel).Evacuate(images_pb2.EvacuateRequest())
+        except TimeoutError as error:
+            raise PreconditionError(
+                f"{LEAVING}It has the only copy of an image in use, which another manager is still"
+                " downloading. Try again, or use `--force` to give up the image."
+            ) from error
 
     async def status(self) -> ClusterStatus:
         """Return the health of the cluster's nodes, managers, services and scheduled jobs."""

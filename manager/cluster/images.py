@@ -1,14 +1,16 @@
-"""Finds out which services use a swarm image, and which nodes may fetch and run it."""
+"""Finds out which services use a swarm image, and which nodes may fetch, run or discard it."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from manager.cluster.features import lacks
-from manager.store import View
+from manager.store import Transaction, View
 from swarm.features import Feature
-from swarm.images.reference import IMAGES_LABEL, PREFIX, Reference, match
-from swarm.model import NodeDescription, TaskSpec, TaskState
+from swarm.images.reference import DISCARD_LABEL, IMAGES_LABEL, PREFIX, Reference, match
+from swarm.model import NodeDescription, NodeSpec, TaskSpec, TaskState
+from swarm.settings.label_values import is_on
 from swarm.specs import container_of
 
 _ENCODED_PREFIX: Final = PREFIX.encode()
@@ -44,6 +46,20 @@ def needs_image(view: View, node_id: str, image: Reference) -> bool:
         task.status.state <= TaskState.RUNNING and image_of(task.spec) == image
         for task in view.tasks.by_node(node_id)
     )
+
+
+def discards_images(spec: NodeSpec) -> bool:
+    """Return whether a node's demotion is forced, and so does not wait for its images."""
+    return is_on(spec.annotations.labels, DISCARD_LABEL)
+
+
+def discard_images(tx: Transaction, node_id: str) -> None:
+    """Force a node's pending demotion."""
+    node = tx.nodes.require(node_id)
+    if node.role is not node.spec.desired_role:
+        labels = {**node.spec.annotations.labels, DISCARD_LABEL: "true"}
+        annotations = replace(node.spec.annotations, labels=labels)
+        tx.update(replace(node, spec=replace(node.spec, annotations=annotations)))
 
 
 def why_unusable(description: NodeDescription | None, image: Reference | None) -> str:

@@ -22,6 +22,7 @@ from swarm.contract import (
     KEYS_PER_SUBSYSTEM,
 )
 from swarm.errors import InvalidArgumentError
+from swarm.images.reference import DISCARD_LABEL
 from swarm.model import (
     EncryptionKey,
     Node,
@@ -83,6 +84,7 @@ def with_role(node: Node, role: NodeRole) -> Node:
     """Return the node with a new role, which placement constraints then use as well."""
     labels = dict(node.spec.annotations.labels)
     labels.pop(FORMER_MANAGER_LABEL, None)
+    labels.pop(DISCARD_LABEL, None)
     annotations = replace(node.spec.annotations, labels=labels)
     return replace(node, role=role, spec=replace(node.spec, annotations=annotations))
 

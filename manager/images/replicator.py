@@ -7,7 +7,7 @@ and drops those that have expired. A push or a removal also contacts the others 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -141,8 +141,13 @@ class Replicator:
                 log.info("image.copied", image=offered.reference)
         await self.merge([offered])
 
-    async def distribute(self, record: pb.ImageRecord, progress: Progress) -> dict[str, str]:
-        """Have the other managers copy an image. Return why some have not, by node ID."""
+    async def distribute(
+        self, record: pb.ImageRecord, progress: Progress, only: Container[str] | None = None
+    ) -> dict[str, str]:
+        """Have the other managers, or ``only`` some, copy an image.
+
+        Return why some have not, by node ID.
+        """
         done: dict[str, int] = {}
 
         async def follow_copy(node_id: str, stub: Any) -> None:
@@ -152,7 +157,7 @@ class Replicator:
                 done[node_id] = message.done_bytes
                 progress(sum(done.values()), record.size * len(done))
 
-        return await self._call_peers(follow_copy)
+        return await self._call_peers(follow_copy, only)
 
     def name_of(self, node_id: str) -> str:
         """Return a manager's host name, or its ID if it has none."""
@@ -165,7 +170,9 @@ class Replicator:
         addresses.pop(self.node_id, None)
         return addresses
 
-    async def _call_peers(self, action: Callable[[str, Any], Awaitable[None]]) -> dict[str, str]:
+    async def _call_peers(
+        self, action: Callable[[str, Any], Awaitable[None]], only: Container[str] | None = None
+    ) -> dict[str, str]:
         """Run ``action`` with each other manager's ID and stub. Return the failures by node ID."""
         failures = {}
 
@@ -182,5 +189,6 @@ class Replicator:
 
         async with asyncio.TaskGroup() as group:
             for node_id, address in self._peers().items():
-                group.create_task(call(node_id, address))
+                if only is None or node_id in only:
+                    group.create_task(call(node_id, address))
         return failures

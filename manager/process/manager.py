@@ -26,6 +26,7 @@ from manager.cluster.cluster import forget_expired_certificates
 from manager.cluster.nodes import check_version, demote_lost_managers
 from manager.config import SECOND, ManagerConfig, Mode
 from manager.dispatcher.dispatcher import Dispatcher
+from manager.images.evacuation import evacuate
 from manager.images.replicator import Replicator
 from manager.images.storage import ImageStorage
 from manager.process.autolock import Autolock
@@ -286,6 +287,7 @@ class Manager:
             has_leader=lambda: self._leader.current is not None,
             check_health=partial(check_health, self._dialer),
             apply_autolock=autolock.apply,
+            evacuate=partial(evacuate, replicator),
             prepare_log=prepare_log,
             images=Images(client, replicator, self._docker_socket),
             image_transfer=ImageTransfer(client, replicator),
@@ -330,7 +332,7 @@ class Manager:
             partial(rotate_keys, self.store, self._key_age, period),
             self._forget_expired_certificates,
             *opened.duties,
-            partial(apply_roles, self.store, replication),
+            partial(apply_roles, self.store, replication, partial(evacuate, replicator)),
             TaskReaper(self.store, self.clock).run,
             partial(reconcile_root_ca, self.store, self.clock),
             Scheduler(self.store, self.clock).run,

@@ -6,6 +6,7 @@ Source: SwarmKit ``api/control.proto`` and ``manager/controlapi``.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -18,6 +19,7 @@ from manager.cluster.changes import transact_in_batches
 from manager.cluster.cluster import check_cluster_spec, redacted, update_cluster
 from manager.cluster.edits import check_no_conflict
 from manager.cluster.features import lacks
+from manager.cluster.images import discard_images, discards_images, images_in_use
 from manager.cluster.networks import create_network, prepare_networks, remove_network
 from manager.cluster.nodes import assign_ingress_address, engine_of, remove_node, update_node
 from manager.cluster.requirements import needs_nothing_new, require_features
@@ -48,7 +50,7 @@ from manager.store import TooLargeError, Transaction, View
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2 as pb
 from swarm.api.docker.swarmkit import types_pb2
-from swarm.errors import InvalidArgumentError
+from swarm.errors import InvalidArgumentError, PreconditionError, UnavailableError
 from swarm.features import Feature
 from swarm.model import (
     ClusterSpec,
@@ -68,6 +70,12 @@ from swarm.settings.policy import STACK_LABEL
 DEMOTION_SECONDS: Final = 10
 """Maximum time that removing a node waits for its pending demotion, in seconds."""
 
+EVACUATION_SECONDS: Final = 15
+"""Maximum time that a demotion request waits for a manager's images to be copied, in seconds.
+
+Clients time out after 30. After this time, the demotion is accepted and takes effect later.
+"""
+
 _PREVIOUS: Final = pb.UpdateServiceRequest.PREVIOUS
 _SPECS: Final[Mapping[str, type[ServiceSpec | NetworkSpec]]] = {
     "CreateService": ServiceSpec,
@@ -80,6 +88,7 @@ class Control(FileCalls):
     """Reads and changes the cluster's objects (``docker.swarmkit.v1.Control``).
 
     UpdateCluster waits for ``apply_autolock``, so that the new unlock key is the only one needed.
+    ``evacuate`` returns once the swarm no longer depends on a manager's images.
     """
 
     def __init__(
@@ -88,12 +97,14 @@ class Control(FileCalls):
         managers: Callable[[], Mapping[str, ManagerStatus]],
         quorum: Callable[[int], int],
         apply_autolock: Callable[[], Awaitable[None]],
+        evacuate: Callable[[str], Awaitable[None]],
     ) -> None:
         super().__init__(client)
         self._client = client
         self._managers = managers
         self._quorum = quorum
         self._apply_autolock = apply_autolock
+        self._evacuate = evacuate
         self._encoder = Encoder(client.store)
 
     # Networks
@@ -299,6 +310,8 @@ class Control(FileCalls):
         version = required_field(request, "node_version").index
         spec = codec.decode(NodeSpec, required_field(request, "spec"))
         check_labels(spec.annotations.labels)
+        if spec.desired_role is NodeRole.WORKER and not discards_images(spec):
+            version = await self._prepare_demotion(node_id, version)
 
         def build(tx: Transaction) -> None:
             node = tx.nodes.require(node_id)
@@ -309,10 +322,29 @@ class Control(FileCalls):
         node = self._with_manager_status(view.nodes.require(node_id))
         return pb.UpdateNodeResponse(node=codec.encode(node))
 
+    async def _prepare_demotion(self, node_id: str, version: int) -> int:
+        """Copy the images that only a manager has, and return the node's version to update.
+
+        A change of the node's status during the copy must not make the request out of date.
+
+        Raises:
+            ImageLossError: no other manager can store one of the images.
+        """
+        before = self._client.store.view.nodes.require(node_id)
+        if before.spec.desired_role is NodeRole.WORKER or before.meta.version.index != version:
+            return version
+        with contextlib.suppress(TimeoutError, UnavailableError):  # the leader goes on trying
+            async with asyncio.timeout(EVACUATION_SECONDS):
+                await self._evacuate(node_id)
+        after = self._client.store.view.nodes.require(node_id)
+        return after.meta.version.index if after.spec == before.spec else version
+
     async def RemoveNode(
         self, request: pb.RemoveNodeRequest, caller: Caller
     ) -> pb.RemoveNodeResponse:
         node_id = required(request.node_id, "node ID")
+        if request.force and self._is_being_demoted(node_id):
+            await self._client.store.transact(partial(discard_images, node_id=node_id))
         await self._await_demotion(node_id)
         await self._client.write(
             caller, lambda tx: remove_node(tx, node_id, self._managers(), force=request.force)
@@ -322,11 +354,19 @@ class Control(FileCalls):
     async def _await_demotion(self, node_id: str) -> None:
         """Wait for a pending demotion to take effect, so that ``node demote && node rm`` works."""
         for _ in range(DEMOTION_SECONDS * 10):
-            node = self._client.store.view.nodes.get(node_id)
-            is_demoted = node is not None and node.spec.desired_role is NodeRole.WORKER
-            if not is_demoted or node_id not in self._managers():
+            if not self._is_being_demoted(node_id):
                 return
             await asyncio.sleep(0.1)  # Poll: the group of managers is not in the store.
+        if images_in_use(self._client.store.view):
+            raise PreconditionError(
+                f"node {node_id} is still being demoted, which waits until another manager has"
+                " its images: check 'swarm image ls' and try again, or give them up with --force"
+            )
+
+    def _is_being_demoted(self, node_id: str) -> bool:
+        node = self._client.store.view.nodes.get(node_id)
+        is_demoted = node is not None and node.spec.desired_role is NodeRole.WORKER
+        return is_demoted and node_id in self._managers()
 
     def _with_manager_status(self, node: Node) -> Node:
         status = self._managers().get(node.id)

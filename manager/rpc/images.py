@@ -13,6 +13,7 @@ import structlog
 
 from manager.cluster.images import images_in_use, needs_image
 from manager.images.engine import EngineExport
+from manager.images.evacuation import evacuate
 from manager.images.importer import Importer
 from manager.images.replicator import Replicator
 from manager.images.storage import blobs_of
@@ -143,6 +144,12 @@ class Images:
         audit.record(caller, [f"remove image {image}"], view)
         await self._replicator.exchange()
         return pb.RemoveImageResponse()
+
+    async def Evacuate(self, _: pb.EvacuateRequest, caller: Caller) -> pb.EvacuateResponse:
+        if self._storage.records:
+            await self._client.read()  # an outdated store must not decide what is unused
+            await evacuate(self._replicator, self._replicator.node_id)
+        return pb.EvacuateResponse()
 
     def _warnings(self, failures: dict[str, str], consequence: str) -> list[str]:
         return sorted(

@@ -73,6 +73,7 @@ def manager_services(
     has_leader: Callable[[], bool],
     check_health: Callable[[str, str], Awaitable[None]],
     apply_autolock: Callable[[], Awaitable[None]],
+    evacuate: Callable[[str], Awaitable[None]],
     prepare_log: PrepareLog,
     images: Images | None = None,
     image_transfer: ImageTransfer | None = None,
@@ -85,7 +86,11 @@ def manager_services(
     log_changes = asyncio.Lock()
     confirmations = NetworkConfirmations()
     handlers: tuple[tuple[Any, str, object | None], ...] = (
-        (control_pb2, "Control", Control(client, managers, replication.quorum, apply_autolock)),
+        (
+            control_pb2,
+            "Control",
+            Control(client, managers, replication.quorum, apply_autolock, evacuate),
+        ),
         (resource_pb2, "ResourceAllocator", ResourceAllocator(client)),
         (dispatcher_pb2, "Dispatcher", DispatcherService(dispatcher)),
         (ca_pb2, "CA", CA(client, root)),

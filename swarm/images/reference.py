@@ -16,6 +16,9 @@ PREFIX: Final = "overswarm.invalid/"
 IMAGES_LABEL: Final = "overswarm.images"
 """Engine label with the architecture of the swarm images that a node can fetch and run."""
 
+DISCARD_LABEL: Final = "overswarm.discard-images"
+"""Node label that forces a manager's demotion although it has the only copy of an image in use."""
+
 CONSTRAINT_PREFIX: Final = f"engine.labels.{IMAGES_LABEL}=="
 
 RETENTION_SECONDS: Final = 24 * 3600

@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 from swarm import contract
 from swarm.errors import InvalidArgumentError
 from swarm.features import FEATURES_LABEL
-from swarm.images.reference import IMAGES_LABEL
+from swarm.images.reference import DISCARD_LABEL, IMAGES_LABEL
 from swarm.settings import addressing, allowlists, balancing, cron, devices, network_options, policy
 from swarm.settings.label_values import boolean_of, parse_boolean, parse_duration
 from swarm.settings.routes import ROUTES_LABEL
@@ -286,6 +286,14 @@ LABELS: Final = (
         change=Change.AT_ONCE,
         values="boolean",
         meaning="lets the content change, by a rolling update of the services that use it",
+    ),
+    Label(
+        key=DISCARD_LABEL,
+        places=(Place.NODE,),
+        parse=parse_boolean,
+        change=Change.AT_ONCE,
+        values="boolean",
+        meaning="lets a demotion lose the only copy of an image; it is removed with the role",
     ),
     _internal(contract.AGENT_VERSION_LABEL, "the node's release", Place.ENGINE),
     _internal(FEATURES_LABEL, "the features that the node supports", Place.ENGINE),

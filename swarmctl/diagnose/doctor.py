@@ -35,6 +35,7 @@ from swarmctl.diagnose.compat_problems import (
 )
 from swarmctl.diagnose.confinement import judge_confinement
 from swarmctl.diagnose.host import check_host
+from swarmctl.diagnose.images import check_images
 from swarmctl.diagnose.members import judge_engine, judge_problem
 from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.diagnose.unencrypted import judge_unencrypted_traffic
@@ -100,6 +101,7 @@ def examine(
         yield warning("cluster", text, "run 'swarm doctor' on a manager")
     facts = _collect(client, nodes, progress)
     yield from _shortened(judge_cluster(facts))
+    yield from check_images(client, facts)
     yield from judge_unencrypted_traffic(facts)
 
 

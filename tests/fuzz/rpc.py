@@ -155,6 +155,7 @@ class Manager:
             has_leader=lambda: True,
             check_health=_accept,
             apply_autolock=_accept,
+            evacuate=_accept,
             prepare_log=_accept,
         )
         self.methods = [

@@ -12,6 +12,7 @@ from support.application.images import Blob
 from support.docker.image_stores import config_of, docker, engine_with, layer, load
 from support.docker.mixed import engine_lab
 from support.lab.cluster import Cluster
+from support.lab.majority import await_managers
 from support.lab.releases import stop
 from support.waiting import eventually
 
@@ -208,3 +209,28 @@ def test_no_store_accepts_a_layer_that_the_config_does_not_name(cluster):
         assert parse(reference).local_tag not in tags(cluster, host)
     cluster.swarm("m1", "service", "rm", "mixed")
     cluster.swarm("m1", "image", "rm", "mixed")
+
+
+def test_the_doctor_and_a_demotion_notice_a_lost_image(cluster):
+    def findings():
+        return cluster.attempt("m1", "doctor").stdout
+
+    reference = push(cluster, "m2", "rare")
+    cluster.swarm(
+        "m1", "service", "create", "-d", "--name=rare", "--replicas=0", "--image", reference
+    )
+    assert "every manager has the images" in findings()
+    for host in ("m1", "m2"):
+        (cluster.lab.state.state_dir(host) / "images/blobs" / parse(reference).digest).unlink()
+    assert "no reachable manager has image rare" in findings()
+    try:
+        demoted = cluster.attempt("m1", "node", "demote", "--force", "m2")
+        assert demoted.returncode == 0, demoted.stderr
+        assert "Warning: no reachable manager has image rare" in demoted.stderr
+        eventually(lambda: cluster.swarm("m2", "info"), lambda text: "IsManager: false" in text)
+    finally:
+        cluster.swarm("m1", "node", "promote", "m2")
+    await_managers(cluster.lab, "m1", 2)
+    assert "discard-images" not in cluster.swarm("m1", "node", "inspect", "m2")
+    assert push(cluster, "m2", "rare") == reference
+    assert "every manager has the images" in findings()

@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from swarm.errors import NotFoundError
+from swarm.images.reference import DISCARD_LABEL
 from swarmctl.cli.admin import node_drain
+from swarmctl.cli.admin.node_images import image_warnings
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.parsing.completion import complete_nodes
 from swarmctl.cli.parsing.groups import Group, for_each
@@ -176,11 +178,15 @@ def _update(api: Api, node: Row, **changes: str | None) -> None:
     api.call("POST", path("nodes", node["ID"], "update", version=node["Version"]["Index"]), spec)
 
 
-def _change_role(api: Api, names: tuple[str, ...], role: str, message: str) -> int:
+def _change_role(
+    api: Api, names: tuple[str, ...], role: str, message: str, *, force: bool = False
+) -> int:
     @retry_if_changed
     def change(name: str) -> str:
         target = find_node(api, name)
-        if target["Spec"]["Role"] == role:
+        if force and "ManagerStatus" in target:  # also if its demotion is already waiting
+            target["Spec"]["Labels"] = {**target["Spec"].get("Labels", {}), DISCARD_LABEL: "true"}
+        elif target["Spec"]["Role"] == role:
             return f"Node {target['ID']} is already a {role}."
         _update(api, target, Role=role)
         return f"Node {name} {message} in the swarm."
@@ -198,10 +204,14 @@ def promote(api: Api, names: tuple[str, ...]) -> int:
 
 @node.command()
 @_nodes_argument
+@flag("-f, --force", "Demote a manager even if it has the only copy of an image in use")
 @pass_api
-def demote(api: Api, names: tuple[str, ...]) -> int:
+def demote(api: Api, names: tuple[str, ...], force: bool) -> int:
     """Demote one or more nodes from manager in the swarm."""
-    return _change_role(api, names, "worker", "demoted to a worker")
+    status = _change_role(api, names, "worker", "demoted to a worker", force=force)
+    for warning in image_warnings(api, click.get_current_context().obj):
+        click.echo(f"Warning: {warning}", err=True)
+    return status
 
 
 @node.command()

@@ -14,19 +14,24 @@ import grpc.aio
 import pytest
 from aiohttp import web
 from support.docker.image_stores import config_of, layer, write_archive
-from support.store.manager_groups import Group
+from support.store.manager_groups import Group, status
 from support.waiting import until
 
+from agent.member.manager_client import ManagerClient
 from manager.clock import Clock
-from swarm.api.docker.swarmkit import control_pb2
+from manager.replication import RemovedError
+from swarm.api import codec
+from swarm.api.docker.swarmkit import control_pb2, types_pb2
 from swarm.api.overswarm.v1 import images_pb2 as pb
 from swarm.api.overswarm.v1.images_pb2_grpc import ImagesStub, ImageTransferStub
-from swarm.errors import NotFoundError
+from swarm.errors import HostError, NotFoundError, PreconditionError
 from swarm.images import blobs
 from swarm.images.blobs import BlobDirectory
 from swarm.images.download import Download
-from swarm.images.reference import RETENTION_SECONDS, parse
-from swarm.model import Task, TaskState, TaskStatus
+from swarm.images.reference import DISCARD_LABEL, RETENTION_SECONDS, parse
+from swarm.model import NodeRole, Task, TaskState, TaskStatus
+from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.images import judge_images
 
 BASE = layer("base", random.Random(1).randbytes(3 * blobs.CHUNK_BYTES))
 
@@ -237,3 +242,129 @@ async def test_a_damaged_copy_is_avoided_and_replaced(group):
     await download.fetch(lambda *_: None)
     assert download.blobs.path(path.name).read_bytes() == content
     await until(lambda: path.exists() and path.read_bytes() == content)
+
+
+async def sole_holder(group, monkeypatch):
+    """Return a leader that has the only copy of an image in use, a new manager, and the image."""
+    monkeypatch.setattr("manager.images.replicator.SYNC_SECONDS", (3600, 3600))
+    first = await group.found()
+    reference = (await push(first)).reference
+    await use(first, reference)
+    return first, await group.add(), reference
+
+
+def node_of(swarm, manager):
+    return swarm.view.nodes.require(status(manager).members[status(manager).id].node_id)
+
+
+def demote(swarm, node, **labels):
+    spec = codec.encode(node.spec)
+    spec.desired_role = types_pb2.NODE_ROLE_WORKER
+    spec.annotations.labels.update(labels)
+    request = control_pb2.UpdateNodeRequest(node_id=node.id, spec=spec)
+    request.node_version.index = swarm.view.nodes.require(node.id).meta.version.index
+    return swarm.control.UpdateNode(request)
+
+
+async def await_demotion(swarm, node, demoted=None):
+    if demoted is not None:
+        assert isinstance(await demoted.failure(), RemovedError)
+    await until(lambda: swarm.view.nodes.require(node.id).role is NodeRole.WORKER)
+
+
+async def findings(swarm):
+    """Return what the doctor says about the images."""
+    listing = await ImagesStub(swarm.local).ListImages(pb.ListImagesRequest())
+    facts = ClusterFacts(
+        nodes={node.id: node for node in swarm.view.nodes},
+        services={service.id: service for service in swarm.view.services},
+        now=0,
+    )
+    return "\n".join(f"{check.status}: {check.text}" for check in judge_images(listing, facts))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("leads", [True, False])
+async def test_a_demotion_copies_the_only_copy_first(group, monkeypatch, leads):
+    first, second, reference = await sole_holder(group, monkeypatch)
+    node = node_of(first, first)
+    if not leads:
+        await first.manager.replication.transfer_leadership()
+        await until(lambda: status(second).leader_id == status(second).id)
+    assert "is on only 1 of 2 managers" in await findings(second)
+    await demote(first, node)
+    assert parse(reference).digest in files(second)
+    await await_demotion(second, node, first)
+    assert await findings(second) == "ok: every manager has the images that services use"
+
+
+@pytest.mark.long
+async def test_a_manager_that_leaves_copies_the_only_copy_first(group, monkeypatch):
+    first, second, reference = await sole_holder(group, monkeypatch)
+    client = ManagerClient(first.run_dir, lambda: "")
+    node_id = node_of(first, first).id
+    with monkeypatch.context() as patch:
+        patch.setattr(BlobDirectory, "require_space", refuse_space)
+        with pytest.raises(PreconditionError, match="the only copy of image web"):
+            await client.check_leave(node_id, majority=True)
+    await client.check_leave(node_id, majority=True)
+    assert parse(reference).digest in files(second)
+
+
+@pytest.mark.long
+async def test_a_demotion_that_would_lose_an_image_must_be_forced(group, monkeypatch, code_of):
+    first, second, _ = await sole_holder(group, monkeypatch)
+    node = node_of(first, first)
+    monkeypatch.setattr(BlobDirectory, "require_space", refuse_space)
+    code, text = await code_of(demote(first, node))
+    assert code == "FAILED_PRECONDITION"
+    assert "the only copy of image web" in text
+    assert "the disk is full" in text
+    await demote(first, node, **{DISCARD_LABEL: "true"})
+    await await_demotion(second, node, first)
+    assert DISCARD_LABEL not in second.view.nodes.require(node.id).spec.annotations.labels
+    assert (await findings(second)).startswith("failed: no reachable manager has image web")
+
+
+def refuse_space(*_):
+    raise HostError("the disk is full")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_forced", [False, True])
+async def test_a_slow_copy_delays_the_demotion(group, monkeypatch, code_of, is_forced):
+    first, second, reference = await sole_holder(group, monkeypatch)
+    node = node_of(first, first)
+    may_copy, fetch = asyncio.Event(), Download.fetch
+
+    async def slow_fetch(download, progress):
+        await may_copy.wait()
+        return await fetch(download, progress)
+
+    monkeypatch.setattr(Download, "fetch", slow_fetch)
+    monkeypatch.setattr("manager.rpc.control.EVACUATION_SECONDS", 0.1)
+    await demote(first, node)
+    with monkeypatch.context() as patch:
+        patch.setattr("manager.rpc.control.DEMOTION_SECONDS", 1)
+        removal = first.control.RemoveNode(control_pb2.RemoveNodeRequest(node_id=node.id))
+        assert "is still being demoted" in (await code_of(removal))[1]
+    assert "waits until another manager has a copy" in await findings(first)
+    if is_forced:
+        await second.control.RemoveNode(control_pb2.RemoveNodeRequest(node_id=node.id, force=True))
+        await until(lambda: node.id not in second.view.nodes)
+        assert isinstance(await first.failure(), RemovedError)
+    else:
+        may_copy.set()
+        await await_demotion(second, node, first)
+    assert (parse(reference).digest in files(second)) != is_forced
+
+
+@pytest.mark.long
+async def test_a_dead_manager_is_demoted_without_its_images(group, monkeypatch):
+    first, second, _ = await sole_holder(group, monkeypatch)
+    await group.add()
+    node = node_of(first, first)
+    await first.stop()
+    await until(lambda: any(status(other).leader_id == status(other).id for other in group.running))
+    await demote(group.leader(), node)
+    await await_demotion(second, node)

@@ -153,6 +153,7 @@ def test_no_label_is_left_out():
     keys += [(contract.TIMEOUT_LABEL, Place.SERVICE), (contract.UPDATABLE_LABEL, Place.FILE)]
     keys += [("overswarm.policy", Place.NETWORK), ("overswarm.allow.db", Place.NETWORK)]
     keys += [(contract.ENCRYPT_NETWORKS_LABEL, Place.CLUSTER)]
+    keys += [("overswarm.discard-images", Place.NODE)]  # in integration/manager/test_images.py
     changeable = {label for label in SETTINGS if label.change is not Change.FIXED}
     assert {find(*key) for key in keys} == changeable
 

@@ -1,0 +1,103 @@
+"""Copies the images in use off a manager that is demoted or leaves, if no other manager has them.
+
+A manager that is dead has nothing to offer, so it is demoted without this.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from manager.cluster.features import lacks
+from manager.cluster.images import images_in_use
+from manager.images.replicator import Replicator
+from swarm.api.overswarm.v1.images_pb2 import ImageRecord
+from swarm.errors import InvariantError, PreconditionError, SwarmError, UnavailableError
+from swarm.features import Feature
+from swarm.images.reference import parse
+from swarm.model import NodeRole, Reachability
+
+
+class ImageLossError(PreconditionError):
+    """No remaining manager can store an image that only a departing one has."""
+
+
+async def evacuate(replicator: Replicator, node_id: str) -> None:
+    """Return once every image in use that a manager has is also on a manager that stays.
+
+    A copy that is cancelled resumes with the next call.
+
+    Raises:
+        ImageLossError: an image cannot be copied.
+        UnavailableError: the manager is alive, but has not listed its images.
+    """
+    staying = _staying(replicator, node_id)
+    users = images_in_use(replicator.store.view)
+    doubtful = sorted(users)
+    if replicator.node_id in staying:
+        doubtful = [reference for reference in doubtful if not replicator.storage.has(reference)]
+    if not doubtful or not staying:  # the last manager cannot be demoted anyway
+        return
+    inventory = await replicator.exchange()
+    copies = inventory.copies()
+    name = replicator.name_of(node_id)
+    for reference in doubtful:
+        records = copies.get(reference, {})
+        if records.keys() & staying:
+            continue
+        if node_id in inventory.failures and _should_answer(replicator, node_id):
+            reason = inventory.failures[node_id]
+            raise UnavailableError(f"manager {name} has not listed its images: {reason}")
+        if node_id not in records:
+            continue
+        if failures := await _copy_to_one(replicator, records[node_id], node_id, staying):
+            raise ImageLossError(
+                f"manager {name} has the only copy of image {parse(reference).name}, which"
+                f" {', '.join(sorted(users[reference]))} may need, and no other manager can store"
+                f" it ({'; '.join(failures)}): correct that, or give up the image with"
+                f" 'swarm node demote --force {name}'"
+            )
+
+
+def _staying(replicator: Replicator, leaving_id: str) -> list[str]:
+    """Return the IDs of the managers that are not being demoted, beginning with this one."""
+    staying = []
+    for node_id in replicator.managers():
+        node = replicator.store.view.nodes.get(node_id)
+        if node_id != leaving_id and node and node.spec.desired_role is NodeRole.MANAGER:
+            staying.append(node_id)
+    return sorted(staying, key=lambda node_id: node_id != replicator.node_id)
+
+
+def _should_answer(replicator: Replicator, node_id: str) -> bool:
+    """Return whether a manager is alive, and runs a release that stores images."""
+    status = replicator.managers().get(node_id)
+    node = replicator.store.view.nodes.get(node_id)
+    if status is None or node is None or lacks(node.description, Feature.IMAGES):
+        return False
+    return status.reachability is Reachability.REACHABLE
+
+
+async def _copy_to_one(
+    replicator: Replicator, record: ImageRecord, source_id: str, targets: Sequence[str]
+) -> list[str]:
+    """Copy an image to the first manager that takes it. If none does, return their reasons."""
+    failures = []
+    for target in targets:
+        try:
+            await _copy(replicator, record, source_id, target)
+        except InvariantError:
+            raise
+        except SwarmError as error:
+            failures.append(f"{replicator.name_of(target)}: {error}")
+        else:
+            return []
+    return failures
+
+
+async def _copy(replicator: Replicator, record: ImageRecord, source_id: str, target: str) -> None:
+    if target == replicator.node_id:
+        await replicator.copy(record, source_id, lambda _done, _total: None)
+        return
+    failures = await replicator.distribute(record, lambda _done, _total: None, only={target})
+    if target in failures or target not in replicator.managers():
+        raise UnavailableError(failures.get(target, "it is no longer a manager"))
