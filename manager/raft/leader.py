@@ -139,6 +139,7 @@ class RaftLeader:
         self.uncommitted_bytes += entry.size
         if kind is EntryKind.MEMBERSHIP:
             self._track_members()
+            self._answer_confirmed_reads()  # they may be waiting for a member that is gone
         return entry.index
 
     def change_membership(self, change: ConfChange) -> int:

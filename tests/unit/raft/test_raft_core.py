@@ -16,7 +16,7 @@ from manager.raft import messages as m
 from manager.raft.config import RaftNodeConfig
 from manager.raft.core import RaftCore
 from manager.raft.events import MessageRejected, RaftEvent, RaftRejectReason, RaftRole
-from manager.raft.membership import RaftMembership
+from manager.raft.membership import ConfChange, ConfChangeType, RaftMembership
 from manager.raft.ready import HardState, StoredState
 from manager.replication import DroppedError, LogMember
 from swarm.errors import InvalidArgumentError, InvariantError
@@ -288,6 +288,21 @@ def test_pending_reads_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     core = _leader()
     requests = [_message(m.ReadRequest(context=i)) for i in range(2)]
     assert _reasons(core, *requests) == [RaftRejectReason.OVERLOADED]
+
+
+def test_a_read_stops_waiting_for_a_member_that_is_removed() -> None:
+    """A leader that is left alone gets no further message that would make it look again."""
+    pair = RaftMembership(members={i: GROUP.members[i] for i in (1, 2)})
+    core = RaftCore(CONFIG, StoredState(snapshot=m.RaftSnapshot(membership=pair)), random.Random(1))
+    core.campaign()
+    for body in (m.PreVoteReply(granted=True), m.VoteReply(granted=True), m.AppendReply(index=1)):
+        _settle(core)
+        core.step(_message(body))
+    _settle(core)
+    context = core.request_read()
+    assert not core.ready().reads
+    core.change_membership(ConfChange(kind=ConfChangeType.REMOVE, raft_id=2))
+    assert [(read.context, read.index) for read in core.ready().reads] == [(context, 1)]
 
 
 def test_misuse_by_the_driver_is_an_invariant_error() -> None:
