@@ -38,6 +38,7 @@ from swarmctl.spec_warnings import network_warnings
 ENGINE_DRIVER: Final = "overswarm"
 """Name of the network driver that represents overlay networks inside the engine."""
 
+_GATEWAY_BRIDGE: Final = "docker_gwbridge"
 _STATUS_SINCE: Final = (1, 52)
 _SWARM_ID: Final = re.compile(r"[0-9a-z]{25}")
 _PREDEFINED_NAMES: Final = [network.spec.annotations.name for network in PREDEFINED]
@@ -261,6 +262,8 @@ async def prune(call: Call) -> Response:
         else:
             deleted.append(network.spec.annotations.name)
     unused = await _engine_networks(call, {"dangling": ["true"]})
+    if (await call.daemon.info()).node_id:  # on Docker, the ingress network keeps it in use
+        unused = [network for network in unused if network["Name"] != _GATEWAY_BRIDGE]
     for other in _without_copies(unused, known.networks):
         if not other.get("ConfigOnly") and is_selected(other):
             status, _, _ = await call.engine.forward("DELETE", f"/networks/{other['Id']}", None)
