@@ -17,10 +17,10 @@ pytestmark = [
 ]
 
 IN_CI = {
-    "ufw": (has.NETWORKD, has.RESOLVED, has.UFW, has.UFW_DOCKER),
     "firewalld": (has.STRICT_REVERSE_PATH, has.BRIDGE, has.FIREWALLD),
 }
 BEFORE_A_RELEASE = {
+    "ufw": (has.NETWORKD, has.RESOLVED, has.UFW, has.UFW_DOCKER),
     "stateful": (has.TWO_UPLINKS, has.STATEFUL_IPTABLES, has.FAIL2BAN),
     "nftables": (has.NFTABLES, has.WG_QUICK),
     "legacy": (has.NETWORK_MANAGER, has.SAVED_LEGACY_IPTABLES),

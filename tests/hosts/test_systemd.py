@@ -155,6 +155,7 @@ def test_all_hosts_reboot(machines):
         assert "Force shutdown daemon" not in log
 
 
+@pytest.mark.release
 def test_a_power_cut(machines):
     manager, worker = machines
     network = manager.run("swarm network create -d overlay last-write")

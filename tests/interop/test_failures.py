@@ -114,6 +114,7 @@ def test_our_agent_restarted(mixed: Mixed, network: str) -> None:
     mixed.eventually_pings("w1", "rock", "later")
 
 
+@pytest.mark.release
 def test_certificate_renewal_and_what_comes_after(
     mixed: Mixed, network: str, tmp_path: Path
 ) -> None:

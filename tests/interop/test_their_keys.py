@@ -18,7 +18,7 @@ from support.lab.cluster import Cluster
 
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.interop, pytest.mark.long]
+pytestmark = [pytest.mark.interop, pytest.mark.long, pytest.mark.release]
 
 EVERY = ("w1", "d1", "d2")
 NANOSECONDS = 10**9

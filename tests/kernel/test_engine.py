@@ -267,6 +267,7 @@ def test_encrypted_with_an_engine_in_our_cluster(ours: Sides) -> None:
     assert set(capture.counts.vxlan) <= PROBE_VNIS, "only path probes are not encrypted"
 
 
+@pytest.mark.release
 def test_virtual_addresses_and_published_ports_on_an_engine(ours: Sides) -> None:
     """Docker's IPVS routes internal and external clients to our task, and we route to Docker's."""
     lab = ours.lab

@@ -142,6 +142,7 @@ def test_advice_about_refused_connections(operator):
     operator.swarm("service rm client server")
 
 
+@pytest.mark.release
 def test_advice_about_lost_nodes(operator):
     lab = operator.lab
     operator.swarm("service create -d --name db --sticky --constraint node.role==worker sleep 9999")

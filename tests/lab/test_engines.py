@@ -129,7 +129,7 @@ def test_options_of_docker_run_and_network_connect(hosts: Engines, blue: str) ->
         hosts.cluster.remove_network("six", "inside")
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_traffic_continues_while_agent_and_engine_are_killed(hosts: Engines, blue: str) -> None:
     engine, lab = hosts.engines["w1"], hosts.cluster.lab
     engine.stop()

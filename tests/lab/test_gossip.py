@@ -62,6 +62,7 @@ def report(text: str) -> None:
 # -- faults -------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 def test_partition_heals_within_10_seconds(five: Cluster) -> None:
     expected = probes(five)
     await_names(five, expected, SECONDS)

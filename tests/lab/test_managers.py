@@ -69,6 +69,7 @@ def test_every_manager_answers_every_command(managers: Cluster) -> None:
         managers.swarm("m1", "network", "rm", f"via-{host}")
 
 
+@pytest.mark.release
 def test_one_to_three_to_five_to_three_managers_under_load(managers: Cluster) -> None:
     """Managers join, are demoted, leave and are promoted while a writer and attachments go on."""
     lab = managers.lab

@@ -47,6 +47,7 @@ def managers(hosts: Lab) -> Cluster:
     return as_formed(hosts)
 
 
+@pytest.mark.release
 def test_the_command_line_kills_a_manager_under_a_writer() -> None:
     """Runs ``swarm lab up --managers 3 --workers 1`` and ``swarm lab kill m1`` like a user."""
     with clean_lab("mcli") as lab:

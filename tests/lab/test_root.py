@@ -11,7 +11,7 @@ from support.lab.majority import MANAGERS, await_managers, leader_of, others
 from support.lab.roots import tls
 from support.lab.writer import Writer, check
 
-pytestmark = [pytest.mark.lab, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.release]
 
 
 def test_a_rotation_under_work() -> None:

@@ -17,7 +17,7 @@ from swarm.contract import SCHEDULER_LABEL
 from swarmctl.lab.faults import Partition
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.lab, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.release]
 
 WORKERS = ("w1", "w2", "w3")
 DETECTED = 60.0
@@ -111,7 +111,6 @@ def test_six_replicas_live_on_through_the_loss_of_a_worker(fleet: Cluster, tmp_p
         assert "revoked" in (process.communicate()[0])
 
 
-@pytest.mark.release
 def test_a_dead_host_costs_a_foreign_client_nothing_once_it_is_known(
     fleet: Cluster, tmp_path: Path
 ) -> None:
@@ -188,7 +187,6 @@ def test_a_dead_host_costs_a_foreign_client_nothing_once_it_is_known(
     fleet.swarm("m1", "client-cert", "revoke", "robot2")
 
 
-@pytest.mark.release
 def test_the_built_in_scheduler_scales_updates_and_removes(fleet: Cluster) -> None:
     """A service runs as soon as it is created; its end is its tasks' end."""
     fleet.swarm(

@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.long]
 PAGE = (Path(__file__).parents[2] / "docs/networking/wireguard.md").read_text()
 
 
+@pytest.mark.release
 def test_hosts_with_only_ipv6():
     with clean_lab("six") as lab:
         lab.up(managers=1, workers=1, ipv6_only=True)

@@ -407,9 +407,7 @@ class Swarm:
         await self.stop()
 
 
-ABOUT_THE_LOG = frozenset(
-    {"test_lock", "test_managers", "test_repeated_create", "test_restore", "test_watch"}
-)
+ABOUT_THE_LOG = frozenset({"test_lock", "test_repeated_create", "test_restore", "test_watch"})
 """The files that CI runs with both kinds of log. The others use etcd only before a release."""
 
 

@@ -75,6 +75,7 @@ def test_a_crash_while_attaching(site: CrashingNode, wanted: bool) -> None:
     assert 15 < step < MAX_STEPS
 
 
+@pytest.mark.release
 def test_a_crash_while_detaching(site: CrashingNode) -> None:
     """The endpoint still works if it is wanted again."""
     for step in range(MAX_STEPS):
@@ -89,6 +90,7 @@ def test_a_crash_while_detaching(site: CrashingNode) -> None:
     assert 0 < step < MAX_STEPS
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("wanted", [True, False])
 def test_a_crash_while_creating_a_network(site: CrashingNode, network: Any, wanted: bool) -> None:
     other = network(2, "10.0.2.0/24", "10.1.2.0/24", "fd00:2::/64")
