@@ -17,7 +17,8 @@ from swarmctl.migrate.docker import Docker, manager_addresses
 from swarmctl.migrate.host import new_record
 from swarmctl.migrate.journal import Journal
 
-BASE_SECONDS: Final = 120.0
+BASE_SECONDS: Final = 300.0
+"""The rehearsal's timeout without any objects. It is generous, for emulated or overloaded hosts."""
 SECONDS_PER_OBJECT: Final = 5.0
 """Time that is added to the rehearsal's timeout for each network, task, secret and config."""
 
