@@ -3,7 +3,8 @@
 Usage: ``dns_standby RUN_DIR DAEMON_PID PARKED CONTROL``.
 
 After an upgrade or downgrade, a keeper of another release runs this: keep the command stable.
-The names are those that the daemon has saved. Most of the agent is imported with the first query.
+The names are those that the daemon has saved. The modules that load them take most of a second to
+import, so a thread does that while the other sockets are already served.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import importlib
 import random
 import socket
 import sys
@@ -18,10 +20,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from swarm.process.footprint import prepare
+
+if __name__ == "__main__":
+    prepare()  # This shortens the imports below, for which queries wait after a crash.
+
 from agent.keeper import guard, legacy, protocol
-from agent.keeper.protocol import API, DNS, GUARD, Held
+from agent.keeper.protocol import API, DNS, GUARD, READY, Held
 from agent.keeper.standby import Standby
-from agent.processes import readable
 from agent.supervision import first_of
 
 if TYPE_CHECKING:
@@ -29,25 +35,46 @@ if TYPE_CHECKING:
 
 
 async def stand_by(run_dir: Path, daemon: int, entries: list[Held], control: socket.socket) -> None:
+    loaded = asyncio.Event()
+    create_server: Callable[[Held], Server] | None = None
+
+    async def load() -> None:
+        nonlocal create_server
+        if any(held.kind == DNS for held in entries):
+            with contextlib.suppress(Exception):  # the next daemon still needs the sockets
+                create_server = await _load_servers(run_dir, group)
+        loaded.set()
+        for held in entries:
+            if held.kind == READY:
+                held.close()
+
     async def serve_dns(held: Held) -> None:
-        await readable(*(sock.fileno() for sock in held.sockets))
-        with contextlib.closing(servers()(held)) as server:
+        await loaded.wait()
+        if create_server is None:
+            return await asyncio.Future[None]()
+        with contextlib.closing(create_server(held)) as server:
             await server.listen(*held.sockets)
-            await asyncio.Future()
+            try:
+                return await asyncio.Future[None]()
+            finally:
+                await server.drain()
 
     async def serve_api(held: Held) -> None:
         await first_of(standby.serve_api(held, daemon), legacy.offer(held))
 
     async with asyncio.TaskGroup() as group:
+        group.create_task(load())
         standby = Standby(run_dir)
-        servers = functools.cache(lambda: _servers(run_dir, group))
+        kept = [held for held in entries if held.kind != READY]
         await standby.run(
-            entries, control, {DNS: serve_dns, API: serve_api, GUARD: guard.restore_table}
+            kept, control, {DNS: serve_dns, API: serve_api, GUARD: guard.restore_table}
         )
 
 
-def _servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[Held], Server]:
+async def _load_servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[Held], Server]:
     """Load the saved DNS names, and return a factory for the containers' DNS servers."""
+    for module in ("agent.dns.server", "agent.networks.saved_names"):
+        await asyncio.to_thread(importlib.import_module, module)
     from agent.dns.forwarder import Forwarder, parse_upstreams
     from agent.dns.server import Server
     from agent.networks.saved_names import saved_names

@@ -36,6 +36,8 @@ MAX_PIPELINED: Final = 32
 """Maximum number of unanswered queries on one TCP connection; further ones are not read yet."""
 IDLE: Final = 10.0
 """Seconds after which a TCP connection without new queries is closed (RFC 7766: a few seconds)."""
+DRAIN_SECONDS: Final = 2.0
+"""How long a server that makes way for another finishes its queries and TCP connections."""
 BACKLOG: Final = 64
 MAX_BATCH: Final = 32
 """Work budget for one container's queries before yielding to the event loop.
@@ -147,13 +149,23 @@ class Server:
             self.close()
             raise
 
-    def close(self) -> None:
-        self._closed = True
-        if self._udp is not None:
+    async def drain(self) -> None:
+        """Leave new queries to another process that has the sockets, and finish the others."""
+        self._stop_listening()
+        if unfinished := self._connections | self._forwarded:
+            await asyncio.wait(unfinished, timeout=DRAIN_SECONDS)
+
+    def _stop_listening(self) -> None:
+        if self._udp is not None and not self._closed:
             asyncio.get_running_loop().remove_reader(self._udp)
-            self._udp.close()
         if self._tcp is not None:
             self._tcp.close()
+
+    def close(self) -> None:
+        self._stop_listening()
+        self._closed = True
+        if self._udp is not None:
+            self._udp.close()
         for task in self._connections | self._forwarded:
             task.cancel()
         self.forget_bypass()

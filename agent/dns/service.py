@@ -96,11 +96,18 @@ class DnsService:
                 self.ready.clear()
                 self._group = None
                 self._park()
-                if self._keeper is not None:
-                    self._keeper.leave()  # now, because other parts take longer to stop
-                for served in self._served.values():
-                    served.server.close()
-                self._served.clear()
+                await self._yield_to_keeper()
+
+    async def _yield_to_keeper(self) -> None:
+        """Answer until the keeper process does, finish the queries in progress, and close."""
+        try:
+            if self._keeper is not None:
+                await self._keeper.leave_when_ready()
+                await asyncio.gather(*(served.server.drain() for served in self._served.values()))
+        finally:
+            for served in self._served.values():
+                served.server.close()
+            self._served.clear()
 
     def restored(self) -> None:
         """Take over from the previous daemon's keeper, once all containers are served again."""

@@ -14,11 +14,13 @@ from typing import Final
 import structlog
 
 from agent.keeper import legacy, protocol
-from agent.keeper.protocol import API, PORT, QUEUE, Held
-from agent.processes import start_keeper
+from agent.keeper.protocol import API, DNS, PORT, QUEUE, READY, Held
+from agent.processes import readable, start_keeper
 from agent.watched import next_poll
 
 POLL_SECONDS: Final = 1.0
+START_SECONDS: Final = 10.0
+"""How long a stopping daemon waits for the keeper process to answer DNS queries."""
 
 log = structlog.get_logger(component="keeper")
 
@@ -126,8 +128,29 @@ class SocketKeeper:
                 log.warning("keeper.ended", code=self._process.returncode)
                 self._park()
 
+    async def leave_when_ready(self) -> None:
+        """Like :meth:`leave`, but wait until the keeper process answers DNS queries, or has ended.
+
+        It needs about a second to load, during which the caller should keep answering.
+        """
+        if self._queues and any(self._open_entries([DNS])):
+            ours, theirs = socket.socketpair()
+            with ours:
+                with theirs, contextlib.suppress(OSError):
+                    self._queues[0].extend([Held(READY, READY, "", (), (theirs,))])
+                self._activate()
+                if not await readable(ours.fileno(), within=START_SECONDS):
+                    log.warning("keeper.slow", seconds=START_SECONDS)
+        self.leave()
+
     def leave(self) -> None:
         """Let the keeper process take over serving the sockets, because the daemon is exiting."""
+        self._activate()
+        for previous in self._previous:
+            previous.close()
+
+    def _activate(self) -> None:
+        """Make the keeper process read its queues, which can no longer be changed afterwards."""
         self._has_left = True
         if self._queues:
             # Compatibility with 0.4: after a downgrade, the keeper reads only the main queue.
@@ -137,8 +160,6 @@ class SocketKeeper:
                 main.extend(list(self._open_entries([PORT])))
         for held in self._held.pop(API, ()):
             legacy.leave_if_downgraded(held)
-        for previous in self._previous:
-            previous.close()
         self._disconnect()
 
     def stop(self) -> None:

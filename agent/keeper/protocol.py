@@ -26,6 +26,11 @@ ESP: Final = "esp"
 KINDS: Final = (DNS, API, ESP, PORT, GUARD)
 QUEUE: Final = "queue"
 """The kind of a socket that has more entries to read. Only keeper processes receive one."""
+READY: Final = "ready"
+"""The kind of a socket that the keeper process closes as soon as it answers DNS queries.
+
+Compatibility with 0.5 and earlier: it has no path, so their keepers close it within a second.
+"""
 
 CONTROL_SOCKET: Final = "dns.sock"  # Compatibility with 0.3 and earlier: 0.3.0 expects this name.
 TIMEOUT: Final = 10.0

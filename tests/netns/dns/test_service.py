@@ -6,6 +6,7 @@ import asyncio
 import os
 import random
 import resource
+import signal
 import socket
 import struct
 import subprocess
@@ -30,6 +31,7 @@ from support.waiting import until
 from agent.dns import redirect, server
 from agent.dns.names import NameRecord, NameTable
 from agent.dns.service import DnsService
+from agent.keeper import keeper
 from agent.linux.descriptors import FIRST_HIGH
 from agent.linux.rtnetlink import loopback_up
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
@@ -318,6 +320,44 @@ async def upstream() -> AsyncIterator[tuple[Upstream, str]]:
         yield protocol, f"127.0.0.1:{transport.get_extra_info('sockname')[1]}"
     finally:
         transport.abort()
+
+
+@pytest.mark.long
+async def test_a_stopping_daemon_answers_until_its_keeper_does(netns, tmp_path, monkeypatch):
+    monkeypatch.setattr(keeper, "START_SECONDS", 600)
+    monkeypatch.setattr(server, "DRAIN_SECONDS", 600)
+    sockets = keeper.SocketKeeper(tmp_path)
+    service = DnsService(make_names(), rng=random.Random(3), keeper=sockets)
+    admissions = asyncio.Queue()
+
+    async def admit(_answer):
+        """Keep a forwarded query in progress until the test sets its event."""
+        admissions.put_nowait(released := asyncio.Event())
+        return await released.wait()
+
+    async def resolve(name):
+        query = dns.message.make_query(name, "A")
+        return texts(await inside(netns, lambda: dns.query.udp(query, "127.0.0.11", timeout=60)))
+
+    async with upstream() as (_, address), asyncio.TaskGroup() as group, AsyncExitStack() as stack:
+        stack.callback(sockets.stop)
+        daemon = group.create_task(service.run())
+        await service.ready.wait()
+        await service.serve("c1", netns, networks=("n1",), upstreams=(address,), admit=admit)
+        service.restored()
+        sockets._process.send_signal(signal.SIGSTOP)  # a keeper that is slow to start
+        daemon.cancel()
+        await until(lambda: not service.ready.is_set())
+        assert await resolve("db") == ["10.0.1.9"]
+
+        in_progress = group.create_task(resolve("example.org"))
+        released = await admissions.get()
+        sockets._process.send_signal(signal.SIGCONT)
+        await until(lambda: not service._served["c1"].server._tcp.is_serving())
+        assert await resolve("example.org") == ["192.0.2.80"], "the keeper admits everything"
+        released.set()
+        assert await in_progress == ["192.0.2.80"]
+        await asyncio.wait([daemon])
 
 
 async def test_other_names_are_forwarded_from_the_hosts_namespace(netns: str) -> None:
