@@ -57,6 +57,12 @@ class Exchange:
             self.keep_alive = b"keep-alive" in options
         else:
             self.keep_alive = b"close" not in options
+        if head.values(b"transfer-encoding"):
+            # Programs may disagree about where such a request ends (RFC 9112, 6.1 and 6.3).
+            is_ambiguous = head.protocol == "1.0" or bool(head.values(b"content-length"))
+            self.keep_alive &= not is_ambiguous
+            self.head = head.without(b"content-length")
+        self.keep_alive &= not head.is_http2
         self._parser = parser
         self._write_lock = asyncio.Lock()
         self.is_request_complete = isinstance(parser.next_event(), h11.EndOfMessage)

@@ -17,6 +17,9 @@ MAX_HEAD: Final = 1028 << 10
 MAX_HEADERS: Final = 1000
 """Maximum number of header lines in a request."""
 
+_HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\n"
+"""The part of HTTP/2's connection preface that looks like a request head (RFC 9113, 3.4)."""
+
 _END: Final = re.compile(rb"\n\r?\n")
 
 
@@ -28,6 +31,11 @@ class Head(NamedTuple):
     query: str
     headers: list[tuple[bytes, bytes]]
     protocol: str = "1.1"
+
+    @property
+    def is_http2(self) -> bool:
+        """Whether this is not a request, but the start of an HTTP/2 connection."""
+        return self.path == "*"
 
     def values(self, *names: bytes) -> list[bytes]:
         return [value.lower() for name, value in self.headers if name.lower() in names]
@@ -46,7 +54,12 @@ class Head(NamedTuple):
                     raise RefusedError(400, f"the header {name} is not valid UTF-8") from None
         return ""
 
+    def without(self, name: bytes) -> Head:
+        return self._replace(headers=[item for item in self.headers if item[0].lower() != name])
+
     def __bytes__(self) -> bytes:
+        if self.is_http2:
+            return _HTTP2_PREFACE
         target = f"{self.path}?{self.query}" if self.query else self.path
         line = f"{self.method} {target} HTTP/{self.protocol}"
         return b"\r\n".join([line.encode(), *map(b": ".join, self.headers), b"\r\n"])
@@ -90,6 +103,8 @@ def parse_head_untrusted(data: bytes) -> tuple[Head, h11.Connection]:
             raise RefusedError(501, "the only supported transfer encoding is chunked") from None
         raise RefusedError(400, "malformed request line or header") from None
     assert isinstance(request, h11.Request)  # noqa: S101  # the head is complete
+    if data == _HTTP2_PREFACE:
+        return Head("PRI", "*", "", []), parser
     # The engine ignores a scheme and a host in the target, so routing must too.
     path, _, query = re.sub(r"^[\w+.-]+:(//[^/?]*)?", "", request.target.decode()).partition("?")
     if not path.startswith("/"):

@@ -3,6 +3,7 @@
 Bodies are relayed with their original framing, because some clients expect one JSON document per
 chunk. Each request has an upstream connection of its own, and the bytes that follow a request are
 relayed only if the server turns the connection into a tunnel, as for terminals and BuildKit.
+An HTTP/2 connection, on which Docker 29.2 and later serve BuildKit, is a tunnel from its start.
 """
 
 from __future__ import annotations
@@ -27,14 +28,34 @@ _SWITCHING_PROTOCOLS: Final = 101
 
 async def forward(exchange: Exchange, head: Head, upstream: socket.socket) -> None:
     """Send a request upstream with the given head, relay the response, and close ``upstream``."""
+    if exchange.head.is_http2:
+        with upstream:
+            await _relay_http2(exchange, Stream(upstream))
+        return
     # Go ignores Transfer-Encoding in HTTP/1.0, so it could read the body as a second request.
     has_ambiguous_body = head.protocol == "1.0" and bool(head.values(b"transfer-encoding"))
     if has_ambiguous_body or b"upgrade" not in head.tokens(b"connection"):
-        others = [header for header in head.headers if header[0].lower() != b"connection"]
+        others = head.without(b"connection").headers
         head = head._replace(headers=[*others, (b"Connection", b"close")])
     with upstream:
         relay = _Relay(exchange, Stream(upstream))
         await race(relay.send_request(head), relay.send_response())
+
+
+async def _relay_http2(exchange: Exchange, upstream: Stream) -> None:
+    """Relay a connection unchanged, until the server closes it or the client has gone."""
+    client = exchange.client
+
+    async def send() -> None:
+        with contextlib.suppress(ConnectionError):  # The server may still have sent its refusal.
+            await _copy(client, upstream)
+            upstream.write_eof()
+        await client.closed.wait()
+
+    exchange.start_response()
+    client.unread(bytes(exchange.head))
+    await race(send(), _copy(upstream, client))
+    exchange.is_response_complete = True
 
 
 class _Relay:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import grpc
 import pytest
 
 from swarmctl.engineapi.exchange import MAX_PARAMETERS
@@ -152,3 +153,30 @@ async def test_a_bare_request_line_is_answered(stand: Stand, end: str) -> None:
     await stand.send(f"GET /v4.3.1/images/a%2Fb/json?é HTTP/1.0{end}")
     line = "GET /v1.41/images/a%2Fb/json?%C3%A9 HTTP/1.0"
     assert stand.heads == [f"{line}\r\nHost: swarm\r\nConnection: close\r\n\r\n"]
+
+
+async def test_a_request_with_two_kinds_of_framing_loses_its_length(stand: Stand) -> None:
+    await stand.ask("POST /build HTTP/1.1\nContent-Length: 3\nTransfer-Encoding: chunked")
+    assert "Transfer-Encoding: chunked" in stand.heads[0]
+    assert "content-length" not in stand.heads[0].lower()
+
+
+async def test_grpc_reaches_an_engine_that_speaks_http2(stand: Stand, tmp_path: Path) -> None:
+    async def reverse(requests, _context):
+        async for request in requests:
+            yield request[::-1]
+
+    methods = {"Session": grpc.stream_stream_rpc_method_handler(reverse)}
+    engine = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("Control", methods)])
+    engine.add_insecure_port(f"unix:{tmp_path}/engine.sock")
+    await engine.start()
+    try:
+        async with grpc.aio.insecure_channel(f"unix:{stand.path}") as channel:
+            call = channel.stream_stream("/Control/Session")()
+            for message in (b"ab", bytes(range(256)) * 4000):
+                await call.write(message)
+                assert await call.read() == message[::-1]
+            await call.done_writing()
+            assert await call.code() is grpc.StatusCode.OK
+    finally:
+        await engine.stop(None)

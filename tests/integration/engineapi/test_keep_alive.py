@@ -110,6 +110,25 @@ async def test_a_silent_stream_is_released_when_its_client_leaves(host, line, le
     await host.released.wait()
 
 
+@pytest.mark.parametrize(
+    "head",
+    [
+        "POST /echo HTTP/1.1\nContent-Length: 3",
+        "POST /swarm/other HTTP/1.1\nContent-Length: 3",
+        "POST /swarm/other HTTP/1.0\nConnection: keep-alive",
+    ],
+)
+async def test_nothing_follows_a_request_whose_end_is_ambiguous(host, head):
+    body = "1\na\n0\n\n"
+    reader, _ = await host.send(
+        f"{head}\nTransfer-Encoding: chunked\n\n{body}GET /refuse HTTP/1.1\n\n"
+    )
+    status, content = await read_response(reader)
+    assert (status, content) == (200, b"a") if "echo" in head else status == 404
+    assert await reader.read() == b""
+    assert "refuse" not in host.paths
+
+
 async def test_a_truncated_response_is_not_presented_as_complete(host):
     reader, _ = await host.send("GET /crash HTTP/1.1\n\nGET /echo HTTP/1.1\n\n")
     assert (await reader.read()).endswith(b"4\r\nhalf\r\n")

@@ -132,6 +132,16 @@ async def test_pages_in_a_browser_cannot_change_anything(
     assert refused.startswith("HTTP/1.1 403")
 
 
+@pytest.mark.parametrize(("access", "status"), [("read-only", b"403"), ("full", b"503")])
+async def test_http2_needs_full_access(swarm, port, access, status):
+    """With it, the connection goes on to the engine, which this host lacks."""
+    context = await certificate(swarm, "laptop", docker=access)
+    reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
+    writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+    assert (await reader.read()).split()[1] == status
+    writer.close()
+
+
 async def test_revoked_and_missing_certificates(swarm: Any, port: int) -> None:
     context = await certificate(swarm, "laptop", docker="full")
     assert (await ask(port, context, "GET /nodes HTTP/1.1")).startswith("HTTP/1.1 200 OK")
