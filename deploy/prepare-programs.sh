@@ -3,6 +3,7 @@
 #
 #   engines  the current Docker engine, docker command, Compose and Podman
 #   traefik  Traefik, which Debian does not package
+#   oldest-runtime  Ubuntu 22.04's versions of crun and conmon, in ../usr/bin
 #   python-x86_64, python-aarch64  the Python of the packages, which will be installed in PREFIX
 #   libbpf-x86_64, libbpf-aarch64  their libbpf
 #
@@ -15,7 +16,7 @@ conda_forge=${CONDA_FORGE:-https://conda.anaconda.org/conda-forge}
 
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
-pins=$(grep "^${1:-} " "$here/programs.txt") || die "usage: $0 engines|traefik|python-ARCH|libbpf-ARCH [PREFIX]"
+pins=$(grep "^${1:-} " "$here/programs.txt") || die "usage: $0 engines|traefik|oldest-runtime|python-ARCH|libbpf-ARCH [PREFIX]"
 platform=linux-64
 case $1 in
   python-aarch64) platform=linux-aarch64 ;;
@@ -52,7 +53,7 @@ unpack_debian() { # FILE SHA256 SHA1
   mv "$work"/root/usr/*bin/* "$work/root/bin"
 }
 
-unpack_debian_library() { # FILE SHA256 SHA1; it goes into the packages, so no successor will do
+unpack_debian_library() { # FILE SHA256 SHA1; the version matters, so no successor will do
   download_debian "$@" || die "cannot fetch $1 from $debian"
   dpkg-deb --extract "$work/archive" "$work/root"
   dpkg-deb --field "$work/archive" > "$work/root/usr/share/doc/$(basename "${1%%_*}")/control"

@@ -104,6 +104,18 @@ _FORBIDDEN_CALLS: Final = """
 Unlisted calls fail with ENOSYS instead, so that programs fall back to older ones.
 """
 
+_PROBED_CALLS: Final = """
+    clone3 file_getattr file_setattr getxattrat io_uring_enter io_uring_register io_uring_setup
+    listmount listxattrat lsm_get_self_attr lsm_list_modules lsm_set_self_attr open_tree_attr
+    removexattrat setxattrat statmount
+"""
+"""Recent system calls that are not allowed, but that programs try before an older one.
+
+They need a rule for ENOSYS, because crun before 0.19, as in Ubuntu 22.04, answers all unlisted
+calls with EPERM. The C library then cannot start threads. clone3 is not allowed because its flags
+are in memory, where a filter cannot see them.
+"""
+
 _NAMESPACE_FLAGS: Final = 0x7E02_0000
 _AF_ALG = 38
 _AF_VSOCK = 40
@@ -153,18 +165,16 @@ def seccomp() -> dict[str, Any]:
         first = {"index": 0, "op": f"SCMP_CMP_{operator}", "value": value, "valueTwo": masked}
         return {"names": [name], "action": "SCMP_ACT_ALLOW", "args": [first]}
 
+    def refuse(names: str, error: int) -> dict[str, Any]:
+        return {"names": names.split(), "action": "SCMP_ACT_ERRNO", "errnoRet": error}
+
     return {
         "defaultAction": "SCMP_ACT_ERRNO",
         "defaultErrnoRet": errno.ENOSYS,
         "syscalls": [
             {"names": " ".join(_ALLOWED_CALLS.values()).split(), "action": "SCMP_ACT_ALLOW"},
-            {
-                "names": _FORBIDDEN_CALLS.split(),
-                "action": "SCMP_ACT_ERRNO",
-                "errnoRet": errno.EPERM,
-            },
-            # clone3 has its flags in memory, where a filter cannot see them. Programs fall back to
-            # clone.
+            refuse(_FORBIDDEN_CALLS, errno.EPERM),
+            refuse(_PROBED_CALLS, errno.ENOSYS),
             allow("clone", "MASKED_EQ", _NAMESPACE_FLAGS),
             *(allow("socket", "EQ", family) for family in _SOCKET_FAMILIES),
             *(allow("personality", "EQ", persona) for persona in _PERSONALITIES),

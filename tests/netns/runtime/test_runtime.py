@@ -717,6 +717,21 @@ async def test_limits_users_and_mounts_hold(
     assert not Path("oom").exists(), "conmon's file belongs to the container"
 
 
+THREADS_AND_PROBES = """
+import ctypes, errno, threading
+libc = ctypes.CDLL(None, use_errno=True)
+for number in (435, 425):  # clone3 and io_uring_setup
+    libc.syscall(number, 0, 0)
+    print(errno.errorcode[ctypes.get_errno()])
+threading.Thread(target=print, args=["thread"]).start()
+"""
+
+
+async def test_programs_fall_back_to_older_system_calls(runtime, make_spec):
+    printed = await output(runtime, make_spec("python3", "-c", THREADS_AND_PROBES))
+    assert printed.split() == ["ENOSYS", "ENOSYS", "thread"]
+
+
 async def test_a_container_that_the_runtime_cannot_start_has_ended(
     runtime: Runtime, make_spec: MakeSpec, tmp_path: Path
 ) -> None:
