@@ -11,12 +11,13 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import structlog
 
 from agent.dataplane import names
-from agent.dataplane.kernel import half_closed
+from agent.dataplane.kernel import half_closed, original_sysctls
 from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.kernel.runner import CheckResult
 from agent.dataplane.model import DataplaneSettings
@@ -204,7 +205,7 @@ class Repairs:
         due: deque[list[Polled]] = deque()
 
         def step(_: Reconciler) -> CheckResult:
-            return _restore_sysctls(sysctls, due.popleft() if due else ())
+            return _restore_sysctls(sysctls, due.popleft() if due else (), self._settings.run_dir)
 
         def first_step(reconciler: Reconciler) -> CheckResult:
             """Do the periodic work and read the first batch of sysctls in one worker call.
@@ -318,11 +319,14 @@ def _batches(items: Sequence[str]) -> list[Sequence[str]]:
     return [items[start : start + CONTAINERS_PER_STEP] for start in starts]
 
 
-def _restore_sysctls(sysctls: SysctlMonitor, step: Sequence[Polled]) -> CheckResult:
+def _restore_sysctls(sysctls: SysctlMonitor, step: Sequence[Polled], run_dir: Path) -> CheckResult:
     wrong = sysctls.read(step)
     failures = []
     for polled in wrong:
-        log.info("sysctl.changed", path=polled.wanted.path, value=polled.text.decode().strip())
+        value = polled.text.decode().strip()
+        log.info("sysctl.changed", path=polled.wanted.path, value=value)
+        if polled.scope == names.HOST_SCOPE:
+            original_sysctls.record(run_dir, polled.wanted.path, value)
         try:
             sysctls.restore(polled)
         except SwarmError as error:

@@ -41,6 +41,15 @@ stop_and_disable() {
   systemctl --quiet disable swarm.socket swarm.service
 }
 
+# The timeouts that the daemon has raised (agent/dataplane/kernel/original_sysctls.py), unless they have been changed since.
+restore_sysctls() { # RUN_DIR
+  for file in "$1"/original-sysctls/nf_*; do
+    if [ -f "$file" ] && read -r name original raised < "$file" && grep -qsx "$raised" "/proc/sys/$name"; then
+      echo "$original" > "/proc/sys/$name" || true
+    fi
+  done
+}
+
 # Keeps this node's identity and, on managers, the state of the cluster.
 remove_leftovers() {
   # What the daemon wrote for Podman and other runtimes (agent/engines/cni/files.py), if it could not do this itself.
@@ -51,6 +60,7 @@ remove_leftovers() {
   done
   # Docker's socket (agent/api/redirect.py), likewise.
   if [ "$(readlink /run/docker.sock)" = swarm/docker.sock ]; then mv -f /run/docker-engine.sock /run/docker.sock || true; fi
+  restore_sysctls /run/swarm
   # Network namespaces of containers are kept as mounts.
   cut -d ' ' -f 2 /proc/mounts | grep '^/run/swarm/' | sort -r | xargs -r umount --lazy || true
   rm -rf /run/swarm /dev/shm/run-swarm /run/docker/plugins/overswarm.sock

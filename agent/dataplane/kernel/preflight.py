@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Final
 
-from agent.dataplane.kernel import features
+from agent.dataplane.kernel import features, original_sysctls
 from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.plan.timeouts import TCP_SYSCTLS, UDP_SYSCTLS
@@ -68,7 +69,8 @@ def run(settings: DataplaneSettings, kernel: Kernel) -> tuple[Problem, ...]:
     Raises:
         HostError: something that every network needs is missing.
     """
-    return (*_check_features(settings, kernel), *check_limits(raise_them=settings.raise_limits))
+    problems = tuple(_check_features(settings, kernel))
+    return (*problems, *check_limits(settings.run_dir, raise_them=settings.raise_limits))
 
 
 def _check_features(settings: DataplaneSettings, kernel: Kernel) -> Iterator[Problem]:
@@ -116,7 +118,7 @@ def _try_router(settings: DataplaneSettings) -> None:
             ) from error
 
 
-def check_limits(*, raise_them: bool) -> Iterator[Problem]:
+def check_limits(run_dir: Path, *, raise_them: bool) -> Iterator[Problem]:
     """Yield a warning for each kernel limit that remains too low.
 
     Host-wide limits are only visible in the initial network namespace, and are skipped elsewhere.
@@ -129,6 +131,7 @@ def check_limits(*, raise_them: bool) -> Iterator[Problem]:
         except (OSError, ValueError):
             continue
         if value < minimum and raise_them:
+            original_sysctls.record(run_dir, path, str(value))
             with contextlib.suppress(OSError):
                 file.write_text(str(minimum), encoding="ascii")
                 continue

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import statistics
+import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -64,7 +65,8 @@ def raised_limits() -> Iterator[None]:
     files = [ROOT / path for path, _ in preflight.LIMITS]
     before = [(file, file.read_text("ascii")) for file in files if file.exists()]
     try:
-        assert list(preflight.check_limits(raise_them=True)) == []
+        with tempfile.TemporaryDirectory() as run_dir:
+            assert list(preflight.check_limits(Path(run_dir), raise_them=True)) == []
         yield
     finally:
         for file, text in before:

@@ -22,7 +22,7 @@ def test_the_hash_table_grows_with_the_limit(
     before = {"max": limit, "buckets": 8192, "udp_timeout": 30}
     for name, value in before.items():
         (directory / f"nf_conntrack_{name}").write_text(str(value))
-    assert not list(preflight.check_limits(raise_them=True))
+    assert not list(preflight.check_limits(tmp_path, raise_them=True))
     after = [int((directory / f"nf_conntrack_{name}").read_text()) for name in before]
     assert after == [max(limit, 262144), buckets, udp_timeout]
 
