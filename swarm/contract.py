@@ -51,6 +51,9 @@ IMAGES: Final = "images"
 FETCHING_PREFIX: Final = "fetching the image: "
 """Start of a task's status message while its node downloads a swarm image."""
 
+ENGINE_WARNING: Final = "; the engine warns: "
+"""Precedes each of the engine's warnings about a container, in its task's status message."""
+
 ETCD_STATE: Final = "etcd.json"
 """File in the ``raft`` directory that holds a manager's local state when the log is in etcd."""
 

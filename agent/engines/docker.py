@@ -107,6 +107,7 @@ class Docker(Adapter):
     def __init__(self, path: Path) -> None:
         super().__init__(Engine(path), Engine(path, chunked=False), EngineVersion(api=()))
         self._data_root = ""
+        self._warnings: frozenset[str] = frozenset()
 
     async def close(self) -> None:
         await self.api.close()
@@ -141,6 +142,10 @@ class Docker(Adapter):
         self._data_root = str(info.get("DockerRootDir") or "")
         self._data_paths = data_paths(info)
         self.keeps_containers = bool(info.get("LiveRestoreEnabled"))
+        warnings = frozenset(info.get("Warnings") or ())
+        for warning in sorted(warnings - self._warnings):
+            log.warning("engine.warning", text=warning)
+        self._warnings = warnings
         return facts
 
     async def id_maps(self) -> tuple[IdMap, IdMap]:
@@ -307,6 +312,8 @@ class Docker(Adapter):
         created = await self.api.call(
             "POST", "/networks/create", request, timeout=CREATE_NETWORK_SECONDS
         )
+        if created.get("Warning"):
+            log.warning("engine.warning", network=name, text=created["Warning"])
         return str(created["Id"])
 
     async def reconnect_stopped(self, name: str, network_id: str) -> None:

@@ -38,7 +38,7 @@ from agent.runtime.spec import (
 )
 from agent.runtime.user import User, find_user
 from swarm.errors import ConflictError, HostError
-from swarm.linux import libc
+from swarm.linux import cgroups, libc
 from swarm.util.files import private_directory, read_json, replace_file
 
 NOT_EXECUTABLE: Final = 126
@@ -292,6 +292,15 @@ def _config(
             "readonlyPaths": READONLY_PATHS,
         },
     }
+
+
+def check_controllers(limits: Limits) -> None:
+    """Raise HostError if this host cannot enforce a limit, which crun would not explain."""
+    wanted = {"memory": limits.memory, "cpu": limits.nano_cpus, "pids": limits.pids}
+    if any(wanted.values()):
+        for name, problem in cgroups.missing_controllers().items():
+            if wanted[name]:
+                raise HostError(str(problem))
 
 
 def _resources(limits: Limits) -> dict[str, Any]:

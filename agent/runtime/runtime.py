@@ -16,7 +16,13 @@ import structlog
 
 from agent.linux.rtnetlink import loopback_up
 from agent.runtime import oci
-from agent.runtime.bundle import NOT_EXECUTABLE, Bundle, environment, process_config
+from agent.runtime.bundle import (
+    NOT_EXECUTABLE,
+    Bundle,
+    check_controllers,
+    environment,
+    process_config,
+)
 from agent.runtime.compat_shims import ShimContainers, refuse_if_adopted
 from agent.runtime.logs import LogLine, LogReader
 from agent.runtime.session import AttachSession, CommandSession, execute
@@ -207,13 +213,20 @@ class Runtime:
             except CommandError as error:
                 _write_failure(container.path, error)  # Docker reports this at the start, too
             else:
-                await self._oci.create(spec.id, bundle.path, stdin=spec.stdin_open, tty=spec.tty)
+                await self._create_process(spec, bundle)
                 await asyncio.to_thread(bundle.confine)
             (container.path / "created").touch()
         except BaseException:
             await self._delete(container)
             raise
         self._refresh(container)
+
+    async def _create_process(self, spec: ContainerSpec, bundle: Bundle) -> None:
+        try:
+            await self._oci.create(spec.id, bundle.path, stdin=spec.stdin_open, tty=spec.tty)
+        except HostError:
+            check_controllers(spec.limits)
+            raise
 
     def _create_namespace(self, name: str) -> None:
         self._namespaces.create(name)

@@ -39,6 +39,8 @@ class Observed:
         healthy: False before the first successful health check, and after too many failures.
         unhealthy: too many health checks have failed, so the task must be replaced.
         ports: the ports that the runtime publishes on this host.
+        warnings: the engine's warnings, such as about a limit that it ignores. Only the snapshot
+            that follows the container's creation has them.
     """
 
     state: State
@@ -49,6 +51,7 @@ class Observed:
     healthy: bool = True
     unhealthy: bool = False
     ports: tuple[PortConfig, ...] = ()
+    warnings: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

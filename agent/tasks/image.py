@@ -296,7 +296,8 @@ class ImageContainer:
             "POST", "/containers/create", request, query=query, timeout=CREATE_TIMEOUT
         )
         self._id = str(answer["Id"])
-        self.observed = Observed(state=State.CREATED, container_id=self._id)
+        warnings = tuple(map(str, answer.get("Warnings") or ()))
+        self.observed = Observed(state=State.CREATED, container_id=self._id, warnings=warnings)
         await self._wiring.add_networks(self._id, network)
 
     async def connect(self) -> None:

@@ -26,6 +26,7 @@ from agent.tasks.container import (
 from agent.tasks.endpoints import overlays
 from agent.tasks.listening import listening_versions
 from agent.watched import Changes, Watched
+from swarm.contract import ENGINE_WARNING
 from swarm.errors import InvariantError, SwarmError, UnavailableError
 from swarm.model import ContainerStatus, PortStatus, PublishMode, Task, TaskState, TaskStatus
 
@@ -111,7 +112,7 @@ class ServiceTask:
         self._is_live = False
         self._state = task.status.state  # as last reported
         self._changes = Changes()
-        self._message = task.status.message
+        self._message, *self._warnings = task.status.message.split(ENGINE_WARNING)
 
     def update(self, task: Task | None) -> None:
         """Apply the latest version of the task, which is None if the manager has removed it."""
@@ -317,6 +318,10 @@ class ServiceTask:
         except SwarmError as error:
             await self._reject(error)
             return False
+        observed = self.container.observed
+        self._warnings = list(observed.warnings) if observed else []
+        for warning in self._warnings:
+            log.warning("task.engine_warning", task=self.task.id, text=warning)
         self._report(TaskState.READY)
         return True
 
@@ -512,10 +517,12 @@ class ServiceTask:
             ports += tuple(port_config(text, PublishMode.HOST) for text in attachment.published)
         self._state = state
         self._message = _MESSAGES.get(state, self._message)
+        # Managers read from a failed task's exact message whether it has run.
+        warnings = () if state is TaskState.FAILED else self._warnings
         status = TaskStatus(
             timestamp=time.time_ns(),
             state=state,
-            message=self._message,
+            message=ENGINE_WARNING.join((self._message, *warnings)),
             err=err,
             container=container,
             port_status=PortStatus(ports=tuple(dict.fromkeys(ports))) if ports else None,

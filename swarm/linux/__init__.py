@@ -6,7 +6,7 @@
 - ``netns`` enters, creates and persists network namespaces.
 - ``libc`` wraps ``unshare``, ``setns``, ``mount`` and other system calls.
 - ``userns`` detects a user namespace, and sizes socket buffers.
-- ``mounts`` reads the mount table.
+- ``mounts`` reads the mount table, and ``cgroups`` finds missing controllers.
 - ``interface_names`` recognises the interfaces of container engines.
 - ``distribution`` names the packages of this host's distribution.
 

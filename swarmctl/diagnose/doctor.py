@@ -34,7 +34,7 @@ from swarmctl.diagnose.compat_problems import (
     split_status,
 )
 from swarmctl.diagnose.confinement import judge_confinement
-from swarmctl.diagnose.host import check_host
+from swarmctl.diagnose.host import check_cgroups, check_host
 from swarmctl.diagnose.images import check_images
 from swarmctl.diagnose.members import judge_engine, judge_problem
 from swarmctl.diagnose.nodes import Answer, Nodes
@@ -71,9 +71,12 @@ def examine(
         info = client.info()
     except SwarmError as error:
         yield from check_host(state_dir, daemon_runs=False)
+        yield from check_cgroups()
         yield failed("daemon", str(error), "systemctl start swarm")
         return
     yield from check_host(state_dir, daemon_runs=True, vxlan_port=info.data_path_port or VXLAN_PORT)
+    if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
+        yield from check_cgroups()
     if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE and info.error:
         yield failed("daemon", info.error, "swarm migrate")
         return

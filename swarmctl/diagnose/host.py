@@ -17,9 +17,10 @@ from typing import Any, Final
 
 from swarm.contract import GOSSIP_PORT, MANAGER_PORT, VXLAN_PORT
 from swarm.errors import DeadlineError, HostError
+from swarm.linux import cgroups
 from swarm.linux.distribution import how_to_install
 from swarmctl.diagnose import interfaces, netstate
-from swarmctl.diagnose.check import Check, failed, passed, unknown, warning
+from swarmctl.diagnose.check import Check, failed, note, passed, unknown, warning
 from swarmctl.diagnose.cluster import check_disk
 from swarmctl.diagnose.firewall import check_firewall
 
@@ -124,6 +125,12 @@ def check_programs(path: str) -> list[Check]:
             warnings.append(warning("programs", text, how_to_install(*missing)))
     names = ", ".join(name for programs in PROGRAMS.values() for name in programs)
     return warnings or [passed("programs", f"{names} are installed")]
+
+
+def check_cgroups() -> Iterator[Check]:
+    """Yield a note for each missing cgroup controller. A swarm's agents report them instead."""
+    for problem in cgroups.missing_controllers().values():
+        yield note("host", problem.text, problem.remedy)
 
 
 def _check_clock() -> Check:

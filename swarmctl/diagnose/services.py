@@ -7,7 +7,13 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 
-from swarm.contract import PAUSED_LABEL, SCHEDULER_LABEL, STICKY_LABEL, TIMEOUT_LABEL
+from swarm.contract import (
+    ENGINE_WARNING,
+    PAUSED_LABEL,
+    SCHEDULER_LABEL,
+    STICKY_LABEL,
+    TIMEOUT_LABEL,
+)
 from swarm.features import FEATURES_LABEL, Feature
 from swarm.model import JobStatus, Service, Task, TaskState, UpdateState
 from swarm.reports.homes import status_of
@@ -40,7 +46,7 @@ def judge_services(facts: ClusterFacts) -> Iterator[Check]:
         else:
             progress = _judge_job(facts, service, service.job_status)
         risks = (*_judge_data(facts, service), *_judge_clients(facts, service))
-        for check in (*waiting, *progress, *risks):
+        for check in (*waiting, *progress, *risks, *_judge_engine_warnings(facts, service)):
             yield check.about(service=service.id)
 
 
@@ -121,6 +127,24 @@ def _judge_clients(facts: ClusterFacts, service: Service) -> Iterator[Check]:
             f"label {key} of {service.spec.annotations.name} has no effect on {listed(unable)}",
             "migrate or upgrade these nodes; until then, any client can use the port there",
             "unenforced-clients",
+        )
+
+
+def _judge_engine_warnings(facts: ClusterFacts, service: Service) -> Iterator[Check]:
+    """Pass on the engines' warnings about a service's current containers."""
+    nodes: dict[str, set[str]] = {}
+    for task in facts.tasks_of(service):
+        if task.desired_state < TaskState.SHUTDOWN:
+            for text in task.status.message.split(ENGINE_WARNING)[1:]:
+                nodes.setdefault(text, set()).add(task.node_id)
+    name = service.spec.annotations.name
+    for text, node_ids in nodes.items():
+        hosts = [host for host, node in facts.nodes.items() if node.id in node_ids]
+        yield note(
+            "services",
+            f"the engine on {listed(hosts)} warns about {name}: {text}",
+            f"change the service, or fix the host and run 'swarm service update --force {name}'",
+            "engine-warning",
         )
 
 

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 import click
 
-from swarm.contract import FETCHING_PREFIX
+from swarm.contract import ENGINE_WARNING, FETCHING_PREFIX
 from swarm.errors import PreconditionError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.parsing.options import FunctionT, flag, is_turned_off
@@ -119,4 +119,14 @@ def progress(service: Row, tasks: Sequence[Row], *, is_rollback: bool = False) -
     elif errors and not is_done:
         latest = max(errors, key=lambda status: status["Timestamp"])
         text += f" (last error: {latest['Err']})"
+    if warnings := _engine_warnings(tasks):
+        text = ENGINE_WARNING.join((text, *warnings))
     return Progress(text, is_done, running)
+
+
+def _engine_warnings(tasks: Sequence[Row]) -> list[str]:
+    warnings: set[str] = set()
+    for task in tasks:
+        if task.get("DesiredState") not in {"shutdown", "remove"}:
+            warnings.update(task["Status"].get("Message", "").split(ENGINE_WARNING)[1:])
+    return sorted(warnings)

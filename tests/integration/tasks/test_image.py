@@ -49,6 +49,7 @@ class FakeEngine:
         self.pull_error = ""
         self.image_inspections = 0
         self.start_error = ""
+        self.warnings: list[str] | None = None
         self.failing_inspections = 0
         self.container: dict[str, Any] = {}
         self.started_at = datetime.now(UTC)
@@ -142,7 +143,7 @@ class FakeEngine:
             "State": state,
             "NetworkSettings": {"Ports": {"80/tcp": [{"HostPort": "8080"}, {"HostPort": "8080"}]}},
         }
-        return web.json_response({"Id": "c1"}, status=201)
+        return web.json_response({"Id": "c1", "Warnings": self.warnings}, status=201)
 
     async def start(self, _: web.Request) -> web.Response:
         if not self.container:
@@ -507,6 +508,32 @@ async def test_an_interrupted_start_names_its_cause(
     await first_of(service_task.run(), until(lambda: reports))
     assert reports[0].state is TaskState.FAILED
     assert expected in reports[0].err
+
+
+async def test_the_engines_warnings_stay_in_the_status_until_the_task_fails(engine, images):
+    engine.warnings = ["Limitation discarded.", "Wrong platform."]
+    reports = [TaskStatus()]
+
+    async def run_agent(state):
+        service_task = ServiceTask(
+            replace(task(), desired_state=TaskState.RUNNING, status=reports[-1]),
+            session=SimpleNamespace(report=lambda _, status: reports.append(status)),
+            networks=images.networks,
+            container=ImageContainer(images, task()),
+            timing=TaskTiming(),
+        )
+        count = len(reports)
+        await first_of(
+            service_task.run(), until(lambda: reports[count:] and reports[-1].state is state)
+        )
+        return reports[-1].message
+
+    warned = "started; the engine warns: Limitation discarded.; the engine warns: Wrong platform."
+    assert await run_agent(TaskState.RUNNING) == warned
+    reports[-1] = replace(reports[-1], state=TaskState.STARTING)  # the next agent reports it again
+    assert await run_agent(TaskState.RUNNING) == warned
+    engine.container = {}
+    assert await run_agent(TaskState.FAILED) == "started"
 
 
 async def test_reading_a_log_ends_when_the_engine_hangs(engine, images, monkeypatch):
