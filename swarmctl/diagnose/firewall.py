@@ -228,7 +228,8 @@ def _accept_command(table: Filter) -> str:
     add = f"add rule {chain}"
     if refusals:
         add = f"insert rule {chain} position {refusals[0].position}"
-    script = f"{add} iifname {OWN_DEVICES} accept; {add} oifname {OWN_DEVICES} accept"
+    matches = product(("iifname", "oifname"), OWN_DEVICES)
+    script = "; ".join(f"{add} {field} {device} accept" for field, device in matches)
     return shlex.join(["nft", script])
 
 

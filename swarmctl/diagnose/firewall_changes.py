@@ -22,7 +22,8 @@ MESH_DEVICE: Final = "ovmesh0"
 MESH: Final = Interface(MESH_DEVICE, MESH_ADDRESS)
 OUTBOUND_DEVICES: Final = "gw*"
 """The name pattern of containers' outbound interfaces. It must match ``agent.dataplane.names``."""
-OWN_DEVICES: Final = f'{{ "{MESH_DEVICE}", "{OUTBOUND_DEVICES}" }}'
+OWN_DEVICES: Final = (f'"{MESH_DEVICE}"', f'"{OUTBOUND_DEVICES}"')
+"""Our interfaces in nft's syntax. Each needs a rule: nftables 1.0.2 has no wildcards in sets."""
 RUN_AND_SAVE: Final = "run this, and add it to the saved rules: "
 
 _OPTIONS: Final = {"iifname": "-i", "oifname": "-o", "saddr": "-s", "daddr": "-d"}
@@ -191,6 +192,21 @@ def _is_substitute(candidate: Rule, other: Packet, rule: Rule, packet: Packet) -
 
 def _copy_advice(table: Filter, rule: Rule, packet: Packet) -> str:
     """Return a remedy that copies a rule for our mesh, keeping its place and other conditions."""
+    copies = [_copy(table, rule, packet, device) for device in OWN_DEVICES]
+    if not all(copies):
+        return f"add the same for the interface {MESH_DEVICE}, or the address {MESH_ADDRESS}"
+    if table.program == "nft":
+        add = f"add rule {table.table} {rule.chain} position {rule.position}"
+        words = ["; ".join(f"{add} {text}" for text in dict.fromkeys(copies))]
+    else:
+        _, name = table.table.split()
+        words = [] if name == "filter" else ["-t", name]
+        words += ["-I", rule.chain, str(rule.position), *shlex.split(copies[0])]
+    return RUN_AND_SAVE + shlex.join([table.program, *words])
+
+
+def _copy(table: Filter, rule: Rule, packet: Packet, nft_device: str) -> str:
+    """Return the text of a rule, changed to match ``packet``, or "" if that is not possible."""
     text = rule.text
     for condition in rule.conditions:
         if condition.holds(packet) is not False:
@@ -198,18 +214,12 @@ def _copy_advice(table: Filter, rule: Rule, packet: Packet) -> str:
         field = condition.field
         if table.program == "nft":
             old = rf"\b{field.removesuffix('name')}(name)? (!= )?(\{{.*?\}}|(?!vmap)\S+)"
-            replacement = OWN_DEVICES if packet[field] == MESH_DEVICE else packet[field]
+            replacement = nft_device if packet[field] == MESH_DEVICE else packet[field]
             new = f"{field} {replacement}"
         else:
             old = rf"(! )?{_OPTIONS[field]} \S+"
             new = f"{_OPTIONS[field]} {packet[field]}"
         text, count = re.subn(old, new, text, count=1)
         if not count:
-            return f"add the same for the interface {MESH_DEVICE}, or the address {MESH_ADDRESS}"
-    if table.program == "nft":
-        words = [f"add rule {table.table} {rule.chain} position {rule.position} {text}"]
-    else:
-        _, name = table.table.split()
-        words = [] if name == "filter" else ["-t", name]
-        words += ["-I", rule.chain, str(rule.position), *shlex.split(text)]
-    return RUN_AND_SAVE + shlex.join([table.program, *words])
+            return ""
+    return text

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 
 import pytest
@@ -113,7 +114,7 @@ CURABLE = {
     ),
     "appended": (iptables("FORWARD -i eth0 -j REFUSE"), "drops traffic", "-I FORWARD 3 -o ovmesh0"),
     "set": (nft("oifname @bridges tcp dport 80 accept"), "may be cut off", "} tcp dport 80 accept"),
-    "jump": (nft('oifname "docker*" jump web'), "only Docker", "} jump web"),
+    "jump": (nft('oifname "docker*" jump web'), "only Docker", '"gw*" jump web'),
     "policy": (nft(""), "closes all ports", "add rule inet mine base"),
     "icmp": (nft("ip protocol icmp accept"), "closes all ports", "add rule"),
     "ipv6": (nft("meta nfproto ipv6 accept; ip6 saddr != ::1 accept"), "closes all", "add rule"),
@@ -130,6 +131,7 @@ def test_a_rule_is_named_with_the_command_that_cures_it(rules, text, fix):
     (finding,) = findings()
     assert text in finding.text
     assert fix in finding.fix
+    assert not re.search(r"{[^}]*\*", finding.fix), "nftables 1.0.2 has no wildcards in sets"
     sh(finding.fix.partition(": ")[2])
     assert findings() == []
 
