@@ -418,6 +418,8 @@ class Member:
         async with self.changing:
             if self.running is not None:
                 await self.running.leave()
+            else:
+                await self._remove_stopped_dataplane()
             await asyncio.to_thread(RuntimeFiles(self.settings.run_dir).remove)
 
     async def reset(self) -> None:
@@ -431,8 +433,7 @@ class Member:
         finally:
             await removal
 
-    async def _remove_everything(self) -> None:
-        await self.stop()
+    async def _remove_stopped_dataplane(self) -> None:
         if self.run_dir.has_routers:
             try:
                 # Any address will do if this node's is unknown.
@@ -440,6 +441,10 @@ class Member:
                 await remove_dataplane(self.settings.run_dir, vtep)
             except SwarmError as error:
                 log.warning("dataplane.destroy.failed", reason=str(error))
+
+    async def _remove_everything(self) -> None:
+        await self.stop()
+        await self._remove_stopped_dataplane()
         if self._esp_socket is not None:
             self._esp_socket.keep(None)
         if self._keeper is not None:

@@ -7,6 +7,7 @@ import signal
 import pytest
 from support.lab.cluster import PROGRAM, Cluster
 from support.lab.labs import clean_lab
+from support.waiting import eventually
 
 from swarmctl.lab import processes
 from swarmctl.lab.cluster import Lab
@@ -43,7 +44,23 @@ def withdraw(lab: Lab, host: str) -> None:
     )
 
 
-@pytest.mark.parametrize("way", ["leave", "removal of the package"])
+def assert_lowered_timeout_is_recorded(lab: Lab, host: str) -> None:
+    """The package's script restores the last value that the administrator has chosen."""
+    path = "net/netfilter/nf_conntrack_tcp_timeout_close_wait"
+    lab.run(host, "sh", "-c", f"echo 100 > /proc/sys/{path}")
+    eventually(lambda: lab.run(host, "cat", f"/proc/sys/{path}").stdout, "3600\n")
+    records = (lab.state.run_dir(host) / "original-sysctls").iterdir()
+    assert f"{path} 100 3600\n" in [record.read_text() for record in records]
+
+
+@pytest.mark.parametrize(
+    "way",
+    [
+        "leave",
+        "removal of the package",
+        pytest.param("removal from a damaged node", marks=pytest.mark.release),
+    ],
+)
 def test_everything_of_ours_goes_and_the_rest_stays(way: str) -> None:
     """Networks, ways out, published ports, tunnels and rules go; another's, however alike, stay."""
     with clean_lab("gone") as lab:
@@ -71,12 +88,18 @@ def test_everything_of_ours_goes_and_the_rest_stays(way: str) -> None:
         assert "4789" in during
         if way == "leave":
             cluster.swarm("w1", "leave")
-        else:
+        elif way == "removal of the package":
+            assert_lowered_timeout_is_recorded(lab, "w1")
+            withdraw(lab, "w1")
+        else:  # Like a locked manager, it runs no data plane.
+            lab.kill("w1")
+            (lab.state.state_dir("w1") / "node.json").write_bytes(b"")
+            lab.start("w1")
             withdraw(lab, "w1")
         assert inventory() == before
         run_dir = lab.state.run_dir("w1")
         assert not (run_dir / "netns").exists()
-        if way != "leave":  # the node is still a member
+        if way == "removal of the package":  # the node is still a member
             lab.start("w1")
             lab.await_ready("m1", 2)
             assert cluster.swarm("w1", "ps", "--quiet", "--all") == ""
