@@ -28,6 +28,7 @@ from agent.networks import Attachment, LocalNetwork
 from agent.networks.records import SHORT_ID
 from agent.runtime.runtime import Runtime
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError, SwarmError
+from swarm.linux import cgroups
 from swarm.release import version
 from swarm.reports.facts import (
     ConnectionFacts,
@@ -247,6 +248,7 @@ class Answers:
         )
         if running.dataplane is not None:
             problems = await running.dataplane.preflight() + await self._port_warnings()
+            problems += tuple(cgroups.missing_controllers().values())
             stats = running.dataplane.stats()
             facts = replace(
                 facts,
