@@ -113,7 +113,11 @@ CURABLE = {
         "-o ovmesh0 -p tcp -j RETURN",
     ),
     "appended": (iptables("FORWARD -i eth0 -j REFUSE"), "drops traffic", "-I FORWARD 3 -o ovmesh0"),
-    "set": (nft("oifname @bridges tcp dport 80 accept"), "may be cut off", "} tcp dport 80 accept"),
+    "set": (
+        nft("oifname @bridges tcp dport 80 accept"),
+        "may be cut off",
+        '"gw*" tcp dport 80 accept',
+    ),
     "jump": (nft('oifname "docker*" jump web'), "only Docker", '"gw*" jump web'),
     "policy": (nft(""), "closes all ports", "add rule inet mine base"),
     "icmp": (nft("ip protocol icmp accept"), "closes all ports", "add rule"),
