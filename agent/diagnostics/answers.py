@@ -248,7 +248,8 @@ class Answers:
         )
         if running.dataplane is not None:
             problems = await running.dataplane.preflight() + await self._port_warnings()
-            problems += tuple(cgroups.missing_controllers().values())
+            for text, remedy in cgroups.missing_controllers().values():
+                problems += (Problem(text=text, remedy=remedy),)
             stats = running.dataplane.stats()
             facts = replace(
                 facts,

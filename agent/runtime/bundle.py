@@ -300,7 +300,7 @@ def check_controllers(limits: Limits) -> None:
     if any(wanted.values()):
         for name, problem in cgroups.missing_controllers().items():
             if wanted[name]:
-                raise HostError(str(problem))
+                raise HostError(f"{problem.text}: {problem.remedy}")
 
 
 def _resources(limits: Limits) -> dict[str, Any]:

@@ -5,9 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarm.reports.problems import Problem
-
 ROOT: Final = Path("/")
+
+
+class Missing(NamedTuple):
+    """What does not work without a controller, and how to get it."""
+
+    text: str
+    remedy: str
 
 
 class _Controller(NamedTuple):
@@ -22,8 +27,8 @@ _CONTROLLERS: Final = {
 }
 
 
-def missing_controllers() -> dict[str, Problem]:
-    """Return a problem for each missing controller. It is empty if no cgroups are mounted here."""
+def missing_controllers() -> dict[str, Missing]:
+    """Return the missing controllers by name, or nothing if no cgroups are mounted here."""
     available = _available()
     if available is None:
         return {}
@@ -31,7 +36,7 @@ def missing_controllers() -> dict[str, Problem]:
     for name, controller in _CONTROLLERS.items():
         if name not in available:
             text = f"the {name} cgroup is not available, so {controller.limits} do not work"
-            problems[name] = Problem(text=text, remedy=_remedy(name))
+            problems[name] = Missing(text=text, remedy=_remedy(name))
     return problems
 
 
