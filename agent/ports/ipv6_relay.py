@@ -6,6 +6,10 @@ agent.
 
 A port that is restricted to some addresses may be closed on 127.0.0.1. It is relayed from each of
 these addresses to :data:`~agent.ports.mesh_rules.RELAY_TARGET`.
+
+All ports share :data:`MAX_FLOWS` slots. When none is free, they are divided evenly: between TCP and
+UDP, whose sources can be forged, then among the clients' networks and addresses, and then among the
+ports that a client uses.
 """
 
 from __future__ import annotations
@@ -15,7 +19,8 @@ import contextlib
 import os
 import socket
 import struct
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Hashable, Iterable
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import structlog
@@ -24,6 +29,7 @@ from agent.dataplane.plan.timeouts import UDP_TIMEOUT
 from agent.linux.descriptors import lifted
 from agent.ports.mesh_rules import LOOPBACK, RELAY_TARGET
 from agent.processes import readable
+from swarm.net.limiter import FairLimiter, ipv6_groups
 from swarm.util.ip import IPAddress
 
 MAX_FLOWS: Final = 4096
@@ -69,7 +75,8 @@ class Ipv6Relay:
         self._ports: dict[_Route, tuple[str, asyncio.Task[None]]] = {}
         self._wanted: dict[Port, list[_Route]] = {}
         self._failed: set[_Route] = set()
-        self._flows = 0
+        self._slots: FairLimiter[socket.socket] = FairLimiter(MAX_FLOWS)
+        self._flows: dict[socket.socket, asyncio.Task[None]] = {}
 
     @property
     def inodes(self) -> set[str]:
@@ -169,24 +176,43 @@ class Ipv6Relay:
         task.add_done_callback(lambda _: done())
         return task
 
-    def _start_flow(self, work: Coroutine[Any, Any, None], sock: socket.socket) -> None:
+    def _make_room(self, groups: tuple[Hashable, ...]) -> bool:
+        """Return whether a new flow is admitted, and end another one if it needs that slot."""
+        if not self._slots.full:
+            return True
+        displaced = self._slots.displaced_by(groups)
+        if displaced is None:
+            return False
+        _reset_on_close(displaced)
+        self._slots.leave(displaced)
+        self._flows[displaced].cancel()
+        return True
+
+    def _start_flow(
+        self, work: Coroutine[Any, Any, None], sock: socket.socket, groups: tuple[Hashable, ...]
+    ) -> asyncio.Task[None]:
         def done() -> None:
-            self._flows -= 1
+            self._slots.leave(sock)
+            del self._flows[sock]
             sock.close()
 
-        self._flows += 1
-        self._start(work, done)
+        self._slots.enter(sock, groups)
+        self._flows[sock] = self._start(work, done)
+        return self._flows[sock]
 
     async def _serve_tcp(self, listener: socket.socket, target: tuple[str, int]) -> None:
         while True:
             await readable(listener.fileno())
             try:
-                client = _prepared(listener.accept()[0])
+                accepted, peer = listener.accept()
+                client = _prepared(accepted)
             except OSError:  # the client has gone, or there are too many open files
                 await asyncio.sleep(_ERROR_PAUSE)
                 continue
-            if self._flows < MAX_FLOWS:
-                self._start_flow(_relay_connection(client, target), client)
+            groups = ("tcp", *ipv6_groups(peer[0]), target)
+            if self._make_room(groups):
+                touch = partial(self._slots.touch, client)
+                self._start_flow(_relay_connection(client, target, touch), client, groups)
             else:
                 client.close()
 
@@ -195,7 +221,7 @@ class Ipv6Relay:
         timers: dict[object, asyncio.Timeout] = {}
 
         def deadline() -> float:
-            is_busy = self._flows > MAX_FLOWS // 2
+            is_busy = len(self._slots) > MAX_FLOWS // 2
             return asyncio.get_running_loop().time() + (
                 BUSY_UDP_TIMEOUT if is_busy else UDP_TIMEOUT
             )
@@ -206,23 +232,31 @@ class Ipv6Relay:
                     while True:
                         async with asyncio.timeout_at(deadline()) as timers[key]:
                             await readable(clients[key].fileno())
+                        self._slots.touch(clients[key])
                         # Reply from the address to which the client sent its datagram.
                         listener.sendmsg([clients[key].recv(_CHUNK)], arrival, 0, client)  # type: ignore[arg-type]
             finally:
-                del clients[key], timers[key]
+                del timers[key]
+
+        def admit(key: object, client: tuple[Any, ...], arrival: list[Any]) -> None:
+            groups = ("udp", *ipv6_groups(client[0]), target)
+            if self._make_room(groups):
+                sock = clients[key] = _prepared(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+                flow = self._start_flow(return_replies(key, client, arrival), sock, groups)
+                flow.add_done_callback(lambda _: clients.pop(key))  # even if it never starts
+                sock.connect(target)
 
         while True:
             await readable(listener.fileno())
             with contextlib.suppress(OSError):  # a datagram may be lost
                 data, arrival, _, client = listener.recvmsg(_CHUNK, socket.CMSG_SPACE(20))
                 key = client, *arrival
-                if key not in clients and self._flows < MAX_FLOWS:
-                    clients[key] = _prepared(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
-                    self._start_flow(return_replies(key, client, arrival), clients[key])
-                    clients[key].connect(target)
+                if key not in clients:
+                    admit(key, client, arrival)
                 if key in timers and not timers[key].expired():
                     timers[key].reschedule(deadline())
                 if key in clients:
+                    self._slots.touch(clients[key])
                     clients[key].send(data)
 
 
@@ -238,7 +272,13 @@ def _discard_datagrams(sock: socket.socket) -> None:
             sock.recv(1)
 
 
-async def _relay_connection(client: socket.socket, target: tuple[str, int]) -> None:
+def _reset_on_close(sock: socket.socket) -> None:
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+
+async def _relay_connection(
+    client: socket.socket, target: tuple[str, int], touch: Callable[[], None]
+) -> None:
     try:
         with _prepared(socket.socket()) as server:
             await asyncio.get_running_loop().sock_connect(server, target)
@@ -246,16 +286,16 @@ async def _relay_connection(client: socket.socket, target: tuple[str, int]) -> N
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             async with asyncio.TaskGroup() as group:
-                group.create_task(_copy(client, server))
-                group.create_task(_copy(server, client))
+                group.create_task(_copy(client, server, touch))
+                group.create_task(_copy(server, client, touch))
     except* OSError:
-        # A linger time of zero makes close() send a reset.
-        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        _reset_on_close(client)
 
 
-async def _copy(source: socket.socket, target: socket.socket) -> None:
+async def _copy(source: socket.socket, target: socket.socket, touch: Callable[[], None]) -> None:
     loop = asyncio.get_running_loop()
     while data := await loop.sock_recv(source, _CHUNK):
+        touch()
         await loop.sock_sendall(target, data)
         await asyncio.sleep(0)  # neither call waits if its socket is ready
     target.shutdown(socket.SHUT_WR)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import ipaddress
 from collections import Counter
-from collections.abc import Hashable
-from dataclasses import dataclass
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
 from swarm.util.ip import IPAddress
@@ -97,6 +97,98 @@ class ConnectionLimiter(Generic[T]):
             self._counts[key] -= 1
             if not self._counts[key]:
                 del self._counts[key]
+
+
+@dataclass(slots=True)
+class _Group:
+    """A node in the tree of :class:`FairLimiter`, with the number of connections below it."""
+
+    size: int = 0
+    members: dict[Hashable, _Group] = field(default_factory=dict)
+
+    def largest(self) -> tuple[Hashable, _Group]:
+        return max(self.members.items(), key=lambda member: member[1].size)
+
+
+class FairLimiter(Generic[T]):
+    """Shares slots among connections that may be idle for long, and are costly to lose.
+
+    Anyone may use all free slots. When none is left, a new connection only takes one from a group
+    that has more than its own, so a busy client never displaces its own connections. Groups are
+    nested: each connection has a path such as (subnet, address, port). All paths have one length.
+    """
+
+    def __init__(self, total: int) -> None:
+        self._total = total
+        self._root = _Group()
+        self._paths: dict[T, tuple[Hashable, ...]] = {}
+        self._by_path: dict[tuple[Hashable, ...], dict[T, None]] = {}
+        """The connections with each path, least recently active first."""
+
+    def __len__(self) -> int:
+        return len(self._paths)
+
+    @property
+    def full(self) -> bool:
+        return len(self._paths) >= self._total
+
+    def displaced_by(self, path: Sequence[Hashable]) -> T | None:
+        """Return the connection that must give its slot to a new one, or None to refuse that."""
+        group = self._root
+        for depth, key in enumerate(path):
+            if not group.members:
+                break
+            own = group.members.get(key, _Group())
+            _, largest = group.largest()
+            if largest.size > own.size + 1:
+                return self._longest_idle(path[:depth], group)
+            group = own
+        return None
+
+    def _longest_idle(self, prefix: Sequence[Hashable], group: _Group) -> T:
+        """Return the longest idle connection of the largest groups below ``prefix``."""
+        path = list(prefix)
+        while group.members:
+            key, group = group.largest()
+            path.append(key)
+        return next(iter(self._by_path[tuple(path)]))
+
+    def enter(self, connection: T, path: Sequence[Hashable]) -> None:
+        """Assign a free slot to a connection."""
+        keys = self._paths[connection] = tuple(path)
+        self._by_path.setdefault(keys, {})[connection] = None
+        group = self._root
+        for key in keys:
+            group = group.members.setdefault(key, _Group())
+            group.size += 1
+
+    def touch(self, connection: T) -> None:
+        """Record activity, which makes a connection the last of its group to be displaced."""
+        if connection in self._paths:
+            siblings = self._by_path[self._paths[connection]]
+            siblings[connection] = siblings.pop(connection)
+
+    def leave(self, connection: T) -> None:
+        """Free the slot of a connection, if it has one."""
+        path = self._paths.pop(connection, None)
+        if path is None:
+            return
+        del self._by_path[path][connection]
+        if not self._by_path[path]:
+            del self._by_path[path]
+        group = self._root
+        for key in path:
+            member = group.members[key]
+            member.size -= 1
+            if not member.size:
+                del group.members[key]
+            group = member
+
+
+def ipv6_groups(host: str) -> tuple[int, ...]:
+    """Return the keys of an IPv6 client's site, link and address, for :class:`FairLimiter`."""
+    address = int(ipaddress.IPv6Address(host.partition("%")[0]))
+    return tuple(address >> (128 - bits) for bits in (_SUBNET_BITS[6], 64, 128))
 
 
 def _keys(host: str) -> tuple[Hashable, Hashable]:

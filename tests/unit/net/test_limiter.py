@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from swarm.net.limiter import ConnectionLimiter, ConnectionLimits
+import pytest
+
+from swarm.net.limiter import ConnectionLimiter, ConnectionLimits, FairLimiter, ipv6_groups
 
 
 def places(total: int = 4, address: int = 9, subnet: int = 9) -> ConnectionLimiter[str]:
@@ -58,3 +60,40 @@ def test_this_host_is_limited_only_in_total() -> None:
     shared = places(total=3, address=1, subnet=1)
     assert [shared.enter(each, "127.0.0.1") for each in "abc"] == [None] * 3
     assert shared.enter("d", "::1") == "a"
+
+
+def offer(limiter, name, host):
+    """Return whether a new connection is admitted, and the connection that it displaces."""
+    displaced = None
+    if limiter.full:
+        displaced = limiter.displaced_by(ipv6_groups(host))
+        if displaced is None:
+            return False, None
+        limiter.leave(displaced)
+    limiter.enter(name, ipv6_groups(host))
+    return True, displaced
+
+
+@pytest.mark.parametrize(
+    "greedy", ["::1", "2001:db8::2", "2001:db8:0:1::{}", "2001:db8:1:{}::1", "fe80::2%eth0"]
+)
+def test_a_greedy_client_leaves_room_for_others_and_spares_their_idle_connections(greedy):
+    limiter = FairLimiter(8)
+    offer(limiter, "idle", "2001:db8::1")
+    results = [offer(limiter, number, greedy.format(number)) for number in range(20)]
+    assert results == [(True, None)] * 7 + [(False, None)] * 13
+    results = [offer(limiter, name, "2001:db8::1") for name in "abcd"]
+    assert results == [(True, 0), (True, 1), (True, 2), (False, None)]
+    assert offer(limiter, 20, greedy.format(20)) == (False, None)
+
+
+def test_a_fair_limiter_displaces_the_longest_idle_connection_and_forgets_ended_ones():
+    limiter = FairLimiter(3)
+    for name in "abc":
+        offer(limiter, name, "::1")
+    limiter.touch("a")
+    assert offer(limiter, "d", "2001:db8::1") == (True, "b")
+    for name in "abcd":
+        limiter.leave(name)
+        limiter.touch(name)
+    assert vars(limiter) == vars(FairLimiter(3))
