@@ -16,12 +16,13 @@ import structlog
 
 from agent.dataplane.kernel.path_probe import send_vxlan
 from agent.dataplane.model import DataplaneSettings, PathState
-from agent.dataplane.names import LIVENESS_LOG_GROUP
+from agent.dataplane.names import LIVENESS_LOG_GROUP, LIVENESS_TABLE
 from agent.dataplane.plan import liveness_probe, liveness_rules
 from agent.dataplane.plan.liveness_detector import Detector, Path, Probe
 from agent.dataplane.plan.liveness_probe import Origins
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.worker import Worker
+from agent.linux import nft_rules
 from agent.linux.nflog import PacketLog
 from agent.places import HOST
 from agent.watched import Wakeup
@@ -55,6 +56,7 @@ class Liveness:
         self._origins: Origins = {}
         self._reports: PacketLog | None = None
         self._table_may_exist = True  # An agent that was killed leaves its table behind.
+        self._rule_count = 0
         self._can_send = True
         self._due = Wakeup()
         self._watchers: list[Callable[[], None]] = []
@@ -130,6 +132,7 @@ class Liveness:
         table = liveness_rules.table(self._settings.port, self._settings.vtep.version)
         node.tables.put(HOST, table, liveness_rules.elements(origins))
         self._table_may_exist = True
+        self._rule_count = sum(len(chain.rules) for chain in table.chains.values())
         return origins
 
     def _remove_table(self, node: Reconciler) -> None:
@@ -164,10 +167,26 @@ class Liveness:
             if node and (reason := node.tables.problems.get((HOST, liveness_rules.NAME))):
                 self._suspend(reason)
                 self.outdated.set()
-            self._receive()
-            self._send(self._detector.tick(time.monotonic()))
-            self._receive()  # A nearby peer has already answered, which saves two wake-ups.
+            self._step(time.monotonic())
             self._due.clear()
+
+    def _step(self, now: float) -> None:
+        """Send the probes that are due, and count them only if their answers can be seen."""
+        self._receive()
+        probes = self._detector.tick(now)
+        self._send(probes)
+        if any(probe.attempt for probe in probes) and not self._has_rules():
+            for probe in probes:
+                self._detector.not_sent(probe)
+            self._detector.excuse()
+        self._receive()  # A nearby peer has already answered, which saves two wake-ups.
+
+    def _has_rules(self) -> bool:
+        """Return whether the rules that report answers exist, unlike after a firewall reload."""
+        try:
+            return nft_rules.count(LIVENESS_TABLE) >= self._rule_count
+        except (SwarmError, OSError):  # For example, the ruleset keeps changing.
+            return False
 
     def _send(self, probes: Collection[Probe]) -> None:
         for encrypted in (False, True):
@@ -206,6 +225,9 @@ class Liveness:
                 self._detector.answered(report.path, now)
             elif self._detector.used(report.path, now):
                 self._due.set()
+        if self._reports.has_gap:
+            self._reports.has_gap = False
+            self._detector.excuse()
         self._announce()
 
     def _announce(self) -> None:

@@ -40,6 +40,9 @@ _MODE: Final = struct.Struct("!IBx")
 class PacketLog(NetlinkSocket):
     """A socket that receives the first ``size`` bytes of each packet logged to ``group``.
 
+    Attributes:
+        has_gap: whether :meth:`read` has missed packets. The caller clears it.
+
     Raises:
         NetlinkError: the kernel lacks NFLOG, or another socket is bound to the group.
     """
@@ -54,6 +57,7 @@ class PacketLog(NetlinkSocket):
             self.close()
             raise
         self._socket.setblocking(False)
+        self.has_gap = False
 
     def fileno(self) -> int:
         return self._socket.fileno()
@@ -67,9 +71,11 @@ class PacketLog(NetlinkSocket):
                 return
             except OSError as error:
                 if error.errno == errno.ENOBUFS:  # The kernel has dropped some messages.
+                    self.has_gap = True
                     continue
                 raise
             for kind, _flags, _sequence, body in split(datagram):
                 if kind == _PACKET:
                     attrs = attributes(body, _NFGENMSG.size)
                     yield to_text(attrs.get(_PREFIX)), attrs.get(_PAYLOAD, b"")
+        self.has_gap = True

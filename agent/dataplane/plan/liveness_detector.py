@@ -207,6 +207,12 @@ class Detector:
         """Stop counting a probe from the latest :meth:`tick` as unanswered."""
         self._sessions[probe.path].unanswered = probe.attempt
 
+    def excuse(self) -> None:
+        """Forget the unanswered probes of reachable paths, because answers may have been missed."""
+        for path, session in self._active.items():
+            if path not in self.failed:
+                session.unanswered = 0
+
     def _survey(self, failed: Path, now: float) -> None:
         """Check other paths, so that rescued connections do not run into the same fault."""
         self.check(Path(failed.vtep, not failed.encrypted))

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import time
 from ipaddress import ip_address
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,6 +17,7 @@ from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.plan.liveness_detector import LOST_AFTER, Path
 from agent.dataplane.plan.liveness_probe import Origin
 from agent.dataplane.worker import Worker
+from agent.linux.nflog import PacketLog
 
 PATH = Path(ip_address("192.0.2.2"), encrypted=False)
 
@@ -44,6 +46,26 @@ def test_an_agent_without_free_descriptors_suspects_nobody(liveness, monkeypatch
         liveness._send(detector.tick(detector.next_due()))
     assert liveness.unreachable(encrypted=False) == {}
     assert liveness.probes == 0
+
+
+def test_lost_reports_raise_no_suspicion(liveness):
+    errors = []
+
+    def recv(_):
+        raise errors.pop() if errors else BlockingIOError
+
+    reports = liveness._reports = PacketLog.__new__(PacketLog)
+    reports._socket = SimpleNamespace(recv=recv)
+    reports.has_gap = False
+    detector = liveness._detector
+    detector.used(PATH, 0)
+    for has_overflows in (True, False):
+        for _ in range(LOST_AFTER):
+            detector.tick(detector.next_due())
+            if has_overflows:
+                errors.append(OSError(errno.ENOBUFS, "No buffer space available"))
+            liveness._receive()
+        assert liveness.failures == (0 if has_overflows else 1)
 
 
 async def test_a_stall_does_not_use_up_the_time_for_an_answer(settings, liveness, monkeypatch):
