@@ -83,6 +83,10 @@ Target = IPAddress | PortTarget
 """The address to which connections are forwarded. ``str()`` gives its nftables syntax."""
 
 
+def address_of(target: Target) -> IPAddress:
+    return target.ip if isinstance(target, PortTarget) else target
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Backend:
     """A destination for connections to a service's virtual address or published port.
@@ -92,7 +96,7 @@ class Backend:
         target: the destination of their connections, in the same IP version.
         serving: whether the backend gets new connections. False while its task shuts down.
         tier: the backend's priority. It is unused while a backend of a lower tier is serving.
-        lost: whether its node has been unreachable for too long to keep established connections.
+        lost: whether its node has been unreachable for too long to keep clients waiting.
         weight: its share of the connections, up to :data:`swarm.settings.balancing.MAX_WEIGHT`.
         sticky: whether the service has session affinity.
         has_buckets: whether session affinity uses :data:`BUCKETS` slots. Otherwise each target has
@@ -181,6 +185,7 @@ class BackendTable:
         self._slots: dict[Frontend, list[Target]] = {}
         self._expiry: dict[Frontend, float] = {}
         self._uses: Counter[Target] = Counter()
+        self._unresponsive: dict[str, Backend] = {}
 
     @property
     def frontends(self) -> Iterable[Frontend]:
@@ -196,6 +201,8 @@ class BackendTable:
         self._services.setdefault(backend.frontend, {})[key] = backend
         self._expiry.pop(backend.frontend, None)
         self._uses[backend.target] += 1
+        if backend.tier >= SILENT:
+            self._unresponsive[key] = backend
         if backend.gateway is not None:
             self.gateways[backend.target] = backend.gateway
         target = backend.target
@@ -214,6 +221,7 @@ class BackendTable:
             return
         others = self._services[backend.frontend]
         del others[key]
+        self._unresponsive.pop(key, None)
         if not others:
             self._expiry[backend.frontend] = now + linger
         self._uses[backend.target] -= 1
@@ -222,6 +230,13 @@ class BackendTable:
             self.gateways.pop(backend.target, None)
             self.removed.add(backend.target)
         self.changed.add(backend.frontend)
+
+    def linger(self, frontend: Frontend, now: float) -> None:
+        """Make an unknown service refuse connections for :data:`LINGER` seconds."""
+        if frontend not in self._services:
+            self._services[frontend] = {}
+            self._expiry[frontend] = now + LINGER
+            self.changed.add(frontend)
 
     def expire(self, now: float) -> None:
         """Remove services that have had no backend for :data:`LINGER` seconds."""
@@ -236,6 +251,16 @@ class BackendTable:
         del self._expiry[frontend], self._services[frontend]
         self._slots.pop(frontend, None)
         self.changed.add(frontend)
+
+    def uses(self, target: Target) -> bool:
+        return target in self._uses
+
+    def unresponsive(self) -> list[Backend]:
+        """Return the silent and unreachable backends, unless a healthy one has the same target."""
+        backends = self._unresponsive.values()
+        counts = Counter(backend.target for backend in backends)
+        targets = {target for target, count in counts.items() if count == self._uses[target]}
+        return [backend for backend in backends if backend.target in targets]
 
     def avoided(self, frontend: Frontend) -> list[Backend]:
         """Return a service's unreachable backends, if another one can take their connections."""

@@ -21,10 +21,13 @@ from agent.balancer.backends import (
     Slots,
     backend_of_record,
 )
+from agent.balancer.connections import Connections
+from agent.balancer.established import PATIENCE, Routes
 from agent.balancer.host_addresses import HostAddresses
 from agent.balancer.planner import ServiceTable
 from agent.balancer.rules import MESH_PORTS, PUBLISHED_PORTS, VIRTUAL_ADDRESSES
 from agent.dataplane import Dataplane
+from agent.dataplane.names import PORT_RESETS_TABLE, SERVICE_RESETS_TABLE
 from agent.endpoints import Endpoint, EndpointTable
 from agent.linux import conntrack
 from agent.nft.writer import TableWriter
@@ -32,10 +35,17 @@ from agent.places import HOST, Place, RouterOrHost
 from agent.supervision import RetryLoop
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.linux.nftables import NftablesError
+from swarm.reports.mesh import MESH_ADDRESSES
 from swarm.util.ip import IPAddress
 
 RETRY_DELAY: Final = 1.0
 """Seconds to wait before retrying a failed kernel update."""
+
+HOST_PATIENCE: Final = PATIENCE + 5
+"""Seconds for which the host keeps the connections of a port that has left the routing mesh.
+
+The ingress router decides about them, and needs the host to pass its resets on.
+"""
 
 log = structlog.get_logger(component="balancer")
 
@@ -59,19 +69,23 @@ class _Network:
 
     Attributes:
         table: the services that are installed in the kernel.
+        connections: keeps or resets its established connections.
         backends: the services that should be installed.
         routed: the virtual addresses that the network's router accepts packets for.
         serving: the published ports that have a backend in the kernel.
         ready: whether the router exists.
         held: whether writes are suspended because the backends are still being restored.
+        is_inherited: whether an earlier agent's connections have yet to be examined.
     """
 
     table: ServiceTable
+    connections: Connections
     backends: BackendTable = field(default_factory=BackendTable)
     routed: set[IPAddress] = field(default_factory=set)
     serving: set[PublishedPort] = field(default_factory=set)
     ready: bool = False
     held: bool = False
+    is_inherited: bool = False
 
     @property
     def dirty(self) -> bool:
@@ -85,13 +99,29 @@ class _Network:
         self.backends.changed.update(self.backends.frontends, self.routed)
 
 
+class _MeshRoute:
+    """The host's route to the routing mesh, behind which a port's backends can return."""
+
+    def is_routed(self, ip: IPAddress) -> bool:
+        return ip == MESH_ADDRESSES[ip.version]
+
+    is_cut_off = is_routed
+
+
 class Balancer:
-    """Distributes connections to virtual addresses and published ports among backends."""
+    """Distributes connections to virtual addresses and published ports among backends.
+
+    Attributes:
+        departed_marks: the conntrack marks of connections whose node has left the routing mesh.
+    """
 
     def __init__(self, dataplane: Dataplane) -> None:
         self._dataplane = dataplane
-        host = _Network(table=ServiceTable(PUBLISHED_PORTS))
+        connections = Connections(dataplane, HOST, None, HOST_PATIENCE)
+        host = _Network(ServiceTable(PUBLISHED_PORTS), connections)
         self._networks: dict[Scope, _Network] = {HOST: host}
+        self._endpoints: dict[RouterOrHost, EndpointTable] = {}
+        self.departed_marks: frozenset[int] = frozenset()
         self.updates = RetryLoop("load balancing", "balancer.failed", RETRY_DELAY)
         self._repairs = 0
         self._writing = asyncio.Lock()
@@ -117,7 +147,13 @@ class Balancer:
             )
             self.put_backend(network.id, key, backend)
 
+        def moved(_: str) -> None:
+            if any(network.connections.is_waiting for network in self._networks.values()):
+                self.updates.set()
+
+        self._endpoints[endpoints.remote.network.id] = endpoints
         endpoints.watch(changed)
+        endpoints.watch_peers(moved)
 
     def put_backend(self, place: Scope, key: str, backend: Backend) -> None:
         """Add or replace a backend."""
@@ -128,20 +164,24 @@ class Balancer:
         if place in self._networks:
             self._edit(place).backends.remove(key, _now(), linger)
 
-    def add_network(self, place: Scope, vips: Collection[IPAddress] = ()) -> None:
+    def add_network(self, place: Scope, vips: Collection[IPAddress] | None = None) -> None:
         """Start writing a network's services, once its router exists.
 
-        ``vips`` are the virtual addresses for which the router already accepts packets.
+        ``vips`` are the virtual addresses for which the router already accepts packets, if an
+        earlier agent has created it.
         """
         network = self._edit(place)
         network.ready = True
-        network.routed = set(vips)
+        network.routed = set(vips or ())
+        network.is_inherited = vips is not None or isinstance(place, MeshPorts)
         network.rewrite()
 
     def remove_network(self, network_id: str) -> None:
         """Discard the state of a network whose router has been removed."""
+        self._endpoints.pop(network_id, None)
         self._networks.pop(network_id, None)
-        self._networks.pop(MeshPorts(network_id), None)
+        if self._networks.pop(MeshPorts(network_id), None) is not None:
+            self.updates.set()
 
     def start_ports(self) -> None:
         """Start writing this host's published ports to the kernel. This is idempotent."""
@@ -194,8 +234,11 @@ class Balancer:
     async def count_connections(self, network_id: str, backends: Collection[IPAddress]) -> int:
         """Count the open TCP connections to backends from this node."""
         targets = tuple(backends)
+        ignored = self.departed_marks if MeshPorts(network_id) in self._networks else ()
         try:
-            return await self._dataplane.run_in(network_id, lambda _: conntrack.count_open(targets))
+            return await self._dataplane.run_in(
+                network_id, lambda _: conntrack.count_open(targets, ignored)
+            )
         except NotFoundError:
             return 0
 
@@ -233,9 +276,16 @@ class Balancer:
         for scope, network in sorted(self._networks.items(), key=is_new_mesh, reverse=True):
             place = _place(scope)
             network.backends.expire(_now())
+            if not network.ready or network.held:
+                continue
             try:
+                if network.is_inherited:
+                    of_ports = isinstance(scope, MeshPorts)
+                    await network.connections.adopt(network.backends, _now(), of_ports=of_ports)
+                    network.is_inherited = False
                 if network.dirty:
                     await self._update(place, network)
+                await network.connections.update(network.backends, self._routes(place), _now())
             except NotFoundError:  # the router is gone; add_network() follows with the next one
                 network.ready = False
             except asyncio.CancelledError:  # the caller of flush_ports() has given up
@@ -245,8 +295,18 @@ class Balancer:
             except SwarmError as error:
                 network.rewrite()
                 self.updates.failed(error, network=str(place))
-        expiries = (network.backends.next_expiry() for network in self._networks.values())
-        return min((expiry - _now() for expiry in expiries if expiry), default=None)
+        times = []
+        for network in self._networks.values():
+            times.append(network.backends.next_expiry())
+            if network.ready and not network.held:
+                times.append(network.connections.next_due())
+        return min((time - _now() for time in times if time), default=None)
+
+    def _routes(self, place: RouterOrHost) -> Routes | None:
+        if place is not HOST:
+            return self._endpoints.get(place)
+        has_mesh = any(isinstance(scope, MeshPorts) for scope in self._networks)
+        return _MeshRoute() if has_mesh else None
 
     async def _update(self, place: RouterOrHost, network: _Network) -> None:
         backends = network.backends
@@ -319,13 +379,6 @@ class Balancer:
     ) -> None:
         """Delete conntrack entries that would prevent UDP clients from reaching a backend."""
         run = self._dataplane.run_in
-        removed = tuple(network.backends.removed)
-        if removed:
-            count = await run(place, lambda _: stale_connections.delete_to(removed))
-            network.backends.removed.difference_update(removed)
-            log.info(
-                "backends.removed", network=str(place), backends=len(removed), connections=count
-            )
         ports = set()
         opened = set()
         for port, slots in services.items():
@@ -349,7 +402,9 @@ class Balancer:
         self.updates.set()
         if place not in self._networks:
             is_mesh = isinstance(place, MeshPorts)
+            resets = f"inet {PORT_RESETS_TABLE if is_mesh else SERVICE_RESETS_TABLE}"
             self._networks[place] = _Network(
+                connections=Connections(self._dataplane, _place(place), resets, PATIENCE),
                 table=ServiceTable(MESH_PORTS if is_mesh else VIRTUAL_ADDRESSES),
                 held=is_mesh and self._networks[HOST].held,
             )

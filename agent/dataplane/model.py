@@ -73,7 +73,7 @@ class PathState(Enum):
     UNREACHABLE = auto()
     """The peer has stopped answering, or only just resumed. New connections avoid it."""
     LOST = auto()
-    """The peer has not answered for so long that established connections are given up."""
+    """The peer has not answered for so long that clients which wait for it are reset."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -112,6 +112,10 @@ class RemoteEndpoints:
     def is_stale(self, key: str) -> bool:
         return key in self._stale
 
+    def has_stale_route(self, ip: IPAddress) -> bool:
+        """Return whether the record that is used for an address is stale."""
+        return ip in self._keys and self._keys[ip][0] in self._stale
+
     def add_local(self, ips: Collection[IPAddress]) -> None:
         """Ignore records of other nodes for addresses that are used on this node."""
         with self._track(*ips):

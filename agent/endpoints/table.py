@@ -163,6 +163,17 @@ class EndpointTable:
             for key in tuple(self.rows):
                 self._update_path_state(key)
 
+    def is_routed(self, ip: IPAddress) -> bool:
+        """Return whether an address is routed to another node."""
+        return self.remote.get(ip) is not None
+
+    def is_cut_off(self, ip: IPAddress) -> bool:
+        """Return whether an address is routed to a node that gossip or the tunnel cannot reach."""
+        location = self.remote.get(ip)
+        if location is None:
+            return False
+        return self.remote.has_stale_route(ip) or location.vtep in self._unreachable
+
     def _path_state(self, key: str) -> PathState:
         location = self.remote.by_key.get(key)
         if location is None or not location.answers_probes:

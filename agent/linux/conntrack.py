@@ -52,6 +52,7 @@ _MAX_HINTS: Final = 32
 _PROTOINFO_TCP = 1
 _TCP_STATE = 1
 _TCP_FLAGS = (4, 5)
+_CLOSED_FIRST = 0x04
 _UNACKNOWLEDGED = 0x10
 _NFGENMSG = struct.Struct("=BBH")
 _FAMILIES: Final = {4: 2, 6: 10}
@@ -61,6 +62,7 @@ _SCTP: Final = 132
 _CONNECTIONLESS: Final = (1, 17, 58)  # ICMP, UDP, ICMPv6
 _TCP_SYN_SENT = 1
 _TCP_ESTABLISHED = 3
+_TCP_FIN_WAIT = 4
 _TCP_CLOSE_WAIT = 5
 _TCP_LAST_ACK = 6
 _TCP_TIME_WAIT = 7
@@ -78,6 +80,11 @@ MOVABLE_HINTS: Final = (
     *(attribute(_PROTO_NUM, bytes([protocol])) for protocol in (*_CONNECTIONLESS, _SCTP)),
 )
 """Hints for :func:`delete_if` that find all movable entries, and skip most TCP connections."""
+AWAITING_HINTS: Final = tuple(
+    attribute(_TCP_STATE, bytes([state]))
+    for state in (_TCP_ESTABLISHED, _TCP_FIN_WAIT, _TCP_CLOSE_WAIT)
+)
+"""Hints for :func:`find` that match all entries whose client awaits data."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,16 +92,18 @@ class Connection:
     """A tracked connection.
 
     Attributes:
-        source, destination, port: taken from its first packet; addresses are packed.
+        source, source_port, destination, port: taken from its first packet; addresses are packed.
         backend, backend_port: its actual destination, which is the source of its replies.
         status: IPS_* bits.
         protocol: number in the IP header.
         tcp_state: TCP_CONNTRACK_*; 0 for other protocols.
+        server_closed_first: whether the server has sent the first FIN.
         mark: connection mark.
         identity: the attributes by which the kernel finds it.
     """
 
     source: bytes
+    source_port: int
     destination: bytes
     port: int
     backend: IPAddress
@@ -102,6 +111,7 @@ class Connection:
     status: int
     protocol: int
     tcp_state: int
+    server_closed_first: bool
     mark: int
     identity: bytes
 
@@ -109,6 +119,24 @@ class Connection:
     def open(self) -> bool:
         """Whether this is an open TCP connection. Always False for other protocols."""
         return self.protocol == _TCP and self.tcp_state not in _TCP_CLOSED
+
+    @property
+    def awaits_data(self) -> bool:
+        """Whether this is an established TCP connection that its server has not closed."""
+        if self.tcp_state in {_TCP_FIN_WAIT, _TCP_CLOSE_WAIT}:
+            return not self.server_closed_first
+        return self.tcp_state == _TCP_ESTABLISHED
+
+    @property
+    def established(self) -> bool:
+        """Whether this is an open TCP or SCTP connection whose handshake was answered."""
+        return (self.open or self.protocol == _SCTP) and not self.movable
+
+    @property
+    def original(self) -> TcpTuple:
+        """The addresses and ports as the client sees them."""
+        source, destination = map(ipaddress.ip_address, (self.source, self.destination))
+        return source, self.source_port, destination, self.port
 
     @property
     def answered(self) -> bool:
@@ -133,31 +161,24 @@ class Connection:
         return bool(self.status & (_SRC_NAT | _DST_NAT))
 
 
-def count_open(backends: Collection[IPAddress]) -> int:
-    """Count the open TCP connections to these addresses."""
-    entries = _find({ip.packed for ip in backends})
-    return sum(entry.open and entry.backend in backends for entry in entries)
+def count_open(backends: Collection[IPAddress], ignored_marks: Collection[int] = ()) -> int:
+    """Count the open TCP connections to these addresses, except those with certain marks."""
+    entries = (entry for entry in find({ip.packed for ip in backends}) if entry.open)
+    return sum(entry.backend in backends and entry.mark not in ignored_marks for entry in entries)
 
 
 def any_redirected_to(backends: Collection[IPAddress]) -> bool:
     """Return whether any live connection was DNATed to one of ``backends``."""
     return any(
         entry.redirected and entry.backend in backends and (entry.open or entry.protocol != _TCP)
-        for entry in _find({ip.packed for ip in backends})
+        for entry in find({ip.packed for ip in backends})
     )
 
 
-def delete_to(backends: Collection[IPAddress]) -> int:
-    """Delete the entries of all connections to these addresses; return how many there were."""
-    wanted = frozenset(backends)
-    hints = {ip.packed for ip in wanted}
-    return delete_if(lambda entry: entry.backend in wanted, hints)
-
-
-def delete_marked(marks: Collection[int]) -> int:
-    """Delete the entries of all connections with one of these marks; return how many there were."""
+def delete_unestablished(marks: Collection[int]) -> int:
+    """Delete the entries with one of these marks, except those of established connections."""
     hints = {mark.to_bytes(4, "big") for mark in marks}
-    return delete_if(lambda entry: entry.mark in marks, hints)
+    return delete_if(lambda entry: entry.mark in marks and not entry.established, hints)
 
 
 def delete_if(is_stale: Callable[[Connection], bool], hints: Collection[bytes]) -> int:
@@ -166,12 +187,16 @@ def delete_if(is_stale: Callable[[Connection], bool], hints: Collection[bytes]) 
     Every such entry must contain one of the byte strings in ``hints``, such as a packed address.
     This avoids decoding the other entries.
     """
+    return delete(filter(is_stale, find(hints)))
+
+
+def delete(entries: Iterable[Connection]) -> int:
+    """Delete conntrack entries, and return their number."""
     messages = []
-    for entry in _find(hints):
-        if is_stale(entry):
-            header = _NFGENMSG.pack(_FAMILIES[entry.backend.version], 0, 0)
-            # The connection may have ended in the meantime.
-            messages.append(Message(_DELETE, 0, header + entry.identity, accepted=NOT_FOUND))
+    for entry in entries:
+        header = _NFGENMSG.pack(_FAMILIES[entry.backend.version], 0, 0)
+        # The connection may have ended in the meantime.
+        messages.append(Message(_DELETE, 0, header + entry.identity, accepted=NOT_FOUND))
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
         netlink.request(*messages)
     return len(messages)
@@ -184,7 +209,7 @@ def delete_if_still(is_stale: Callable[[Connection], bool], hints: Collection[by
     """
     count = 0
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
-        for entry in filter(is_stale, _find(hints)):
+        for entry in filter(is_stale, find(hints)):
             key = _NFGENMSG.pack(_FAMILIES[entry.backend.version], 0, 0) + entry.identity
             current = parse(netlink.get(Message(_GET, 0, key)) or b"")
             if current is not None and is_stale(current):
@@ -248,7 +273,7 @@ def forget_unacknowledged() -> None:
     cleared = (attribute(kind, bytes([0, _UNACKNOWLEDGED])) for kind in _TCP_FLAGS)  # flags, mask
     change = nested(_PROTOINFO, nested(_PROTOINFO_TCP, *cleared))
     messages = []
-    for entry in _find([bytes([_TCP])]):
+    for entry in find([bytes([_TCP])]):
         if entry.open:
             header = _NFGENMSG.pack(_FAMILIES[entry.backend.version], 0, 0)
             messages.append(Message(_NEW, 0, header + entry.identity + change, accepted=NOT_FOUND))
@@ -256,7 +281,7 @@ def forget_unacknowledged() -> None:
         netlink.request(*messages)
 
 
-def _find(hints: Collection[bytes]) -> Iterator[Connection]:
+def find(hints: Collection[bytes]) -> Iterator[Connection]:
     """Return conntrack entries, prefiltered by searching their raw bytes for any of ``hints``.
 
     The result may include entries that match no hint.
@@ -284,9 +309,10 @@ def parse(body: bytes) -> Connection | None:
     protocol = int.from_bytes(ports.get(_PROTO_NUM, b""), "big")
     original = attributes(attrs.get(_TUPLE_ORIG, b""))
     ends = attributes(original.get(_TUPLE_IP, b""))
-    port = attributes(original.get(_TUPLE_PROTO, b"")).get(_DST_PORT, b"")
+    original_ports = attributes(original.get(_TUPLE_PROTO, b""))
     tcp = attributes(attributes(attrs.get(_PROTOINFO, b"")).get(_PROTOINFO_TCP, b""))
     state = int.from_bytes(tcp.get(_TCP_STATE, b""), "big") if protocol == _TCP else 0
+    server_flags = int.from_bytes(tcp.get(_TCP_FLAGS[1], b"")[:1])
     # A reset that the kernel cannot verify, because it has missed packets, only shortens the
     # entry's life; see expire_tcp.
     if (
@@ -299,12 +325,14 @@ def parse(body: bytes) -> Connection | None:
     return Connection(
         source=ends.get(_IP_V4_SRC) or ends.get(_IP_V6_SRC, b""),
         destination=ends.get(_IP_V4_DST) or ends.get(_IP_V6_DST, b""),
-        port=int.from_bytes(port, "big"),
+        source_port=int.from_bytes(original_ports.get(_SRC_PORT, b""), "big"),
+        port=int.from_bytes(original_ports.get(_DST_PORT, b""), "big"),
         backend=ipaddress.ip_address(source),
         backend_port=int.from_bytes(ports.get(_SRC_PORT, b""), "big"),
         status=int.from_bytes(attrs.get(_STATUS, b""), "big"),
         protocol=protocol,
         tcp_state=state,
+        server_closed_first=bool(server_flags & _CLOSED_FIRST),
         mark=int.from_bytes(attrs.get(_MARK, b""), "big"),
         identity=identity,
     )

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import Final
 
+from agent.balancer import challenges
 from agent.dataplane.names import MESH_DEVICE, MESH_PROTOCOL, MESH_ROUTING_TABLE
 from agent.dataplane.plan.objects import KernelObject, RoutingRule, Sysctl
 from agent.linux import conntrack
@@ -46,10 +47,10 @@ class EarlierConnections:
         Call this in the host's network namespace.
         """
         if removed := self._tasks - tasks:
-            conntrack.delete_if(
-                lambda entry: entry.redirected and entry.backend in removed,
-                {ip.packed for ip in removed},
-            )
+            found = conntrack.find({ip.packed for ip in removed})
+            entries = [entry for entry in found if entry.redirected and entry.backend in removed]
+            conntrack.delete(entries)
+            challenges.send([entry.original for entry in entries if entry.awaits_data])
         self._tasks = tasks
         if self.exist is None:  # the earlier release's rules may still be adding connections
             self.exist = _has_route(subnets)

@@ -381,17 +381,19 @@ class RoutingMesh:
         await self._dataplane.tables(TableWriter.put, HOST, table, elements)
 
     async def _update_nodes(self, ingress: _Ingress, nodes: frozenset[MeshNode]) -> None:
-        """Record the current nodes, and delete the connections that came through departed ones.
+        """Record the current nodes, and delete the flows that came through departed ones.
 
-        Their clients can then connect through another node.
+        Their clients can then use another node. Established connections stay, because their node
+        may return, and this one cannot tell their clients otherwise.
         """
-        departed = {node.number for node in ingress.nodes} - {node.number for node in nodes}
-        numbers = {mesh_rules.NODE_MARK | number for number in departed}
-        if numbers:
+        marks = {mesh_rules.NODE_MARK | node.number for node in nodes}
+        departed = {mesh_rules.NODE_MARK | node.number for node in ingress.nodes} - marks
+        if departed:
             count = await self._dataplane.run_in(
-                ingress.network.id, lambda _: conntrack.delete_marked(numbers)
+                ingress.network.id, lambda _: conntrack.delete_unestablished(departed)
             )
-            log.info("mesh.nodes.removed", nodes=len(numbers), connections=count)
+            log.info("mesh.nodes.removed", nodes=len(departed), connections=count)
+        self._balancer.departed_marks = (self._balancer.departed_marks | departed) - marks
         ingress.nodes = nodes
 
     async def _connect(self, ingress: _Ingress, nodes: frozenset[MeshNode] | None) -> None:

@@ -92,14 +92,16 @@ def test_handshakes_and_datagrams_move_to_reachable_tasks(site, clients, source,
     eventually(lambda: len(site.resolve("pool")), 3)
 
 
-def test_a_long_fault_resets_connections_and_is_reported_but_stops_no_task(site, clients):
+def test_a_long_fault_resets_only_waiting_clients_and_is_reported(site, clients):
     connections = site.connect_to_w2(clients)
+    idle = site.connect_to_w2(clients)
     with dropping(site.cluster.lab, f"{entering('w2')} {TUNNEL}"):
         for connection in connections:
             assert ask(connection) == "ConnectionResetError"
         doctor = site.cluster.attempt("m1", "doctor")
         assert doctor.returncode == 1
         assert "the tasks on w2 are avoided by" in doctor.stdout
+    assert {ask(connection) for connection in idle} == {"w2"}
     site.connect_to_w2(clients)
 
 

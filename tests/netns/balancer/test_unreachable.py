@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import socket
+import time
 from functools import partial
 
 import pytest
 from support.lab.failover import Clients, ask, serving
-from support.namespaces import balancers
+from support.namespaces import balancers, dataplanes
 from support.namespaces.peers import start_probing
 from support.waiting import eventually
 
 from agent.balancer.backends import UNREACHABLE
-from agent.dataplane.names import LIVENESS_LOG_GROUP
+from agent.balancer.reset_rules import UNANSWERED_SECONDS
+from agent.dataplane.names import LIVENESS_LOG_GROUP, LIVENESS_TABLE
+from agent.dataplane.plan.liveness_detector import UNREACHABLE_AFTER
 from agent.linux.nflog import PacketLog
 from swarm.linux.netns import in_netns
 
@@ -50,8 +53,10 @@ def test_a_wrong_suspicion_resets_no_connection(nodes, dial, sticky):
     assert ask(balanced) == "far"
 
     service(FAR, tier=UNREACHABLE, lost=True)
-    eventually(partial(ask, balanced), "ConnectionResetError")
-    assert ask(direct) == "far"
+    for _ in range(2):
+        assert {ask(balanced), ask(direct)} == {"far"}
+        time.sleep(UNANSWERED_SECONDS / 2 + 0.1)
+    assert ask(balanced) == "far"
 
 
 def test_probing_survives_a_taken_log_group_and_a_firewall_reload(nodes, dial):
@@ -72,3 +77,24 @@ def test_probing_survives_a_taken_log_group_and_a_firewall_reload(nodes, dial):
     assert nodes.one.call(balancers.drift) == 0
     nodes.one.sh("nft flush ruleset")
     eventually(is_silent, False)
+
+
+def test_probes_do_not_count_while_the_liveness_table_is_damaged(nodes, dial):
+    flow = dial(FAR, socket.SOCK_DGRAM)
+
+    def probe(count):
+        """Keep the path in use until that many probes were sent, and return the failures."""
+        start, _ = nodes.one.call(dataplanes.liveness_counts)
+
+        def counts():
+            ask(flow, seconds=1)
+            return nodes.one.call(dataplanes.liveness_counts)
+
+        return eventually(counts, lambda now: now[0] >= start + count)[1]
+
+    start_probing(nodes.one, nodes.net.id)
+    for damage in ("flush ruleset", f"flush chain inet {LIVENESS_TABLE} answer"):
+        probe(2)
+        nodes.one.sh(f"nft {damage}")
+        assert probe(2 * UNREACHABLE_AFTER) == 0
+        nodes.one.plane.check()

@@ -14,6 +14,7 @@ from support.namespaces import peers
 from support.namespaces.dataplanes import planes
 
 _balancers: list[Any] = []
+_balancer_tasks: list[asyncio.Future[None]] = []
 
 
 def balancer_start() -> None:
@@ -25,6 +26,7 @@ def balancer_start() -> None:
 
     async def start() -> None:
         task = asyncio.ensure_future(balancer.run())
+        _balancer_tasks.append(task)
         plane.task.add_done_callback(lambda _: task.cancel())
 
     asyncio.run_coroutine_threadsafe(start(), plane.loop).result(10)
@@ -128,6 +130,26 @@ def mesh_peer(peer: Any) -> None:
         tunnel_endpoint_ip=str(peer.vtep),
     )
     endpoints("put_peer", str(peer.ip), record)
+
+
+def follow_endpoints() -> None:
+    """Let the balancer follow the mesh's endpoint table, as the agent does."""
+    balance("follow", _tables[-1])
+
+
+def peer_record(address: str) -> PeerRecord:
+    return _tables[-1].remote.record(ipaddress.ip_address(address))
+
+
+def balancer_restart(network_id: str, patience: float) -> None:
+    """Replace the balancer with one that knows no backends, and waits less for absent ones."""
+    from agent.balancer import balancer
+
+    balancer.PATIENCE = patience
+    planes[-1].loop.call_soon_threadsafe(_balancer_tasks[-1].cancel)
+    balancer_start()
+    balance("add_network", network_id, ())
+    balance("add_network", balancer.MeshPorts(network_id))
 
 
 def mesh_forget(address: str) -> None:

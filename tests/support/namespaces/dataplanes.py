@@ -233,6 +233,12 @@ def cancel_examination(after: float) -> str:
     return sh("nft list tables")
 
 
+def liveness_counts() -> tuple[int, int]:
+    """Return the numbers of liveness probes and of path failures."""
+    liveness = planes[-1].plane.liveness
+    return liveness.probes, liveness.failures
+
+
 def link_formats(node: Any) -> dict[Any, str]:
     return {peer: link.format for peer, link in node.encryption._links.items()}
 

@@ -32,6 +32,7 @@ class Ingress:
     def __init__(self, nodes: Any, *, egress_hook: bool = True) -> None:
         self.pair, self.net, self.world = nodes, nodes.net, nodes.world
         self.nodes = {"10.0.1.3": nodes.one, "10.0.1.4": nodes.two}
+        self.peers = {}
         vni = self.net.subnets[0].vni
         for text, node in self.nodes.items():
             node.call(
@@ -39,7 +40,7 @@ class Ingress:
             )
             node.call(balancers.mesh_enter, self.net, f"{text}/24", f"fd00:1::{text[-1]}/64")
         for text, node in self.nodes.items():
-            peer = RemoteEndpoint(
+            peer = self.peers[text] = RemoteEndpoint(
                 network_id=self.net.id,
                 ip=ipaddress.ip_address(text),
                 prefixlen=24,

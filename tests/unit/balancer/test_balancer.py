@@ -57,7 +57,7 @@ class FakeDataplane:
 async def test_one_rejected_service_does_not_block_the_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(conntrack, "delete_to", lambda _: 0)
+    monkeypatch.setattr(conntrack, "find", lambda _: ())
     monkeypatch.setattr(balancer, "RETRY_DELAY", 0.0)
     dataplane = FakeDataplane()
     tested = Balancer(dataplane)  # type: ignore[arg-type]
