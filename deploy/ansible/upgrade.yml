@@ -1,4 +1,5 @@
-# Takes a backup, and upgrades one node at a time. Containers keep running.
+# Takes a backup, and upgrades one node at a time. Containers keep running if each node is back
+# within overswarm_timeout.
 
 - name: Prepare the upgrade
   hosts: managers:workers
@@ -24,5 +25,8 @@
   become: true
   gather_facts: false
   tasks:
+    - name: Undo the change to the cluster's settings
+      ansible.builtin.import_role: {name: overswarm, tasks_from: upgrade_restore_heartbeat}
+
     - name: Run swarm doctor
       ansible.builtin.import_role: {name: overswarm, tasks_from: doctor}

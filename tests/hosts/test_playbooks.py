@@ -21,6 +21,18 @@ SERVICE = (
 SERVER = f"{IMAGE} httpd -f -h /www"
 WEB = "docker inspect -f '{{.Id}} {{.State.StartedAt}}' $(docker ps -qf name=web)"
 ROLES = "swarm node ls --format '{{.Hostname}} {{.Status}} {{.ManagerStatus}}' | sort | xargs"
+HEARTBEAT = (
+    "curl -sS --unix-socket /run/swarm/docker.sock http://d/swarm | python3 -c 'import json, sys;"
+    ' print(json.load(sys.stdin)["Spec"]["Dispatcher"]["HeartbeatPeriod"] // 10**9)\''
+)
+SLOW_AND_SILENT = """
+mkdir -p /run/systemd/system/swarm.service.d
+printf '[Service]\\nKillSignal=SIGKILL\\nExecStartPre=/bin/sleep 30\\n' \\
+  > /run/systemd/system/swarm.service.d/slow.conf
+systemctl daemon-reload
+"""
+"""The daemon stops without a restart notice, as that of 0.4.0 does, and stays away for 30 s."""
+APT_HOOK = "/etc/apt/apt.conf.d/obstacle"
 
 
 def start_web(hosts, docker="docker"):
@@ -106,11 +118,9 @@ def test_a_locked_swarm_is_checked_and_migrated(package, host_image, tmp_path):
         assert {host.run("swarm info --format {{.Swarm}}") for host in hosts} == {"inactive"}
         w1.run("docker rm -f brief")
 
-        w1.run(
-            "mkdir -p -m 700 /var/lib/swarm; touch /var/lib/swarm/obstacle"
-        )  # its daemon cannot join
+        w1.run("touch /run/swarm/dial")  # its daemon cannot join
         assert "At w1, with the error above" in controller.play("migrate", hosts, fails=True)
-        w1.run("rm /var/lib/swarm/obstacle")
+        w1.run("rm -f /run/swarm/dial")
         controller.play("migrate", hosts)
         assert m1.run(ROLES).replace("Leader", "Reachable") == (
             "m1 Ready Reachable m2 Ready Reachable w1 Ready"
@@ -140,6 +150,10 @@ def test_locked_managers_are_upgraded_in_turn(package, last_package, host_image,
             host.run(f"swarm join --token {m1.run('swarm join-token -q manager')} {m1.address}")
         containers = start_web(hosts, "docker -H unix:///run/swarm/docker.sock")
         controller.variables["overswarm_backup_passphrase"] = PASSPHRASE
+        m1.run("swarm service create -d --name single --constraint node.hostname==m2 -- sleep 9999")
+        m1.run("swarm update --dispatcher-heartbeat 4s")
+        m1.until("swarm service ls --filter name=single", "1/1")
+        single = m2.run("swarm ps -q")
 
         output = controller.play("upgrade", hosts, fails=True)
         assert "This swarm uses autolock" in output
@@ -147,9 +161,26 @@ def test_locked_managers_are_upgraded_in_turn(package, last_package, host_image,
 
         controller.variables["overswarm_unlock_key"] = m1.run("swarm unlock-key -q")
         m3.run("systemctl restart swarm")  # locked, as after an interruption
+        m2.run(SLOW_AND_SILENT)
+        m3.run(f"cat > {APT_HOOK}", b'DPkg::Pre-Invoke {"false";};')
+        assert "At m3, with the error above" in controller.play("upgrade", hosts, fails=True)
+        assert m1.run(HEARTBEAT) == "4"
+
+        hang = f"while [ -e {APT_HOOK} ]; do sleep 1; done; false"
+        m3.run(f"cat > {APT_HOOK}", f'DPkg::Pre-Invoke {{"{hang}";}};'.encode())
+        options = {"kill_at": "package.yml for m3", "overswarm_timeout": 20}
+        assert "heartbeat 10s" in controller.play("upgrade", hosts, fails=True, **options)
+        m3.run(f"rm {APT_HOOK}")
+        m1.until("journalctl -u overswarm-restore-heartbeat.service", "Swarm updated")
+        assert m1.run(HEARTBEAT) == "4"
+
         output = controller.play("upgrade", hosts)
-        assert re.findall(r"package\.yml for (\w+)", output)[2:] == ["m1"], "the leader is last"
+        assert re.findall(r"package\.yml for (\w+)", output) == ["m3", "m1"], "the leader is last"
+        assert m1.run(HEARTBEAT) == "4"
+        assert m2.run("swarm ps -q") == single
         assert {host.run("swarm info --format {{.Version}}") for host in hosts} == {VERSION}
         assert [host.run(WEB) for host in hosts] == containers
-        assert len(list(controller.home.glob("backups/*.backup"))) == 2
+        assert len(list(controller.home.glob("backups/*.backup"))) == 4
         assert changes(controller.play("upgrade", hosts)) == 0
+        for host in hosts:
+            assert "restore-heartbeat" not in host.run("ls /var/lib; systemctl list-timers")

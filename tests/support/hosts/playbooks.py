@@ -14,6 +14,7 @@ from pathlib import Path
 
 from support.hosts.base import BootableHost
 from support.lab.releases import PROJECT
+from support.waiting import eventually
 
 PLAYBOOKS = PROJECT / "deploy/ansible"
 PASSPHRASE = "correct horse battery staple"
@@ -52,8 +53,13 @@ class Controller:
         with (self.home / "known_hosts").open("a") as known_hosts:
             known_hosts.write(f"{host.address} {host_key}\n")
 
-    def play(self, name: str, hosts: Sequence[BootableHost], *, fails=False, **variables) -> str:
-        """Return a playbook's verbose output, having checked that no secret was logged."""
+    def play(
+        self, name: str, hosts: Sequence[BootableHost], *, fails=False, kill_at="", **variables
+    ) -> str:
+        """Return a playbook's verbose output, having checked that no secret was logged.
+
+        Ansible is killed as soon as it prints ``kill_at``.
+        """
         groups = {"managers": {"hosts": {}}, "workers": {"hosts": {}}}
         for host in hosts:
             group = "managers" if host.name.startswith("m") else "workers"
@@ -68,15 +74,25 @@ class Controller:
             self.playbooks / f"{name}.yml",
         ]  # fmt: skip
         with log.open("w") as file:
-            status = subprocess.call(
+            ansible = subprocess.Popen(
                 command,
                 env={"HOME": str(self.home), "PATH": os.defpath, "LC_ALL": "C.UTF-8"},
                 stdin=subprocess.DEVNULL,
                 stdout=file,
                 stderr=file,
             )
+        with ansible:
+            try:
+                if kill_at:
+                    eventually(lambda: kill_at in log.read_text(), True, seconds=600)
+                else:
+                    ansible.wait()
+            finally:
+                ansible.kill()
         output = re.sub(r"(?m)^(<|Using module|Pipelining).*\n", "", log.read_text())
-        assert bool(status) == fails, output[output.find("fatal:") :][:4000] + output[-1500:]
+        assert bool(ansible.returncode) == fails, (
+            output[output.find("fatal:") :][:4000] + output[-1500:]
+        )
         assert not _SECRETS.search(log.read_text())
         for host in hosts:  # sudo and Ansible's modules log their arguments there
             assert not _SECRETS.search(host.run("journalctl -o cat"))

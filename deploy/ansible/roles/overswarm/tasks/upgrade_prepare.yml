@@ -29,6 +29,20 @@
   failed_when: >-
     overswarm_answer.rc != 0 or (overswarm_answer.stdout | from_json)[0].Spec.Role != overswarm_role
 
+- name: Undo what an interrupted run has changed in the cluster's settings
+  ansible.builtin.import_tasks: upgrade_restore_heartbeat.yml
+
+- name: Read the cluster's settings
+  ansible.builtin.uri: {url: "http://localhost/swarm", unix_socket: /run/swarm/docker.sock}
+  delegate_to: "{{ groups.managers[0] }}"
+  run_once: true  # noqa: run-once[task]
+  register: overswarm_swarm
+  no_log: true  # they include the join tokens
+
+- name: Remember the heartbeat period, in nanoseconds
+  ansible.builtin.set_fact:
+    overswarm_heartbeat: "{{ overswarm_swarm.json.Spec.Dispatcher.HeartbeatPeriod | default(5000000000, true) }}"
+
 - name: Start with the managers that do not lead, so that there is only one election
   ansible.builtin.group_by: {key: overswarm_first}
   changed_when: false

@@ -2,6 +2,9 @@ overswarm_project: "{{ role_path }}/../../../.."
 overswarm_nodes: "{{ (groups.managers | default([])) + (groups.workers | default([])) }}"
 overswarm_role: "{{ 'manager' if 'managers' in group_names else 'worker' }}"
 overswarm_is_member: "{{ overswarm_info.Swarm != 'inactive' }}"
+overswarm_long_heartbeat: "{{ (overswarm_timeout | int + 1) // 2 }}"
+overswarm_heartbeat_unit: overswarm-restore-heartbeat
+overswarm_heartbeat_script: /var/lib/overswarm-restore-heartbeat.sh
 overswarm_debian_architectures: {x86_64: amd64, aarch64: arm64}
 overswarm_files:
   deb: >-
