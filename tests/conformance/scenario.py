@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
+from difflib import unified_diff
 from pathlib import Path
 
 FOLDER = Path(__file__).parent / "scenarios"
 MAX_HOSTS = 3
 CLAIMS = ("covers", "stores", "refuses")
+DIRECTIVES = ("fast", "hosts", "outside", "remapped", "release", "ipvs", "compose", "row", *CLAIMS)
 
 _TWELVE_LETTERS = re.compile(r"\b[a-z]{12}\b")
 
@@ -51,6 +53,11 @@ class Step:
         return found
 
     @property
+    def rows(self) -> list[str]:
+        """The rows of the manual's table of failures that begin with this step."""
+        return [line.removeprefix("@row ") for line in self.above if line.startswith("@row ")]
+
+    @property
     def expected(self) -> list[str]:
         return self.overswarm if self.topic else self.docker
 
@@ -62,6 +69,11 @@ class Step:
             for line in output
         ]
         return output == self.expected
+
+    def difference(self, output: list[str]) -> str:
+        """Return the command, and how ``output`` differs from what is expected."""
+        lines = list(unified_diff(self.expected, output, lineterm="", n=1))[3:]
+        return "\n".join([*self.text([]), *lines])
 
     def text(self, output: list[str] | None = None) -> list[str]:
         """Return the step as it is written, or only its command with ``output``."""
@@ -113,13 +125,13 @@ def load(path: Path) -> Scenario:
     return scenario
 
 
-def load_all() -> list[Scenario]:
-    return [load(path) for path in sorted(FOLDER.glob("*.txt"))]
+def load_all(folder: Path = FOLDER) -> list[Scenario]:
+    return [load(path) for path in sorted(folder.glob("*.txt"))]
 
 
 def _directives(lines: list[str]) -> dict[str, str]:
     found = dict(line[1:].partition(" ")[::2] for line in lines if line.startswith("@"))
-    if unknown := found.keys() - {"fast", "hosts", "outside", "remapped", *CLAIMS}:
+    if unknown := found.keys() - set(DIRECTIVES):
         raise ValueError(f"unknown directives: {unknown}")
     return found
 

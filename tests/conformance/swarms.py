@@ -8,24 +8,32 @@ import os
 import re
 import shlex
 import shutil
+import socket
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from support.docker.mixed import engine_lab
 
+from conformance.machines import Machines
 from conformance.normal import normal
 from conformance.scenario import Scenario, Step
+from swarm.errors import SwarmError
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
+from swarmctl.lab.processes import TIMEOUT_FACTOR
 
 SUITE = Path(__file__).parent
 ROLES = ("MANAGER", "WORKER1", "WORKER2")
 PATIENCE = int(os.environ.get("PATIENCE", "60"))
 """Seconds after which ``eventually`` and ``await`` give up."""
+OUTCOME_SECONDS = 60
+"""Seconds for which users wait for the best outcome."""
 SCENARIO_SECONDS = 600
+LIBRARIES = ("shell.sh", "faults.sh", "users.sh", "compose.sh")
 CLIENT, ENGINE = 29, 28
 """The major versions with which the scenarios were recorded."""
 NEEDS_ENGINES = (
@@ -75,31 +83,52 @@ def has_current_engines() -> bool:
     return (major_version("docker"), major_version("dockerd")) == (CLIENT, ENGINE)
 
 
+@functools.cache
+def traefik() -> str:
+    """Return the path of Traefik, which is downloaded once, unless ``TRAEFIK`` has it."""
+    if path := os.environ.get("TRAEFIK"):
+        return path
+    command = ["bash", str(SUITE.parents[1] / "deploy/prepare-programs.sh"), "traefik"]
+    folder = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
+    return f"{folder.strip()}/traefik"
+
+
 @dataclass(slots=True)
 class Hosts:
     lab: Lab
     names: Sequence[str]
+    engines: Mapping[str, DockerEngine]
+    machines: Machines
     is_reference: bool
     """Whether they run Docker's own swarm mode."""
     used: int = 0
     """Number of hosts that the last scenario has used."""
 
-    def play(self, scenario: Scenario, folder: Path) -> list[tuple[Step, list[str]]]:
-        """Run a scenario in a new swarm, and return the output of each step."""
+    def play(
+        self, scenario: Scenario, folder: Path, *, recording: bool = False
+    ) -> list[tuple[Step, list[str]]]:
+        """Run a scenario in a new swarm, and return the output of each step.
+
+        With ``recording``, the probes do not know what is expected.
+        """
+        (folder / "notes").touch()
         (folder / "work").mkdir()
         if self.used:
             self._prepare(_CLEAR, folder)
         self.used = scenario.hosts
-        if not scenario.has("outside"):
+        if not scenario.has("outside") and not (scenario.has("compose") and self.is_reference):
             self._prepare(f"set -e\n{_FORM}", folder)
         steps = scenario.steps
         outputs = [folder / f"{number}.out" for number in range(len(steps))]
-        script = "".join(
-            f'{{ {step.command}\n}} >{path} 2>&1 || printf "\\n[exit %s]" $? >>{path}\n'
-            for step, path in zip(steps, outputs, strict=True)
-        )
+        script = _exports(RECORDING="1" * recording, IPVS="1" * scenario.has("ipvs"))
+        if any(re.search(r"\b(application|start_traefik)\b", step.command) for step in steps):
+            script += _exports(TRAEFIK=traefik())
+        for step, path in zip(steps, outputs, strict=True):
+            if not recording:
+                script += _expectations(step)
+            script += f'{{ {step.command}\n}} >{path} 2>&1 || printf "\\n[exit %s]" $? >>{path}\n'
         try:
-            problem = self._bash(script, folder).stderr
+            _, problem = self._bash(script, folder)
         except subprocess.TimeoutExpired:
             problem = "the previous command did not end"
         words = self._words(folder)
@@ -109,8 +138,8 @@ class Hosts:
         ]
 
     def _prepare(self, script: str, folder: Path) -> None:
-        result = self._bash(script, folder)
-        assert result.returncode == 0, result.stdout + result.stderr
+        status, output = self._bash(script, folder)
+        assert status == 0, output
 
     def _words(self, folder: Path) -> dict[str, str]:
         """Return the variables whose values differ from run to run."""
@@ -119,7 +148,8 @@ class Hosts:
             words |= {role: name, f"{role}_IP": self.lab.state.require(name).address}
         return words
 
-    def _bash(self, script: str, folder: Path) -> subprocess.CompletedProcess[str]:
+    def _bash(self, script: str, folder: Path) -> tuple[int, str]:
+        """Run a script on the manager, and return its exit status and output."""
         variables = {
             **self._words(folder),
             **{
@@ -130,16 +160,66 @@ class Hosts:
             "WORKERS": " ".join(ROLES[1 : self.used]).lower(),
             "REFERENCE": "1" if self.is_reference else "",
             "PATIENCE": str(PATIENCE),
+            "OUTCOME_SECONDS": str(OUTCOME_SECONDS),
+            "NOTES": str(folder / "notes"),
+            "OUTSIDE": str(self.lab.state.underlay_netns),
+            "ENGINE_PROC": str(self.engines[self.names[0]].proc),
             "PYTHON": sys.executable,
             "SUITE": str(SUITE),
             "DOCKER_CONFIG": str(folder / "config"),
             "LC_ALL": "C",
             "TZ": "UTC",
         }
-        head = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
-        head += 'cd "$WORK"; . "$SUITE/shell.sh"\n'
+        head = _exports(**variables) + 'cd "$WORK"\n'
+        head += "".join(f'. "$SUITE/{library}"\n' for library in LIBRARIES)
         (folder / "script").write_text(head + script)
-        return self.lab.run(self.names[0], "bash", str(folder / "script"), timeout=SCENARIO_SECONDS)
+        command, environment = self.lab.argv(self.names[0], ["bash", str(folder / "script")])
+        ours, theirs = socket.socketpair()
+        with ours, theirs, (folder / "script.log").open("w") as log:
+            shell = subprocess.Popen(
+                command,
+                env={**environment, "CONTROL": str(theirs.fileno())},
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                pass_fds=[theirs.fileno()],
+            )
+            try:
+                self._serve(shell, ours)
+            finally:
+                shell.kill()
+                shell.wait()
+        return shell.returncode, (folder / "script.log").read_text()
+
+    def _serve(self, shell: subprocess.Popen[bytes], control: socket.socket) -> None:
+        """Carry out what a script asks for with ``host``, until it ends."""
+        seconds = SCENARIO_SECONDS * TIMEOUT_FACTOR
+        deadline = time.monotonic() + seconds
+        control.settimeout(0.1)
+        while shell.poll() is None:
+            if time.monotonic() > deadline:
+                raise subprocess.TimeoutExpired(shell.args, seconds)
+            try:
+                action, *words = control.recv(4096).decode().split()
+            except TimeoutError:
+                continue
+            try:
+                getattr(self.machines, action)(*words)
+            except SwarmError as error:
+                control.sendall(f"{error!r}\n".encode())
+            else:
+                control.sendall(b"done\n")
+
+
+def _exports(**variables: str) -> str:
+    return "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
+
+
+def _expectations(step: Step) -> str:
+    """Return the variables that tell a step's probes what they need not wait for."""
+    shared = [line for line in step.expected if line in step.docker]
+    expected, on_both = (shlex.quote("\n".join(lines)) for lines in (step.expected, shared))
+    return f"EXPECTED={expected} ON_BOTH={on_both}\n"
 
 
 @contextlib.contextmanager
@@ -151,16 +231,20 @@ def hosts(count: int, *, docker: bool, remapped: bool = False) -> Iterator[Hosts
     names = ("d1", "d2", "d3")[:count] if docker else ("m1", "w1", "w2")[:count]
     with engine_lab("remap" if remapped else "conf") as lab:
         lab.build(["m1"] if docker else names)  # a lab cannot be empty
+        if docker:
+            lab.kill("m1")
         for name in names if docker else ():
             lab.add_bare(name)
         engines = {names[0]: DockerEngine(lab, names[0])} if remapped else start_engines(lab, names)
+        machines = Machines(lab, engines, docker=docker)
         try:
             for engine in engines.values():
                 if remapped:
                     _start_remapped(engine)
                 engine.docker("tag", IMAGE, "busybox")
-            yield Hosts(lab, names, docker)
+            yield Hosts(lab, names, engines, machines, docker)
         finally:
+            machines.thaw_engines()
             destroy_engines(engines.values())
 
 

@@ -5,16 +5,12 @@ With ``RECORD``, records that output instead.
 
 from __future__ import annotations
 
-import os
-from difflib import unified_diff
-
 import pytest
 
-from conformance import swarms
+from conformance import recording, swarms
+from conformance.recording import ON_DOCKER, RECORD
 from conformance.scenario import load_all
 
-RECORD = os.environ.get("RECORD", "")
-ON_DOCKER = RECORD not in {"", "overswarm"}
 SCENARIOS = load_all()
 
 pytestmark = [
@@ -65,26 +61,9 @@ def test_scenario_with_remapped_users(scenario, tmp_path):
 def compare(hosts, scenario, tmp_path):
     results = hosts.play(scenario, tmp_path)
     if RECORD:
-        for step, output in results:
-            if RECORD != "overswarm":
-                step.docker = output
-            elif step.topic:
-                step.overswarm = output
-        scenario.save()
+        recording.save(scenario, results)
     if ON_DOCKER:
-        broken = [
-            step.command
-            for step, output in results
-            if any(line.startswith(("gave up:", "not run:")) for line in output)
-        ]
-        assert not broken, "these commands do not work on Docker"
         return
-    differences = [
-        "\n".join(
-            [*step.text([]), *list(unified_diff(step.expected, output, lineterm="", n=1))[3:]]
-        )
-        for step, output in results
-        if not step.matches(output)
-    ]
+    differences = [step.difference(output) for step, output in results if not step.matches(output)]
     if differences:
         pytest.fail("\n\n".join(["- expected, + Overswarm", *differences]), pytrace=False)

@@ -1,0 +1,62 @@
+"""Ranks what users see, and decides whether Overswarm's outcome is acceptable."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from pathlib import Path
+
+from conformance.scenario import Step
+
+FOLDER = Path(__file__).parent / "outcomes"
+DIFFERENCES = Path(__file__).parents[2] / "docs/reference/differences.md"
+
+SCALES = (
+    ("all succeed", "some fail", "all fail"),
+    ("survives", "ends", "hangs"),
+    ("succeeds", "fails", "hangs"),
+)
+"""The grades of requests, connections and commands, from best to worst."""
+
+
+def is_better(line: str, other: str) -> bool:
+    """Return whether two lines are outcomes with one label, and the first has the better grade."""
+    label, _, grade = line.rpartition(": ")
+    other_label, _, other_grade = other.rpartition(": ")
+    if not label or label != other_label:
+        return False
+    scales = (scale for scale in SCALES if grade in scale and other_grade in scale)
+    return any(scale.index(grade) < scale.index(other_grade) for scale in scales)
+
+
+def worse_lines(output: Sequence[str], reference: Sequence[str]) -> list[str]:
+    """Return the outcomes in ``output`` that are worse than their counterparts in ``reference``."""
+    return [line for line in output if any(is_better(other, line) for other in reference)]
+
+
+def objection(step: Step, output: Sequence[str], losses: Collection[str]) -> str:
+    """Return why Overswarm's output for a step is unacceptable, or an empty string."""
+    if worse := worse_lines(output, step.expected):
+        than = f"listed under {step.topic!r}" if step.topic else "on Docker"
+        return f"worse than {than}: {'; '.join(worse)}"
+    pairs = zip(output, step.expected, strict=False)
+    is_comparable = all(line == other or is_better(line, other) for line, other in pairs)
+    if not is_comparable or len(output) != len(step.expected):
+        return "the output differs"
+    if step.topic in losses and worse_lines(output, step.docker) != worse_lines(
+        step.overswarm, step.docker
+    ):
+        return f"the loss {step.topic!r} no longer happens as listed: update {DIFFERENCES.name}"
+    return ""
+
+
+def first_column(text: str) -> list[str]:
+    """Return the first cells of all tables in some Markdown, without headers and link targets."""
+    cells = re.findall(r"^\| (.+?) \|.*\n(?!\|---)", f"{text}\n", re.MULTILINE)
+    return [re.sub(r"\[(.*?)\]\(.*?\)", r"\1", cell) for cell in cells]
+
+
+def documented(heading: str) -> list[str]:
+    """Return the topics in a section of the page of differences."""
+    _, section = DIFFERENCES.read_text().split(f"\n## {heading}\n")
+    return first_column(section.partition("\n## ")[0])
