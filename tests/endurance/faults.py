@@ -185,7 +185,9 @@ _crash = partial(stop_agent, signal.SIGKILL, others=("manager", "front", "api"))
 _tunnel_fault = partial(Kind, partitions=True, fails_requests=True, alone=True)
 
 FAULTS = {
-    "restart-agent": Kind(partial(stop_agent, signal.SIGTERM), kills=True, freezes=True),
+    "restart-agent": Kind(
+        partial(stop_agent, signal.SIGTERM), kills=True, freezes=True, moves_tasks=True
+    ),
     "kill-agent": Kind(partial(stop_agent, signal.SIGKILL), kills=True, stops_tasks=True),
     "kill-daemons": Kind(_crash, kills=True, stops_tasks=True),
     "kill-manager": Kind(partial(kill, "manager"), instant=True, on_manager=True, kills=True),
