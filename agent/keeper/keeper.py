@@ -108,7 +108,7 @@ class SocketKeeper:
         """
         if self._has_left:
             return
-        while self.inherited[kind]:
+        while self.inherited.get(kind):
             _, unclaimed = self.inherited[kind].popitem()
             unclaimed.close()
         self._held[kind] = list(entries)

@@ -24,6 +24,8 @@ PORT: Final = "port"
 GUARD: Final = "guard"
 ESP: Final = "esp"
 KINDS: Final = (DNS, API, ESP, PORT, GUARD)
+TASKS: Final = "tasks"
+"""The kind of the entry that makes the keeper process watch the tasks. No daemon inherits it."""
 QUEUE: Final = "queue"
 """The kind of a socket that has more entries to read. Only keeper processes receive one."""
 READY: Final = "ready"

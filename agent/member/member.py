@@ -26,7 +26,6 @@ from agent.member.cleanup import remove_dataplane
 from agent.member.join import manager_addresses
 from agent.member.manager import ManagerProcess, current_config, join_config, stop_orphan
 from agent.member.manager_client import ClusterStatus, ManagerClient
-from agent.member.restart import announce_restart
 from agent.member.running import Companion, RunningMember
 from agent.member.state import MemberInfo, RunDirectory, StateDirectory
 from agent.networks import Networks
@@ -408,7 +407,7 @@ class Member:
     async def announce_restart(self) -> None:
         """Ask the managers to leave this node's tasks in place while the daemon is stopped."""
         if self.running is not None:
-            await announce_restart(self.running.session)
+            await self.running.announce_restart()
 
     async def withdraw(self) -> None:
         """Remove the cluster's containers and kernel objects before the daemon's final stop.

@@ -4,11 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import subprocess
+import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
 import structlog
 
+from agent.config import Options
+from agent.keeper.keeper import SocketKeeper
+from agent.keeper.protocol import TASKS
+from agent.keeper.task_watch import watch_entry
 from agent.session.events import SessionPhase
 from agent.session.service import Session
 from swarm.contract import RESTART_NOTICE
@@ -45,6 +51,13 @@ async def announce_restart(session: Session) -> None:
         log.info("restart.announced")
     else:
         log.warning("restart.unannounced", reason="no manager answered")
+
+
+def watch_tasks(keeper: SocketKeeper, settings: Options, directories: Iterable[Path]) -> None:
+    """Have the keeper process end the grace period when one of the tasks' processes ends."""
+    arguments = (str(settings.state_dir), str(settings.run_dir))
+    command = (sys.executable, "-P", "-m", "agent.end_grace", *arguments)
+    keeper.hold(TASKS, [watch_entry(settings.run_dir, command, directories)])
 
 
 def host_stays_up() -> bool:

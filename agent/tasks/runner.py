@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 import structlog
@@ -87,6 +88,18 @@ class TaskRunner:
         for task, has_image in await self._existing_tasks():
             await self._service_task(task, has_image=has_image).delete()
         remove_others(self._host.settings.run_dir, ())
+
+    def processes(self) -> list[Path]:
+        """Return the directories in /proc of the tasks that are meant to keep running."""
+        engine = self._host.engine.last
+        directories = []
+        for task, container in self._containers():
+            observed = container.observed
+            is_lasting = task.job_iteration is None and task.desired_state is TaskState.RUNNING
+            if is_lasting and observed is not None and observed.pid:
+                root = engine.root if engine and task.spec.container is not None else Path("/")
+                directories.append(root / f"proc/{observed.pid}")
+        return directories
 
     def _start(self, task: Task, *, has_image: bool) -> None:
         if self._is_leaving:  # it would be left running without its networks

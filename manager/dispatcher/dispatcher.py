@@ -429,6 +429,11 @@ class Dispatcher:
         self._check_running()
         self._sessions.hold(node_id, self._now())
 
+    def task_ended(self, node_id: str) -> None:
+        """End a stopped daemon's grace period, because one of its tasks no longer serves."""
+        self._check_running()
+        self._sessions.end_grace(node_id, "one of its tasks has ended")
+
     def managers_changed(self) -> None:
         """Send all nodes the new list of managers."""
         self._all_changed.set()

@@ -165,9 +165,10 @@ class Sessions:
 
     def end_grace(self, node_id: str, reason: str) -> None:
         """Give a stopped node no more time than one that has fallen silent."""
-        entry = self._entries[node_id]
-        entry.needed = reason
-        entry.confirmed_until = 0
+        entry = self._entries.get(node_id)
+        if entry is not None and entry.presence is Presence.STOPPED:
+            entry.needed = reason
+            entry.confirmed_until = 0
 
     def why_grace_ended(self, node_id: str) -> str:
         """Return the reason that was given to :meth:`end_grace` since the node's last session."""

@@ -16,6 +16,7 @@ from manager.rpc.requests import required_field
 from swarm.api import codec
 from swarm.api.docker.swarmkit import dispatcher_pb2 as pb
 from swarm.api.docker.swarmkit import types_pb2
+from swarm.api.overswarm.v1 import presence_pb2
 from swarm.errors import InvalidArgumentError, UnimplementedError
 from swarm.model import NodeDescription, Secret, TaskStatus
 
@@ -100,6 +101,19 @@ class DispatcherService:
         if request.updates:
             raise UnimplementedError("cluster volumes are not supported")
         return pb.UpdateVolumeStatusResponse()
+
+
+class PresenceService:
+    """Serves nodes whose daemon is stopped (``overswarm.v1.Presence``)."""
+
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        self._dispatcher = dispatcher
+
+    async def EndGrace(
+        self, _: presence_pb2.EndGraceRequest, caller: Caller
+    ) -> presence_pb2.EndGraceResponse:
+        self._dispatcher.task_ended(caller.node_id)
+        return presence_pb2.EndGraceResponse()
 
 
 def _printable(problem: str) -> str:

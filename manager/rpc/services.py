@@ -14,7 +14,7 @@ from manager.rpc.backups import Backups
 from manager.rpc.ca import CA, ClientCertificates, Keys, NodeCA
 from manager.rpc.control import Control
 from manager.rpc.diagnostics import Diagnostics
-from manager.rpc.dispatcher import DispatcherService
+from manager.rpc.dispatcher import DispatcherService, PresenceService
 from manager.rpc.events import Events
 from manager.rpc.exec import Exec
 from manager.rpc.health import DockerHealth, with_standard_services
@@ -52,6 +52,7 @@ from swarm.api.overswarm.v1 import (
     migration_pb2,
     networks_pb2,
     policy_pb2,
+    presence_pb2,
     raft_pb2,
     reachability_pb2,
     scheduler_pb2,
@@ -93,6 +94,7 @@ def manager_services(
         ),
         (resource_pb2, "ResourceAllocator", ResourceAllocator(client)),
         (dispatcher_pb2, "Dispatcher", DispatcherService(dispatcher)),
+        (presence_pb2, "Presence", PresenceService(dispatcher)),
         (ca_pb2, "CA", CA(client, root)),
         (ca_pb2, "NodeCA", NodeCA(client)),
         (health_pb2, "Health", DockerHealth(has_leader)),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import signal
 import subprocess
@@ -376,21 +377,23 @@ def test_only_replaceable_tasks_leave_an_engine_that_hangs(swarm: Swarm) -> None
         engine._dockerd.send_signal(signal.SIGCONT)  # nsenter stops itself with its child
 
 
-def test_a_stopped_daemon_keeps_its_tasks_until_its_node_is_drained(swarm: Swarm) -> None:
+def test_a_stopped_daemon_keeps_its_tasks_until_one_of_them_ends(swarm: Swarm) -> None:
     lab = swarm.hosts.lab
-    on_w1(swarm, "web", "--stop-signal", "KILL", *WEB)
+    container = on_w1(swarm, "web", "--stop-signal", "KILL", *WEB)
+    process = os.open(swarm.engines["w1"].process_directory(container), os.O_DIRECTORY)
     stop(lab, "w1")
     try:
         time.sleep(20)  # a node that has crashed is down by then
         status = swarm.inspect("w1")["Status"]
         assert (status["State"], status["Message"]) == ("disconnected", RESTART_NOTICE)
         assert re.fullmatch("w1 Running.*", swarm.docker(*TASKS, "web"))
-        swarm.docker("node", "update", "--availability", "drain", "w1")
+        signal.pidfd_send_signal(process, signal.SIGKILL)
         swarm.eventually("^m1 Running", *TASKS, "web")
+        assert swarm.inspect("w1")["Status"]["Message"].endswith("one of its tasks has ended")
     finally:
+        os.close(process)
         lab.start("w1")
         swarm.eventually("^ready", "node", "inspect", "-f", "{{.Status.State}}", "w1")
-        swarm.eventually("^w1", "node", "update", "--availability", "active", "w1")
 
 
 ETCD_STACK = """
