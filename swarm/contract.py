@@ -131,6 +131,9 @@ EXHAUSTED_KEY_LABEL: Final = "overswarm.worn-key"
 The value is the key's Lamport time.
 """
 
+UNSEEN_LABEL: Final = "overswarm.unseen"
+"""Engine label that a restore gives the nodes in the backup, until they connect."""
+
 ENGINE_PROBLEM_LABEL: Final = "overswarm.engine-problem"
 """Engine label that reports a container engine outage, with its start time and a remedy."""
 ENGINE_PROBLEM_PREFIX: Final = "the container engine at "

@@ -25,13 +25,12 @@ from swarm.api.docker.swarmkit import (
     types_pb2,
 )
 from swarm.api.overswarm.v1 import backup_pb2, backup_pb2_grpc, images_pb2, images_pb2_grpc
-from swarm.contract import FROM_MANAGER_KEY, MANAGER_SOCKET
+from swarm.contract import FROM_MANAGER_KEY, MANAGER_SOCKET, UNSEEN_LABEL
 from swarm.docker.jobs import job_size
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
 from swarm.model import JobStatus, Service, Task
 from swarm.net import grpc_options
 from swarm.reports.job_health import failure_of, is_scheduled
-from swarm.reports.restore import UNSEEN_LABEL
 
 UNLOCK_KEY_TIMEOUT: Final = 75.0
 """Timeout for fetching the unlock key, in seconds. It allows for a slowly starting manager."""

@@ -11,8 +11,9 @@ from dataclasses import replace
 from typing import Final
 
 from manager.store import Transaction, View
+from swarm.contract import UNSEEN_LABEL
 from swarm.model import NodeState, TaskState
-from swarm.reports.restore import NOT_CONNECTED, UNSEEN_LABEL, is_unseen
+from swarm.reports.restore import NOT_CONNECTED, is_unseen
 
 MIN_CLOCK_JUMP: Final = 1 << 20
 """Smallest advance of the keys' Lamport clock. At the default period, it takes 700 years."""

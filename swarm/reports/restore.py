@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from swarm.contract import UNSEEN_LABEL
 from swarm.model import Node
-
-UNSEEN_LABEL: Final = "overswarm.unseen"
-"""Engine label that a restore gives the nodes in the backup, until they connect."""
 
 NOT_CONNECTED: Final = "it has not connected since the swarm was restored"
 

@@ -299,6 +299,7 @@ LABELS: Final = (
     _internal(FEATURES_LABEL, "the features that the node supports", Place.ENGINE),
     _internal(contract.ENGINE_LOST_LABEL, "the engine's outage is a long one", Place.ENGINE),
     _internal(contract.ENGINE_PROBLEM_LABEL, "why the container engine is down", Place.ENGINE),
+    _internal(contract.UNSEEN_LABEL, "it has not connected since a restore", Place.ENGINE),
     _internal(contract.EXHAUSTED_KEY_LABEL, "the IPsec key that should rotate early", Place.ENGINE),
     _internal(IMAGES_LABEL, "the architecture of the swarm images that it runs", Place.ENGINE),
     _internal(ROUTES_LABEL, "the subnets that the host uses", Place.ENGINE),

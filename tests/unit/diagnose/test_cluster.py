@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from swarm.contract import AGENT_VERSION_LABEL, ENGINE_PROBLEM_LABEL
+from swarm.contract import AGENT_VERSION_LABEL, ENGINE_PROBLEM_LABEL, UNSEEN_LABEL
 from swarm.model import (
     ClientCertificate,
     EngineDescription,
@@ -20,7 +20,6 @@ from swarm.model import (
 )
 from swarm.reports.facts import DiskFacts, NodeFacts, ProbeFacts
 from swarm.reports.problems import Problem
-from swarm.reports.restore import UNSEEN_LABEL
 from swarmctl.diagnose.check import Check, Status
 from swarmctl.diagnose.cluster import DAY, SECOND, judge_cluster
 from swarmctl.diagnose.cluster_facts import ClusterFacts, Connection
