@@ -227,10 +227,18 @@ def problems(swarm: DockerSwarm, design: Design, clients: list[str]):
                 yield f"{container}: {targets[result.stdout.count(PAGE) :]}: {result.stderr}"
                 return
     lab = mixed.cluster.lab
-    ports = [service.port for service in design.services if service.port]
+    # A task with a host-mode port sends its replies to clients in its own subnets into the overlay.
+    hidden = {}
+    for service in design.services:
+        if "--mode=global" in service.flags:
+            hidden[service.port] = subnets(swarm, *(network.name for network in service.networks))
+        elif service.port:
+            hidden[service.port] = []
     for client in clients:
+        ip = ip_address(client)
+        ports = [port for port, cidrs in hidden.items() if not any(ip in cidr for cidr in cidrs)]
         for number, host in enumerate(design.hosts, start=1):
-            is_on_lan = design.lan and ip_address(client) in design.lan.network
+            is_on_lan = design.lan and ip in design.lan.network
             node = str(design.lan.ip + number) if is_on_lan else swarm[host].address
             for port in ports:
                 if (page := fetch(lab, client, node, port)) != PAGE:
