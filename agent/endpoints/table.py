@@ -163,6 +163,13 @@ class EndpointTable:
             for key in tuple(self.rows):
                 self._update_path_state(key)
 
+    def is_contested(self, ip: IPAddress) -> bool:
+        """Return whether a service or a live remote endpoint also has a local address."""
+        remote = self.remote
+        holders = (key for key, peer in remote.by_key.items() if peer.ip == ip)
+        is_remote = not all(map(remote.is_stale, holders))
+        return is_remote or any(row.vip == ip for row in self.rows.values())
+
     def is_routed(self, ip: IPAddress) -> bool:
         """Return whether an address is routed to another node."""
         return self.remote.get(ip) is not None

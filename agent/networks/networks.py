@@ -485,6 +485,24 @@ class Networks:
     def attachments(self, container_id: str | None = None) -> list[Attachment]:
         return self.local.attachments(container_id)
 
+    def has_lost_address(self, task_id: str, assigned: Iterable[Task]) -> bool:
+        """Return whether the managers have given one of a task's addresses to something else.
+
+        ``assigned`` are the other tasks of this node, which may not be connected yet.
+        """
+        taken = set()
+        for task in assigned:
+            if task.status.state <= TaskState.RUNNING:
+                taken |= {(own.network.id, text) for own in task.networks for text in own.addresses}
+        for network in self.local.in_use():
+            for attachment in network.attachments.values():
+                if attachment.attachment_id == task_id and (
+                    any((network.id, text) in taken for text in attachment.addresses)
+                    or any(map(network.endpoints.is_contested, attachment.ips))
+                ):
+                    return True
+        return False
+
     def task_container(self, task_id: str) -> str:
         """Return the container id of a task's endpoints, or "" if it has none."""
         for network in self.local.in_use():

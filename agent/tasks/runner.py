@@ -69,9 +69,7 @@ class TaskRunner:
             group.create_task(serve_commands(self._session, self._exec))
             group.create_task(self._delete_orphans())
             session = self._session
-            assignments = session.changes.values(
-                lambda: (session.tasks(), session.unconfirmed_services)
-            )
+            assignments = session.changes.values(lambda: (session.tasks(), self._stand_ins()))
             async for tasks, _ in assignments:
                 for task_id, known in self._tasks.items():
                     if not self._stands_in(known.task):
@@ -110,14 +108,22 @@ class TaskRunner:
         run.add_done_callback(self._runs.discard)
         self._adopted.notify()
 
+    def _stand_ins(self) -> list[str]:
+        if not self._session.unconfirmed_services:
+            return []
+        return [task_id for task_id, known in self._tasks.items() if self._stands_in(known.task)]
+
     def _stands_in(self, task: Task) -> bool:
         """Return whether to keep a task that restored managers do not know.
 
         It may have replaced one on a dead node after the backup, and be the only replica. It stays
-        while the managers wait for that node, unless another task of its service is to start here.
+        while the managers wait for that node, unless another task of its service is to start here,
+        or they give away one of its addresses. Each heartbeat repeats this check.
         """
         session = self._session
         if task.service_id not in session.unconfirmed_services or session.task(task.id) is not None:
+            return False
+        if self._host.networks.has_lost_address(task.id, session.tasks()):
             return False
         return not any(
             other.service_id == task.service_id

@@ -44,6 +44,19 @@ def skip_used_key_times(tx: Transaction, entropy: Callable[[int], bytes]) -> Non
     tx.update(replace(cluster, encryption_key_lamport_clock=clock))
 
 
+def skip_used_addresses(view: View) -> None:
+    """Make every subnet continue its allocation half its size further on.
+
+    The tasks that are newer than the backup most likely have the addresses that would come next.
+    This changes the view outside a transaction, so it must be that of a backup.
+    """
+    for network in view.networks.all():
+        for pool in view.pools(network.id):
+            if pool.size:
+                last = 0 if pool.cursor is None else pool.cursor - pool.low
+                pool.cursor = pool.low + (last + pool.size // 2) % pool.size
+
+
 def unconfirmed_services(view: View) -> tuple[str, ...]:
     """Return the IDs of the services that count on a task on an unseen node.
 

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 
 from manager.ca.certificates import sign_node_certificate
 from manager.cluster.nodes import create_node, demote_lost_managers
-from manager.cluster.restore import mark_unseen_nodes, skip_used_key_times
+from manager.cluster.restore import mark_unseen_nodes, skip_used_addresses, skip_used_key_times
 from manager.config import ManagerConfig
 from manager.replication import SavedState
 from manager.store import Store, Transaction
@@ -42,8 +42,12 @@ def read_backup(path: Path) -> SavedState:
     clusters = store.view.clusters.all()
     if len(clusters) != 1:
         raise WireError("the backup does not contain a cluster")
+    snapshot = state.snapshot
+    if not state.node_id:  # otherwise this is a migration, whose state is current
+        skip_used_addresses(store.view)
+        snapshot = store.snapshot()
     return SavedState(
-        cluster_id=clusters[0].id, index=state.index, snapshot=state.snapshot, node_id=state.node_id
+        cluster_id=clusters[0].id, index=state.index, snapshot=snapshot, node_id=state.node_id
     )
 
 

@@ -9,12 +9,19 @@ import pytest
 from unit.cluster.test_node_move import run
 
 from manager.cluster.network_keys import with_first_keys, with_rotated_keys
+from manager.cluster.networks import create_network
 from manager.cluster.nodes import register_node, set_node_state
 from manager.cluster.restore import mark_unseen_nodes, skip_used_key_times, unconfirmed_services
+from manager.process.from_backup import read_backup
+from manager.store import Store
+from swarm.api.overswarm.v1 import backup_pb2
 from swarm.model import (
     Annotations,
     Cluster,
     EngineDescription,
+    IPAMConfig,
+    IPAMOptions,
+    NetworkSpec,
     Node,
     NodeDescription,
     NodeState,
@@ -71,3 +78,21 @@ def test_new_keys_do_not_reuse_the_times_of_those_since_the_backup(replicas):
     cluster = replicas.view.clusters.only()
     assert cluster.network_bootstrap_keys == backed_up.network_bootstrap_keys
     assert cluster.encryption_key_lamport_clock > lost.encryption_key_lamport_clock
+
+
+@pytest.mark.parametrize(("node_id", "first"), [("", "10.5.0.129/24"), ("migrated", "10.5.0.2/24")])
+def test_a_restore_avoids_the_addresses_of_newer_tasks(replicas, tmp_path, node_id, first):
+    ipam = IPAMOptions(configs=(IPAMConfig(subnet="10.5.0.0/24"),))
+    spec = NetworkSpec(annotations=Annotations(name="blue"), ipam=ipam)
+    replicas.transact(lambda tx: tx.clusters.all() or tx.create(Cluster(id="c")))
+    network = replicas.transact(lambda tx: create_network(tx, spec, network_id="blue"))
+    store = replicas.machines[0]
+    state = backup_pb2.ClusterState(index=store.index, snapshot=store.snapshot(), node_id=node_id)
+    (tmp_path / "backup").write_bytes(state.SerializeToString())
+
+    saved = read_backup(tmp_path / "backup")
+
+    restored = Store(clock_ns=lambda: 0)
+    restored.restore(saved.index, saved.snapshot)
+    (pool,) = restored.view.pools(network.id)
+    assert pool.text(pool.next_free(0)) == first

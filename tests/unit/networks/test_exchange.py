@@ -35,6 +35,7 @@ from swarm.model import (
     Meta,
     NetworkAttachment,
     Node,
+    Task,
     Version,
 )
 
@@ -302,3 +303,25 @@ async def test_a_network_that_has_grown(world: SampleNode) -> None:
         await networks.attach(request(container_id="d" * 64))
         assert world.dataplane.networks[old.id].vnis == {4097, 4444}
     assert world.run.networks() == [grown]
+
+
+@pytest.mark.parametrize("holder", ["remote endpoint", "service", "local task"])
+async def test_an_address_that_is_given_away_is_noticed(world: SampleNode, holder: str) -> None:
+    """That happens after a restore from a backup that lacks the address's owner."""
+    async with world.start() as networks:
+        own = await networks.attach(request())
+        exchange, (address,), assigned = networks.local.exchange, own.addresses, []
+        exchange.entry_changed(peer_change("k1", "10.0.1.99/24"))
+        assert not networks.has_lost_address(own.attachment_id, assigned)
+        if holder == "remote endpoint":
+            exchange.entry_changed(peer_change("k2", address))
+        elif holder == "service":
+            record = EndpointRecord(
+                name="a", endpoint_ip="10.0.1.99", service_id="s", virtual_ip=str(own.ips[0])
+            )
+            change = name_change("k1", "a", "10.0.1.99")
+            exchange.entry_changed(replace(change, value=record.encode()))
+        else:
+            attachment = NetworkAttachment(network=network(), addresses=(address,))
+            assigned.append(Task(id="other", networks=(attachment,)))
+        assert networks.has_lost_address(own.attachment_id, assigned)

@@ -103,6 +103,7 @@ class FakeNetworks:
     busy: int = 0
     alone: bool = False
     named: bool = False
+    contested: bool = False
     balancing: Any = None
     clients: Any = field(default_factory=lambda: create_autospec(ClientFilter, instance=True))
 
@@ -135,6 +136,9 @@ class FakeNetworks:
 
     def set_balancing(self, container_id: str, options: Any) -> None:
         self.balancing = options
+
+    def has_lost_address(self, task_id: str, assigned: Any) -> bool:
+        return self.contested
 
     def announce_names(self, container_id: str) -> None:
         self.named = True
@@ -703,6 +707,14 @@ async def test_a_task_newer_than_a_backup_stops_before_another_starts_here(world
         world.assign(task(id="t2"))
         await until(lambda: "start" in world.events)
         assert world.events.index("stop") < world.events.index("start")
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_task_newer_than_a_backup_stops_when_its_address_is_given_away(world, restarts):
+    async with restored_without_the_task(world, restarts=restarts):
+        world.networks.contested = True
+        world.session.changes.notify()
+        await until(lambda: ID not in world.runtime.workloads)
 
 
 async def test_leaving_stops_all_tasks(world: RunnerRig) -> None:
