@@ -115,6 +115,8 @@ class RestoreWatcher:
         if not self._is_abandoned:
             return ""
         notice = self._notice
+        if notice is None and self._info.manager:
+            return ""  # It has probably lost its quorum, and the command would delete its state.
         if notice is None:
             command = reconnect_command("ADDRESS")
             return f"If the managers have a new address, as after a restore, run '{command}'"

@@ -257,7 +257,9 @@ class RunningMember:
         if expired and not is_manager(self.credentials):
             return expired
         advice = self._restore.advice
-        return f"{error}. {advice}" if advice else error
+        if not advice:
+            return error
+        return f"{error} {advice}" if error.endswith((".", "?")) else f"{error}. {advice}"
 
     async def run(self, *companions: Companion) -> None:
         """Run all components until cancelled or until one fails.

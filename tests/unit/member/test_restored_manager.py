@@ -96,6 +96,7 @@ def test_a_restored_copy_attracts_no_node_of_a_working_swarm():
 
 def test_a_former_manager_gives_up_its_state_only_on_command():
     node = Node(manager=True)
+    assert not node.watcher.advice  # more likely, it has lost its quorum
     node.watcher.receive(NOTICE)
     assert not node.tried
     assert f"run 'swarm node reconnect {ADDRESS}'" in node.watcher.advice
