@@ -80,8 +80,9 @@ class GracePeriods:
         """Return what a stopped node is failing to do, or an empty string."""
         if node.spec.availability is NodeAvailability.DRAIN:
             return "the node is drained"
-        if any(map(_awaits_node, view.tasks.by_node(node.id))):
-            return "one of its tasks has to start or stop"
+        if task := next(filter(_awaits_node, view.tasks.by_node(node.id)), None):
+            action = "start" if is_active(task) else "stop"
+            return f"a task of {task.service_annotations.name} has to {action} there"
         neighbours = {item.id: item for item in _neighbours(view, node)}
         if node.id not in self._known:
             self._known[node.id] = {

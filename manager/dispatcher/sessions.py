@@ -92,8 +92,8 @@ class _Entry:
     """The earliest time at which the node may be declared down. A new session resets it."""
     confirmed_until: int = 0
     """The time until which witnesses have extended a stopped node's grace period."""
-    needed: str = ""
-    """Why a stopped node's grace period has ended early, or empty."""
+    end_reason: str = ""
+    """Why a stopped node's grace period has ended, or empty."""
     registrations: deque[int] = field(default_factory=lambda: deque(maxlen=RATE_LIMIT))
     """The start times of the node's recent sessions, for rate limiting."""
 
@@ -153,13 +153,13 @@ class Sessions:
         return [
             node_id
             for node_id, entry in self._entries.items()
-            if entry.presence is Presence.STOPPED and not entry.needed
+            if entry.presence is Presence.STOPPED and not entry.end_reason
         ]
 
     def confirm(self, node_id: str, now: int) -> None:
         """Count a sign of life from a stopped node's host like a heartbeat, up to the limit."""
         entry = self._entries.get(node_id)
-        if entry is not None and entry.presence is Presence.STOPPED and not entry.needed:
+        if entry is not None and entry.presence is Presence.STOPPED and not entry.end_reason:
             until = now + max(MISSED_HEARTBEATS * self.period, MIN_CONFIRMED)
             entry.confirmed_until = min(until, (entry.deadline or 0) + MAX_HOLD)
 
@@ -167,13 +167,13 @@ class Sessions:
         """Give a stopped node no more time than one that has fallen silent."""
         entry = self._entries.get(node_id)
         if entry is not None and entry.presence is Presence.STOPPED:
-            entry.needed = reason
+            entry.end_reason = reason
             entry.confirmed_until = 0
 
     def why_grace_ended(self, node_id: str) -> str:
-        """Return the reason that was given to :meth:`end_grace` since the node's last session."""
+        """Return why a node's grace period has ended, if it has had one since its last session."""
         entry = self._entries.get(node_id)
-        return "" if entry is None else entry.needed
+        return "" if entry is None else entry.end_reason
 
     def forget(self, node_id: str) -> None:
         """Forget a node that was removed from the cluster."""
@@ -212,7 +212,7 @@ class Sessions:
             self._expected_until = now + RETURN_GAP
         entry.is_expected = False
         entry.presence = advance(entry.presence, signal)
-        entry.needed = ""
+        entry.end_reason = ""
         entry.confirmed_until = 0
         self._extend(entry, now)
         self.confirm(node_id, now)  # the announcement of a stop is the first sign of life
@@ -283,6 +283,11 @@ class Sessions:
 
     def _enter(self, entry: _Entry, presence: Presence, now: int) -> None:
         """Move a silent node to its next state, and set that state's deadline."""
+        if entry.presence is Presence.STOPPED and not entry.end_reason:
+            is_over = now >= (entry.deadline or 0) + MAX_HOLD
+            entry.end_reason = (
+                "its grace period is over" if is_over else "no other node reaches its host"
+            )
         entry.presence = presence
         entry.session_id = ""
         if presence is Presence.AWAITED:

@@ -1,4 +1,4 @@
-"""Names the node that holds up an update by not following orders. This module does no I/O."""
+"""Names the absent nodes that an update waits for, or leaves out. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -28,6 +28,23 @@ def awaited_node(view: View, slots: Iterable[Slot]) -> str:
             if problem and _needs_node(slot, slot.planned(task), node):
                 return f"node {name_of(node) or node.id}: {problem}"
     return ""
+
+
+def left_out(view: View, slots: Iterable[Slot]) -> str:
+    """Return the end of a global update's final message, if nodes that are down keep old tasks."""
+    nodes = [
+        view.nodes.require(slot.key.node_id)
+        for slot in slots
+        if slot.key.node_id and slot.is_stranded and slot.is_outdated
+    ]
+    if not nodes:
+        return ""
+    name = name_of(nodes[0]) or nodes[0].id
+    if len(nodes) == 1:
+        return f" without node {name}, which is down; its task is replaced when it returns"
+    return (
+        f" without {name} and other nodes that are down; their tasks are replaced when they return"
+    )
 
 
 def _why_unable(node: Node, task: Task) -> str:

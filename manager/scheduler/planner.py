@@ -28,7 +28,7 @@ from manager.cluster.tasks import (
     is_live,
     runtime_of,
 )
-from manager.scheduler.absent_nodes import awaited_node
+from manager.scheduler.absent_nodes import awaited_node, left_out
 from manager.scheduler.capacity import Capacity
 from manager.scheduler.handover import Handover
 from manager.scheduler.nodes import (
@@ -213,7 +213,9 @@ class _Planner:
         self._roll(involved, handover)
         self._start([*wanted, *frozen])
         if self._update.is_active:
-            plan.status = self._update_status(involved, handover)
+            plan.status = self._update_status(
+                involved, handover, left_out(self._view, slots.values())
+            )
         if self._runs.is_running:
             self._runs.plan_end(slots.values(), awaits_nodes=self._awaits_nodes)
         if (
@@ -567,11 +569,15 @@ class _Planner:
 
     # Updates
 
-    def _update_status(self, slots: list[Slot], handover: Handover) -> UpdateStatus | None:
+    def _update_status(
+        self, slots: list[Slot], handover: Handover, exception: str
+    ) -> UpdateStatus | None:
         """Return the update's new status if it has completed, or now waits for something else."""
         obstacle = awaited_node(self._view, slots)
         completed = None if obstacle else self._update.completion(slots, self._plan)
-        return completed or self._update.waiting_for(obstacle or handover.obstacle())
+        if completed is not None:
+            return replace(completed, message=completed.message + exception)
+        return self._update.waiting_for(obstacle or handover.obstacle())
 
     def _is_postponed(self, slot: Slot) -> bool:
         """Return whether a frozen slot has a task that an update must count, and wait for.

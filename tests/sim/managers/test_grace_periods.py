@@ -59,6 +59,7 @@ def run_container(swarm, network):
 
 def test_the_grace_period_has_a_limit(swarm):
     assert 250 < seconds_until_down(swarm) < 260
+    assert node(swarm).status.message.endswith("its grace period is over")
 
 
 def test_a_daemon_that_returns_keeps_its_tasks(swarm):
@@ -77,6 +78,7 @@ def test_it_ends_when_the_host_dies(swarm, has_new_leader):
         swarm.world.run(60)
     swarm.unreachable.add("n5")
     assert 12 < seconds_until_down(swarm) < 18
+    assert node(swarm).status.message.endswith("no other node reaches its host")
     swarm.world.run(5)
     assert swarm.replaced() == 1
 
@@ -87,7 +89,7 @@ def test_it_ends_when_the_host_dies(swarm, has_new_leader):
         (lambda swarm: run_container(swarm, "blue"), "new clients cannot reach its tasks"),
         (lambda swarm: swarm.world.update("web", lambda spec: scaled(spec, 6)), "new clients"),
         (lambda swarm: swarm.world.agents.end(container_on(swarm, "n1")), "that have ended"),
-        (lambda swarm: swarm.world.remove("agent"), "has to start or stop"),
+        (lambda swarm: swarm.world.remove("agent"), "a task of agent has to stop"),
         (lambda swarm: swarm.drain("n5"), "drained"),
     ],
 )
@@ -119,6 +121,14 @@ def test_a_global_update_waits_for_the_node_and_names_it(swarm):
     service = world.store.view.services.require("agent")
     assert service.update_status.message == "update completed"
     assert [task.spec for task in running(world, "agent")] == [service.spec.task] * 5
+
+
+def test_a_global_update_names_the_node_that_it_leaves_out(swarm):
+    swarm.unreachable.add("n5")
+    deploy(swarm.world, swarm.world.spec("agent", "global"))
+    swarm.world.run(100)
+    message = swarm.world.store.view.services.require("agent").update_status.message
+    assert message.startswith("update completed without node n5, which is down")
 
 
 def test_clients_skip_a_kept_task_while_its_node_is_down(swarm):
