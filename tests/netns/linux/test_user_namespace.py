@@ -61,6 +61,6 @@ def test_a_transaction_may_exceed_the_default_send_buffer():
 
 
 def test_published_ports_work():
-    tests = Path(__file__).parents[1] / "balancer"
+    tests = Path(__file__).parents[1] / "ports"
     prefix = after("mount -t tmpfs none /run; ip link set lo up")
     python(prefix, "-m", "pytest", "-q", tests / "test_mesh_host.py", "-k", "replies_of_any_size")
