@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 
 import pytest
 from support.namespaces import balancers
@@ -24,9 +25,10 @@ VIP = "10.0.1.200"
 PORT = 7000
 PUBLISHED = PortConfig(protocol=PortProtocol.TCP, target_port=PORT, published_port=PORT)
 TCP_REPAIR = 19
+FIN_WAIT2 = bytes([5])
 
 
-class Site(ExitStack):
+class ServiceClients(ExitStack):
     """Clients that reach a task on node two through node one, in every possible way."""
 
     def __init__(self, nodes):
@@ -106,7 +108,7 @@ class Site(ExitStack):
 
 @pytest.fixture
 def site(nodes):
-    with Site(nodes) as site:
+    with ServiceClients(nodes) as site:
         yield site
 
 
@@ -168,8 +170,11 @@ def test_listeners_are_reset_when_their_backend_is_removed(site):
         client.shutdown(socket.SHUT_WR)
         assert server.recv(1) == b""
     for client, server in finished:
-        server.close()
+        server.shutdown(socket.SHUT_WR)
         assert client.recv(1) == b""
+        # A delayed acknowledgement would arrive after the removal, and be answered with a reset.
+        eventually(partial(server.getsockopt, socket.IPPROTO_TCP, socket.TCP_INFO, 1), FIN_WAIT2)
+        server.close()
     forget(listening + half_closed)
     site.each_address("remove")
     assert_reset(listening + half_closed)
