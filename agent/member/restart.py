@@ -53,7 +53,9 @@ async def announce_restart(session: Session) -> None:
         log.warning("restart.unannounced", reason="no manager answered")
 
 
-def watch_tasks(keeper: SocketKeeper, settings: Options, directories: Iterable[Path]) -> None:
+def request_task_watch(
+    keeper: SocketKeeper, settings: Options, directories: Iterable[Path]
+) -> None:
     """Have the keeper process end the grace period when one of the tasks' processes ends."""
     arguments = (str(settings.state_dir), str(settings.run_dir))
     command = (sys.executable, "-P", "-m", "agent.end_grace", *arguments)

@@ -32,7 +32,7 @@ from agent.member.gossiping import Gossiping
 from agent.member.manager_client import ManagerClient
 from agent.member.nat import NatCheck
 from agent.member.renewal import CertificateRenewer
-from agent.member.restart import announce_restart, watch_tasks
+from agent.member.restart import announce_restart, request_task_watch
 from agent.member.restored_manager import RestoreWatcher, notify_unseen_nodes
 from agent.member.state import MemberInfo, RunDirectory, SavedSession, StateDirectory
 from agent.networks import Networks, NetworkService
@@ -313,7 +313,7 @@ class RunningMember:
         directories = [] if self._tasks is None else self._tasks.processes()
         await announce_restart(self.session)
         if self._keeper is not None and directories:
-            watch_tasks(self._keeper, self._settings, directories)
+            request_task_watch(self._keeper, self._settings, directories)
 
     async def leave(self) -> None:
         """Stop tasks, detach everything and leave gossip; cancel ``run`` afterwards."""

@@ -570,13 +570,16 @@ class _Planner:
     # Updates
 
     def _update_status(
-        self, slots: list[Slot], handover: Handover, exception: str
+        self, slots: list[Slot], handover: Handover, ending: str
     ) -> UpdateStatus | None:
-        """Return the update's new status if it has completed, or now waits for something else."""
+        """Return the update's new status if it has completed, or now waits for something else.
+
+        ``ending`` is appended to the message of a completed update.
+        """
         obstacle = awaited_node(self._view, slots)
         completed = None if obstacle else self._update.completion(slots, self._plan)
         if completed is not None:
-            return replace(completed, message=completed.message + exception)
+            return replace(completed, message=completed.message + ending)
         return self._update.waiting_for(obstacle or handover.obstacle())
 
     def _is_postponed(self, slot: Slot) -> bool:
