@@ -17,6 +17,7 @@ from support.application.registry import ADDRESS, Registry
 from support.docker.readme import comparable, console_steps
 from support.hosts.systemd_hosts import booted_hosts
 from support.lab.releases import PROJECT
+from support.manual import example
 from support.waiting import eventually
 
 PAGE = (PROJECT / "docs/start/tutorial.md").read_text()
@@ -95,6 +96,6 @@ def test_the_tutorial_works_as_written(reader):
 
 
 def test_the_excerpt_is_from_the_example():
-    (excerpt,) = re.findall(r"(?s)```yaml\n(.*?)```", PAGE)
+    excerpt = example("shop-labels")
     remaining = iter((images.EXAMPLE / "stack.yml").read_text().splitlines())
     assert [line for line in excerpt.splitlines() if line not in remaining] == []

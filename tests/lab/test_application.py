@@ -14,11 +14,12 @@ from datetime import datetime
 
 import pytest
 from support.application.client import FAILURES
-from support.application.images import BROKEN, EXAMPLE
+from support.application.images import BROKEN
 from support.application.installation import site_on
 from support.docker.docker_clients import docker_lab
 from support.harness.hangup import default_hangup_for_children
 from support.lab import releases
+from support.manual import example
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]
@@ -268,8 +269,7 @@ def test_an_interrupted_command_does_not_disturb_the_database(site):
 
 @pytest.mark.release
 def test_the_readmes_command_restores_a_dump(site, tmp_path):
-    readme = (EXAMPLE / "README.md").read_text()
-    (restore,) = re.findall(r"(?m)^swarm service exec .*pg_restore.*", readme)
+    restore = example("shop-restore").strip()
 
     def shell(script):
         result = site.lab.run("m1", "sh", "-ec", f"cd {tmp_path}; {script}")

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
 import signal
 
 import pytest
 from support.application import acme
-from support.application.images import EXAMPLE
 from support.application.project import project_on
 from support.application.registry import HOST as GATEWAY
+from support.manual import example
 from support.waiting import eventually
 
 from swarm.images.reference import parse
@@ -159,8 +158,7 @@ def test_https_gets_a_certificate_and_keeps_it_when_the_proxy_is_replaced(tmp_pa
 
 def turn_on_https(project, authority):
     """Deploy with the ``.env`` file of the example's README, adapted to the lab."""
-    (text,) = re.findall(r"(?s)```ini\n(.*?)```", (EXAMPLE / "README.md").read_text())
-    variables = dict(line.split("=") for line in text.splitlines())
+    variables = dict(line.split("=") for line in example("shop-https").splitlines())
     in_lab = {"DOMAIN": DOMAIN, "PROXY_NODE": "m2", "ACME_SERVER": authority.url}
     assert in_lab.keys() <= variables.keys()
     variables["COMPOSE_FILE"] += ":compose.override.yaml"

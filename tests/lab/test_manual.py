@@ -18,6 +18,7 @@ from support.docker.docker_clients import docker_lab
 from support.lab import asking, discovery
 from support.lab.cluster import Cluster
 from support.lab.releases import PROJECT
+from support.manual import example
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.release, pytest.mark.timeout(900)]
@@ -26,11 +27,6 @@ NODES = ["m1", "w1"]
 CLOSE_PORT = """nft 'table inet fault { chain output {
     type filter hook output priority -400; ip daddr 127.0.0.1 tcp dport 80 drop;
 }; }'"""
-
-
-def blocks(page):
-    """Return the code blocks of a page. Tests unpack all of them, so a new one needs a test."""
-    return re.findall(r"(?s)```\w+\n(.*?)```", (PROJECT / "docs" / page).read_text())
 
 
 def run_on(hosts, host, script, folder="/"):
@@ -77,17 +73,15 @@ def hosts(cluster):
 
 
 def test_the_scheduler_tutorial(hosts, tmp_path):
-    steps = blocks("start/scheduler.md")
-    install, certify, create, python_source, schedule, label = steps[:6]
-    install_go, generate, go_source, build, place, clean_up = steps[6:]
-    require_go_packages(install_go)
+    require_go_packages(example("scheduler-go-packages"))
+    install = example("scheduler-install")
     run_outside_lab(f"git clone --quiet {PROJECT} overswarm\n{install}", tmp_path)
-    run_on(hosts, "m1", certify + create, tmp_path)
+    run_on(hosts, "m1", example("scheduler-certificate") + example("scheduler-service"), tmp_path)
     assert nodes_with(hosts, "probe") == []
 
-    (tmp_path / "scheduler.py").write_text(python_source)
+    (tmp_path / "scheduler.py").write_text(example("scheduler-python"))
     swarm = Cluster(hosts.lab)
-    command = ("env", "-C", str(tmp_path), "-u", "PYTHONPATH", *schedule.split())
+    command = ("env", "-C", str(tmp_path), "-u", "PYTHONPATH", *example("scheduler-run").split())
     with asking.running(swarm, "client", *command) as scheduler:
 
         def scheduled_nodes():
@@ -98,28 +92,30 @@ def test_the_scheduler_tutorial(hosts, tmp_path):
         (first,) = swarm.swarm("m1", "ps", "-q").split()
         swarm.swarm("m1", "stop", first)
         eventually(lambda: set(swarm.swarm("m1", "ps", "-q").split()) - {first}, bool)
-        run_on(hosts, "m1", label)
+        run_on(hosts, "m1", example("scheduler-label"))
         eventually(scheduled_nodes, ["m1"])
 
-    run_outside_lab(generate, tmp_path)
-    (tmp_path / "src/place/main.go").write_text(go_source)
-    run_outside_lab(build, tmp_path)
+    run_outside_lab(example("scheduler-go-stubs"), tmp_path)
+    (tmp_path / "src/place/main.go").write_text(example("scheduler-go"))
+    run_outside_lab(example("scheduler-go-build"), tmp_path)
+    place = example("scheduler-go-run")
     placed = run_on(hosts, "client", place, tmp_path)
     assert re.fullmatch(r"\w{25} [\d.]+/24\n", placed)
     assert run_on(hosts, "client", place, tmp_path) == placed
     eventually(lambda: nodes_with(hosts, "probe"), NODES)
-    run_on(hosts, "m1", clean_up)
+    run_on(hosts, "m1", example("scheduler-clean-up"))
 
 
 def test_the_public_address_survives_a_closed_port_and_a_lost_node(hosts, tmp_path):
     discovery.require_programs()
-    create, configuration, fetch = blocks("operations/public-address.md")
+    create = example("public-address-service")
+    fetch = example("public-address-request")
     run_on(hosts, "m1", create.replace("nginx", "--no-resolve-image busybox httpd -f -h /www"))
 
     def keepalived(node):
         folder = tmp_path / node
         folder.mkdir()
-        (folder / "conf").write_text(configuration)
+        (folder / "conf").write_text(example("keepalived"))
         command = f"{discovery.KEEPALIVED} --dont-fork --log-console --vrrp -f /run/conf"
         return discovery.running(hosts.lab.state.netns(node), folder, command)
 
@@ -153,7 +149,7 @@ def fault(hosts, node, cause, repair):
 
 
 def test_logs_are_rotated_and_old_tasks_are_removed(hosts, tmp_path):
-    settings, limit_service, _, _, limit_history = blocks("operations/disk-space.md")
+    settings = example("engine-log-rotation")
     engine = hosts.engines["w1"]
     (tmp_path / "daemon.json").write_text(settings)
     engine.stop()
@@ -172,7 +168,7 @@ def test_logs_are_rotated_and_old_tasks_are_removed(hosts, tmp_path):
     (first,) = json.loads(engine.docker("inspect", *containers()))
     assert first["HostConfig"]["LogConfig"]["Config"] == json.loads(settings)["log-opts"]
 
-    run_on(hosts, "m1", limit_history + limit_service)
+    run_on(hosts, "m1", example("task-history-limit") + example("service-log-rotation"))
     (second,) = json.loads(engine.docker("inspect", *containers()))
     task = second["Config"]["Labels"]["com.docker.swarm.task.id"]
     eventually(lambda: engine.docker("logs", "--tail=1", second["Id"]), "end\n")
@@ -186,7 +182,7 @@ def test_logs_are_rotated_and_old_tasks_are_removed(hosts, tmp_path):
 
 
 def test_the_nightly_job_removes_only_unused_images(hosts, tmp_path):
-    _, _, create, run_now, _ = blocks("operations/disk-space.md")
+    create = example("prune-job")
     client_image = tmp_path / "docker.tar"
     pack_docker_command(client_image)
     empty_image = tmp_path / "empty.tar"
@@ -198,7 +194,7 @@ def test_the_nightly_job_removes_only_unused_images(hosts, tmp_path):
 
     # The images of this test are not a week old.
     create = create.replace("168h", "0s").replace("--detach", "--detach --no-resolve-image")
-    run_on(hosts, "m1", create + run_now)
+    run_on(hosts, "m1", create + example("prune-now"))
     eventually(lambda: set(nodes_with(hosts, "prune", "Complete")), set(NODES))
     assert "Total reclaimed space" in hosts.docker("m1", "service", "logs", "prune")
     for engine in hosts.engines.values():

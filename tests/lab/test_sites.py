@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import json
-import re
 import shlex
 import subprocess
-from pathlib import Path
 
 import pytest
 from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
 from support.lab.nodes import await_status
+from support.manual import example
 from support.waiting import eventually
 
 from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
-
-PAGE = (Path(__file__).parents[2] / "docs/networking/wireguard.md").read_text()
 
 
 @pytest.mark.release
@@ -68,8 +65,9 @@ def key_pair():
 
 def test_the_page_about_wireguard(tmp_path):
     """Two workers behind different routers reach each other through the hub."""
-    hub, node = re.findall(r"```ini\n(.*?)```", PAGE, re.DOTALL)
-    forward, init, join = "".join(re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)).splitlines()
+    hub, node = example("wireguard-hub"), example("wireguard-node")
+    forward = example("wireguard-forwarding").strip()
+    init, join = example("wireguard-swarm").splitlines()
     keys = {host: key_pair() for host in ("m1", "w1", "w2")}
     interface, peer = hub.replace("HUB_PRIVATE_KEY", keys["m1"][0]).split("\n\n")
     files = {"m1": interface}

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import pathlib
 import re
 from dataclasses import dataclass, replace
 
 from support.configured import paths
 from support.configured.paths import CLIENT, OWN, SERVER, STRANGER, WORKER, WORKER6, Path, inbound
+from support.manual import example
 from swarmctl.lab import state
 
-MANUAL = (pathlib.Path(__file__).parents[3] / "docs/networking/firewalls.md").read_text()
 GATEWAY = state.SUBNET[state.GATEWAY]
 
 
@@ -36,12 +35,6 @@ class Configuration:
     closes: frozenset[Path] = frozenset()
 
 
-def manual(heading, index=0):
-    """Return a code block below a heading."""
-    section = MANUAL.partition(f"# {heading}\n")[2].partition("\n## ")[0]
-    return re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)[index]
-
-
 def write(path, text, redirection=">"):
     lines = "\n".join(line.strip() for line in text.strip().splitlines())
     return f"mkdir -p $(dirname {path}); cat {redirection} {path} <<'END'\n{lines}\nEND\n"
@@ -53,7 +46,7 @@ _HOSTS_OWN = inbound(STRANGER, paths.PRIVATE_OWN, paths.GOSSIP)
 
 UFW = Configuration(
     name="ufw",
-    once=f"{manual('ufw')} ufw allow {OWN}/tcp; ufw default reject routed; ufw --force enable",
+    once=f"{example('ufw')} ufw allow {OWN}/tcp; ufw default reject routed; ufw --force enable",
     unit="ufw.service",
     reload="ufw reload",
     closes=_HOSTS_OWN,
@@ -73,7 +66,7 @@ _UFW_DOCKER = f"""
 UFW_DOCKER = Configuration(
     name="ufw-docker",
     once=write("/etc/ufw/after.rules", _UFW_DOCKER, ">>")
-    + f"{manual('ufw', 1)} ufw route allow from {CLIENT}; ufw reload",
+    + f"{example('ufw-docker')} ufw route allow from {CLIENT}; ufw reload",
     reload="systemctl restart ufw",
     closes=inbound(STRANGER, *{*paths.PUBLISHED, *paths.PUBLISHED_BY_IMAGE} - {paths.MESH}),
 )
@@ -85,7 +78,7 @@ FIREWALLD = Configuration(
     once=f"""
         systemctl reload dbus; systemctl start firewalld
         firewall-cmd --permanent --add-port={OWN}/tcp
-        {manual("firewalld")}
+        {example("firewalld")}
         systemctl restart docker
     """,
     unit="firewalld.service",
@@ -93,7 +86,7 @@ FIREWALLD = Configuration(
     closes=_HOSTS_OWN,
 )
 
-_NFTABLES = manual("nftables")
+_NFTABLES = example("nftables")
 NFTABLES = Configuration(
     name="nftables.service",
     obstacle=write("/etc/nftables.conf", re.sub(r'.*"ovmesh0".*', "", _NFTABLES))
@@ -117,11 +110,11 @@ _DEFAULT_DROP = f"""
     iptables -A INPUT -p tcp --dport {OWN} {_NEW}
     iptables -A OUTPUT {_NEW}
     iptables -N DOCKER-USER || iptables -F DOCKER-USER
-    {manual("Restrict a published port", 1)}
+    {example("docker-user")}
 """
 _STATEFUL = f"""
     {_DEFAULT_DROP}
-    {manual("iptables").replace("-j ACCEPT", _NEW)}
+    {example("iptables").replace("-j ACCEPT", _NEW)}
     iptables -I DOCKER-USER -s {STRANGER} -p tcp --dport 81 -j DROP
     iptables -I DOCKER-USER -m conntrack --ctstate INVALID -j DROP
     iptables -N REFUSE || {{ iptables -F REFUSE; iptables -D FORWARD -j REFUSE; }}
@@ -146,7 +139,7 @@ SAVED_LEGACY_IPTABLES = Configuration(
         iptables -P FORWARD DROP
         systemctl restart docker
         {_DEFAULT_DROP}
-        {manual("iptables")}
+        {example("iptables")}
         netfilter-persistent save
     """,
     unit="netfilter-persistent.service",
@@ -158,7 +151,7 @@ SAVED_LEGACY_IPTABLES = Configuration(
 _JAIL = f"""
     [sshd]
     enabled = false
-    {manual("fail2ban")}
+    {example("fail2ban")}
 """
 _FAILED_LOGIN = (
     '$(date "+%Y/%m/%d %T") [error] 1#1: *1 user \\"admin\\": password mismatch,'
