@@ -464,7 +464,8 @@ class Member:
     async def reconnect(self, remotes: Sequence[str]) -> None:
         """Reconnect to the cluster, trying ``remotes`` in addition to the known managers.
 
-        Raise DeadlineError if no manager responds in time.
+        Raise DeadlineError if no manager responds in time, and PreconditionError if this manager
+        is locked.
         """
         peers = [Peer(addr=addr) for addr in manager_addresses(remotes)]
         async with self.changing:
@@ -475,6 +476,8 @@ class Member:
             if self.manager is not None:
                 self.manager.reconfigure()
         await self.wait_until_active(RECONNECT_TIMEOUT)
+        if self.lifecycle is Lifecycle.LOCKED:
+            raise PreconditionError(f"the addresses are saved, but {LOCKED}")
         if self.lifecycle is not Lifecycle.ACTIVE:
             raise DeadlineError(f"this node is not connected yet, and keeps trying: {self.error}")
 
@@ -508,7 +511,8 @@ class Member:
     async def wait_until_active(self, seconds: float) -> None:
         """Wait up to ``seconds`` for the session and gossip to start.
 
-        A timeout is not an error, because other managers may still be down or locked.
+        A timeout is not an error, because other managers may still be down or locked. If this
+        manager is locked, there is nothing to wait for.
         """
 
         def is_active() -> bool:
@@ -516,7 +520,7 @@ class Member:
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while not is_active():
+                while not is_active() and self.lifecycle is not Lifecycle.LOCKED:
                     with contextlib.ExitStack() as stack:
                         if self.running is not None:
                             stack.enter_context(self.running.session.urgently())
