@@ -26,6 +26,7 @@ from swarm.errors import (
     UnavailableError,
 )
 from swarm.model import ContainerStatus, NetworkAttachment, Task, TaskState, TaskStatus
+from swarm.reports.session import explain_no_session
 from swarm.util.ip import parse_interface
 
 ATTACH_TIMEOUT: Final = 20.0
@@ -60,7 +61,7 @@ class Allocations:
         """Allocate ``addresses`` on a network, or any free ones, and return their task.
 
         Raises:
-            UnavailableError: no manager can be reached.
+            UnavailableError: no manager can be reached, or the swarm has no leader.
             DeadlineError: the manager did not allocate them in time.
             SwarmError: the manager refused.
         """
@@ -68,8 +69,7 @@ class Allocations:
             async with asyncio.timeout(SESSION_TIMEOUT):
                 await self._session.active(urgent=True)
         except TimeoutError as error:
-            reason = self._session.last_error or "not connected yet"
-            raise UnavailableError(f"no manager of the swarm can be reached: {reason}") from error
+            raise UnavailableError(explain_no_session(self._session.last_error)) from error
         lost: SwarmError | None = None
         try:
             async with asyncio.timeout(ATTACH_TIMEOUT):
@@ -79,6 +79,8 @@ class Allocations:
                     lost = error
                 return await self._repeat(target, container_id, addresses)
         except TimeoutError as error:
+            if reason := self._session.last_error:
+                raise UnavailableError(explain_no_session(reason)) from error
             if lost is not None:
                 raise UnavailableError(str(lost)) from error
             raise DeadlineError(

@@ -3,5 +3,5 @@
 Start with ``facts``, which defines diagnostic queries and their answers. ``flows`` adds recorded
 connections, and ``problems`` a problem with its remedy. ``homes``, ``job_health`` and ``writers``
 assess services. ``mesh`` has the addresses of the routing mesh, and ``restore`` the advice after
-a restore.
+a restore. ``session`` explains why a node is not connected.
 """

@@ -10,6 +10,7 @@ import pytest
 from support.samples.networks import SampleNode, network, request
 from support.waiting import until
 
+from manager.raft.node import NO_LEADER
 from swarm.errors import (
     ConflictError,
     DeadlineError,
@@ -123,6 +124,32 @@ async def test_an_attach_without_a_new_session_ends_with_the_reason(
     async with world.start() as networks:
         with pytest.raises(UnavailableError, match="the session ended"):
             await networks.attach(request())
+
+
+@pytest.mark.usefixtures("steady_clock")
+@pytest.mark.parametrize("has_session_at_first", [False, True])
+@pytest.mark.parametrize(
+    ("reason", "prefix"),
+    [
+        (f"manager 192.0.2.1:2377: {NO_LEADER}", ""),
+        ("connection refused", "this node is not connected to the swarm's leader: "),
+    ],
+)
+async def test_an_attach_says_why_there_is_no_session(
+    world, monkeypatch, has_session_at_first, reason, prefix
+):
+    async def active(**_):
+        if not world.session.errors:
+            await asyncio.Event().wait()
+
+    monkeypatch.setattr("agent.networks.allocation.SESSION_TIMEOUT", 0.01)
+    monkeypatch.setattr("agent.networks.allocation.ATTACH_TIMEOUT", 0.01)
+    async with world.start() as networks:
+        world.session.errors = [UnavailableError("the session ended")] * has_session_at_first
+        world.session.active, world.session.last_error = active, reason
+        with pytest.raises(UnavailableError) as raised:
+            await networks.attach(request())
+    assert str(raised.value) == prefix + reason
 
 
 async def test_an_attachment_that_is_assigned_before_the_reply_is_kept(world: SampleNode) -> None:
