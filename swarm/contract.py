@@ -260,3 +260,6 @@ KEYS_PER_SUBSYSTEM: Final = 3
 
 The oldest key only decrypts, the middle one encrypts, and the newest is distributed in advance.
 """
+
+CONTAINER_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+"""The default ``PATH`` of a container without an image."""

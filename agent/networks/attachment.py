@@ -30,7 +30,7 @@ class NetnsOwner(StrEnum):
     DOCKER = auto()
     """A Docker engine, which chooses the endpoint's id and moves the interface itself."""
     OTHER = auto()
-    """A runtime that calls the CNI plugin, or a user of ``swarm attach``."""
+    """A runtime that calls the CNI plugin, or a user of ``swarm process attach``."""
 
     @property
     def is_foreign(self) -> bool:

@@ -1,4 +1,4 @@
-"""Runs host programs in containers, for ``swarm run``, ``exec``, ``ps``, ``logs`` and ``rm``.
+"""Runs host programs in containers, for ``swarm process`` and services without an image.
 
 Each container has its own network, process, mount, IPC and host name namespaces, a private root
 file system with the host's programs, and the restrictions of a Docker container. ``crun`` creates

@@ -37,6 +37,7 @@ from agent.runtime.spec import (
     encode_spec,
 )
 from agent.runtime.user import User, find_user
+from swarm.contract import CONTAINER_PATH
 from swarm.errors import ConflictError, HostError
 from swarm.linux import cgroups, libc
 from swarm.util.files import private_directory, read_json, replace_file
@@ -49,7 +50,6 @@ STORAGE_SIZE: Final = "20%"
 MAX_ARGUMENT: Final = 128 * 1024
 """The kernel's size limit for one command-line argument, in bytes (``MAX_ARG_STRLEN``)."""
 
-_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 CPU_PERIOD: Final = 100_000
 MIN_CPU_QUOTA: Final = 1_000
 """The smallest CPU quota that the kernel accepts, in microseconds."""
@@ -181,7 +181,7 @@ class Bundle:
             if not _is_program(path):
                 raise CommandError(f'exec: "{command}": permission denied', NOT_EXECUTABLE)
             return
-        directories = env.get("PATH", _PATH).split(":")
+        directories = env.get("PATH", CONTAINER_PATH).split(":")
         if not any(
             _is_program(self._locate(f"{directory}/{command}"))
             for directory in directories
@@ -221,7 +221,7 @@ class Bundle:
 def environment(spec: ContainerSpec) -> dict[str, str]:
     """Return the environment of the container's command."""
     home = find_user(spec.user).home
-    defaults = {"PATH": _PATH, "HOME": home, "HOSTNAME": spec.effective_hostname}
+    defaults = {"PATH": CONTAINER_PATH, "HOME": home, "HOSTNAME": spec.effective_hostname}
     if spec.tty:
         defaults["TERM"] = "xterm"
     return defaults | dict(spec.env)

@@ -57,6 +57,8 @@ def page(context: click.Context) -> str:
                     f"\\fB{below.info_name}\\fP",
                     escape(below.command.get_short_help_str(200)),
                 ]
+    if command.epilog:
+        text += [".SH NOTES", escape(command.epilog)]
     return "\n".join(text) + "\n"
 
 

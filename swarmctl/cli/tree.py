@@ -7,12 +7,12 @@ from typing import Any, Final
 import click
 
 from swarmctl.cli.api import Api
+from swarmctl.cli.containers import group as process
 from swarmctl.cli.parsing.groups import Group
 from swarmctl.cli.parsing.options import flag, option
 from swarmctl.cli.printing.output import print_error
 
 _COMMANDS: Final = {
-    "attach": "swarmctl.cli.networking.endpoint:attach",
     "backup": "swarmctl.cli.admin.backup:backup",
     "ca": "swarmctl.cli.admin.ca:ca",
     "client-cert": "swarmctl.cli.admin.client_cert:client_cert",
@@ -21,11 +21,9 @@ _COMMANDS: Final = {
     "connectivity": "swarmctl.cli.tools.diagnose:connectivity",
     "daemon": "swarmctl.cli.admin.daemon:daemon",
     "deploy": "swarmctl.cli.deploy.command:deploy",
-    "detach": "swarmctl.cli.networking.endpoint:detach",
     "docker-socket": "swarmctl.cli.admin.daemon:docker_socket",
     "doctor": "swarmctl.cli.tools.diagnose:doctor",
     "endpoints": "swarmctl.cli.networking.endpoint:endpoints",
-    "exec": "swarmctl.cli.containers.commands:exec_",
     "flows": "swarmctl.cli.networking.flows:flows",
     "gossip": "swarmctl.cli.networking.gossip:gossip",
     "image": "swarmctl.cli.services.images:image",
@@ -35,21 +33,17 @@ _COMMANDS: Final = {
     "join-token": "swarmctl.cli.admin.settings:join_token",
     "lab": "swarmctl.cli.tools.lab:lab",
     "leave": "swarmctl.cli.admin.cluster:leave",
-    "logs": "swarmctl.cli.containers.commands:logs",
     "migrate": "swarmctl.cli.admin.migrate:migrate",
     "network": "swarmctl.cli.networking.network:network",
     "node": "swarmctl.cli.admin.node:node",
     "policy": "swarmctl.cli.networking.flows:policy",
-    "ps": "swarmctl.cli.containers.commands:ps",
+    "process": "swarmctl.cli.containers.group:process",
     "restore": "swarmctl.cli.admin.backup:restore",
-    "rm": "swarmctl.cli.containers.commands:rm",
     "rotate-keys": "swarmctl.cli.networking.gossip:rotate_keys",
-    "run": "swarmctl.cli.containers.commands:run",
     "scheduler": "swarmctl.compat.command:scheduler",
     "secret": "swarmctl.cli.services.secrets_configs:secret",
     "service": "swarmctl.cli.services.commands:service",
     "stack": "swarmctl.cli.services.stack:stack",
-    "stop": "swarmctl.cli.containers.commands:stop",
     "trace": "swarmctl.cli.tools.diagnose:trace",
     "ui": "swarmctl.cli.tools.ui:ui",
     "unlock": "swarmctl.cli.admin.cluster:unlock",
@@ -58,11 +52,10 @@ _COMMANDS: Final = {
 }
 
 _HEADINGS: Final = {
-    "Common commands": "deploy stack service migrate init join doctor",
-    "Management commands": "node network image secret config policy",
-    "Troubleshooting commands": "info ui trace connectivity flows endpoints gossip",
+    "Common commands": "deploy service stack node secret init join migrate doctor ui",
+    "Management commands": "network config image policy",
+    "Troubleshooting commands": "info trace connectivity flows endpoints gossip",
     "Swarm commands": "join-token leave update backup restore unlock* ca client-cert rotate-keys",
-    "Commands for containers without an image": "run exec ps logs stop rm attach detach",
 }
 
 _CONTEXT_SETTINGS: Final = {
@@ -128,6 +121,11 @@ class DockerCommandError(click.UsageError):
 
 
 class _Root(Group):
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the options last, so that the common commands are on the first screen."""
+        self.format_commands(ctx, formatter)
+        click.Command.format_options(self, ctx, formatter)
+
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
@@ -145,7 +143,16 @@ def _print_version(ctx: click.Context, _: click.Parameter, value: bool) -> None:
         ctx.exit()
 
 
-@click.command(cls=_Root, lazy=_COMMANDS, headings=_HEADINGS, context_settings=_CONTEXT_SETTINGS)
+@click.command(
+    cls=_Root,
+    lazy=_COMMANDS,
+    # Compatibility with 0.5 and earlier: these commands were at the top level.
+    unlisted=process.COMMANDS,
+    headings=_HEADINGS,
+    context_settings=_CONTEXT_SETTINGS,
+    epilog="For containers, builds and volumes, use the docker command. The packages install the"
+    " manual in /usr/share/doc/overswarm/docs.",
+)
 @option(
     "--host",
     "Daemon socket to connect to (default: $SWARM_HOST)",
@@ -161,17 +168,14 @@ def _print_version(ctx: click.Context, _: click.Parameter, value: bool) -> None:
 )
 @click.pass_context
 def swarm(ctx: click.Context, host: str | None) -> None:
-    """Overswarm runs services on a cluster of hosts, and connects their containers.
+    """Overswarm runs and connects containers on a cluster of hosts.
 
     \b
     To get started:
-      swarm init                            # prints the join command
-      swarm stack deploy -c stack.yml shop  # deploys an application
-      swarm migrate check                   # if you run Docker Swarm today
-      swarm lab up                          # a trial cluster on this machine
-
-    Commands for the swarm follow Docker's names and options. For builds, volumes and everything
-    else, use the docker command. The packages install the manual in /usr/share/doc/overswarm/docs.
+      swarm init           # creates a cluster, and prints the join command
+      swarm deploy         # runs the Compose project in this directory
+      swarm migrate check  # if you run Docker Swarm today
+      swarm lab up         # a trial cluster on this machine
     """  # noqa: D301
     ctx.obj = host
 
@@ -195,7 +199,7 @@ def _docker_hint(error: click.UsageError) -> str:
     """Return a hint if the error concerns a command or option that only ``docker`` has."""
     if error.ctx is None:
         return ""
-    command = error.ctx.command_path.split()[1:]
+    command = [word for word in error.ctx.command_path.split()[1:] if word != "process"]
     if isinstance(error, click.NoSuchOption) and error.option_name in _DOCKER_OPTIONS:
         if command == ["run"]:
             return " Use 'docker run --network NAME' for this option."

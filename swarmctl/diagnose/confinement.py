@@ -19,6 +19,7 @@ def judge_confinement(answers: Mapping[str, NodeFacts]) -> Iterator[Check]:
             if service:
                 remedy = f"swarm service update --force {shlex.quote(service)}"
             else:
+                # Compatibility with 0.5: that node may not have the "process" command yet.
                 remedy = (
                     f"on {node}, save its files, run 'swarm rm -f {shlex.quote(container)}', "
                     "and start it again"

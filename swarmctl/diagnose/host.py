@@ -24,7 +24,7 @@ from swarmctl.diagnose.check import Check, failed, note, passed, unknown, warnin
 from swarmctl.diagnose.cluster import check_disk
 from swarmctl.diagnose.firewall import check_firewall
 
-PROGRAMS: Final = {"swarm run": ("conmon", "crun", "tini-static"), "swarm lab": ("ip",)}
+PROGRAMS: Final = {"swarm process run": ("conmon", "crun", "tini-static"), "swarm lab": ("ip",)}
 """The external programs that each command needs. Other commands work without them."""
 
 PORTS: Final = (

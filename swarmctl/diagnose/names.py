@@ -168,8 +168,8 @@ def _unknown_name(name: str, text: str, names: Names) -> Check:
     return failed(
         name,
         f"there is no container, service or address {text}",
-        "'swarm endpoints' lists the containers that this node knows, and 'swarm ps -a' those "
-        "that it runs",
+        "'swarm endpoints' lists the containers that this node knows, and 'swarm process ps -a' "
+        "those that it runs",
         "unknown-name",
     )
 

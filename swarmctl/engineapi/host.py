@@ -34,7 +34,8 @@ FACTS_SECONDS: Final = 10.0
 HANG_SECONDS: Final = 1.0
 
 NO_ENGINE: Final = (
-    "this host has no container engine: install Docker or Podman, or use 'swarm run' for commands"
+    "this host has no container engine: install Docker or Podman, or use 'swarm process run' for"
+    " commands"
     " of the host"
 )
 

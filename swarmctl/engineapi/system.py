@@ -98,7 +98,7 @@ def _host(node: local_pb2.InfoResponse) -> Json:
         "OSType": "linux",
         "Architecture": platform.machine(),
         "Plugins": {"Network": ["overlay"], "Volume": [], "Authorization": None, "Log": []},
-        "Warnings": ["WARNING: this host has no container engine, only 'swarm run'"],
+        "Warnings": ["WARNING: this host has no container engine, only 'swarm process run'"],
     }
 
 

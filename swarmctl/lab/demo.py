@@ -136,7 +136,7 @@ class Demo:
 
     def isolate_networks(self) -> None:
         self.swarm("m1", "network", "create", "closed")
-        refused = self.attempt("w2", "run", "--network", "closed", "--", "true")
+        refused = self.attempt("w2", "process", "run", "--network", "closed", "--", "true")
         self.say(refused.stderr.strip())
         self.check(
             refused.returncode != 0 and "attach" in refused.stderr,
@@ -148,7 +148,7 @@ class Demo:
         address = self.address("w2", "db")
         for target in (address, "db"):
             fetch = (*PROGRAM, "fetch", "--timeout", "1", f"http://{target}:8080/")
-            result = self.attempt("w2", "exec", "client", *fetch)
+            result = self.attempt("w2", "process", "exec", "client", *fetch)
             self.check(
                 result.returncode == 1, f"no connection from net1 to {target}", result.stdout
             )
@@ -196,7 +196,7 @@ class Demo:
         self.await_name("w2", "client", "source")
         receive = (*PROGRAM, "receive", "source", "9000", "--timeout", str(10 * TIMEOUT_FACTOR))
         argv, environment = self.lab.argv(
-            "w2", ("swarm", "run", "--rm", "--network", "net1", "--", *receive)
+            "w2", ("swarm", "process", "run", "--rm", "--network", "net1", "--", *receive)
         )
         with subprocess.Popen(argv, env=environment, stdout=subprocess.PIPE, text=True) as transfer:
             try:
@@ -207,12 +207,12 @@ class Demo:
                 self.lab.start("w1")
                 self.say("started the daemon on w1 again")
                 self._await_transfer("the transfer did not continue")
-                self.swarm("w1", "stop", "--timeout", "60", "source", show=False)
+                self.swarm("w1", "process", "stop", "--timeout", "60", "source", show=False)
                 output, _ = transfer.communicate(timeout=60 * TIMEOUT_FACTOR)
             finally:
                 transfer.kill()
         received, digest, pause = output.split()
-        sent, expected = self.swarm("w1", "logs", "source", show=False).split()
+        sent, expected = self.swarm("w1", "process", "logs", "source", show=False).split()
         self.say(
             f"w2 received {int(received) / 1e6:.0f} of {int(sent) / 1e6:.0f} MB; "
             f"the longest pause was {pause} ms"
@@ -232,8 +232,8 @@ class Demo:
 
     def clean_up(self) -> None:
         self.console.print(self.tree())
-        self.swarm("w1", "rm", "-f", "web", "both", "source")
-        self.swarm("w2", "rm", "-f", "client", "db")
+        self.swarm("w1", "process", "rm", "-f", "web", "both", "source")
+        self.swarm("w2", "process", "rm", "-f", "client", "db")
 
         def are_endpoints_gone() -> bool:
             return not any(self.json_lines(host, "endpoints") for host in ("w1", "w2"))
@@ -297,7 +297,7 @@ class Demo:
 
     def await_name(self, host: str, container: str, name: str) -> None:
         """Wait until a container can resolve a name, which is distributed by gossip."""
-        resolve = ("swarm", "exec", container, *PROGRAM, "resolve", name)
+        resolve = ("swarm", "process", "exec", container, *PROGRAM, "resolve", name)
         wait_until(
             lambda: self.lab.run(host, *resolve).returncode == 0,
             seconds=STEP_TIMEOUT,
@@ -337,7 +337,7 @@ class Demo:
         flags = []
         for network in networks:
             flags += ["--network", network]
-        self.swarm(host, "run", "-d", "--name", name, *flags, "--", *argv)
+        self.swarm(host, "process", "run", "-d", "--name", name, *flags, "--", *argv)
 
     def serve(self, host: str, name: str, *networks: str) -> None:
         """Start a container with a web server."""
@@ -349,7 +349,9 @@ class Demo:
 
     def fetch(self, host: str, container: str, target: str) -> None:
         """Fetch the page of another container by its name."""
-        page = self.swarm(host, "exec", container, *PROGRAM, "fetch", f"http://{target}:8080/")
+        page = self.swarm(
+            host, "process", "exec", container, *PROGRAM, "fetch", f"http://{target}:8080/"
+        )
         self.check(page.startswith("hello from"), f"the page of {target}", page)
 
     def say(self, text: str) -> None:

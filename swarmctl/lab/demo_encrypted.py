@@ -46,7 +46,7 @@ class EncryptedDemo(Demo):
         self.say(
             f"net1 (VNI {self.encrypted_vni}) is encrypted, net2 (VNI {self.plain_vni}) is not"
         )
-        result = self.attempt("w1", "run", "--rm", "--network", "net1", "--", "true")
+        result = self.attempt("w1", "process", "run", "--rm", "--network", "net1", "--", "true")
         if result.returncode:
             raise DemoFailedError(
                 f"{result.stderr.strip().removeprefix('Error: ')}; run the demo with Debian's"
@@ -109,11 +109,11 @@ class EncryptedDemo(Demo):
                 )
                 self.console.print("  [cyan]m1$[/] swarm rotate-keys")
                 self._await_keys(capture.counts, number + 2)
-            self.swarm("w2", "stop", "--timeout", "60", "traffic")
+            self.swarm("w2", "process", "stop", "--timeout", "60", "traffic")
             output: list[str] = []
 
             def has_output() -> bool:
-                output[:] = self.lab.run("w2", "swarm", "logs", "traffic").stdout.split()
+                output[:] = self.lab.run("w2", "swarm", "process", "logs", "traffic").stdout.split()
                 return bool(output)
 
             wait_until(has_output, seconds=STEP_TIMEOUT, what="the traffic did not stop")
@@ -142,8 +142,8 @@ class EncryptedDemo(Demo):
         self.check_encryption(capture.counts)
 
     def clean_up(self) -> None:
-        self.swarm("w1", "rm", "-f", "shop", "echo")
-        self.swarm("w2", "rm", "-f", "traffic")
+        self.swarm("w1", "process", "rm", "-f", "shop", "echo")
+        self.swarm("w2", "process", "rm", "-f", "traffic")
         super().clean_up()
 
     def check_encryption(self, counts: PacketCounts) -> None:

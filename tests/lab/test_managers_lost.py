@@ -185,6 +185,8 @@ def test_a_locked_manager_takes_part_only_after_its_key(managers: Cluster) -> No
         seconds=60,
         what=lambda: managers.swarm(host, "info"),
     )
+    refusal = managers.refused(host, "node", "reconnect", lab.state.require(answering).address)
+    assert "the addresses are saved, but this manager is locked: run 'swarm unlock'" in refusal
     wrong = lab.run(host, "swarm", "unlock", stdin="SWMKEY-1-" + "A" * 43 + "\n")
     assert wrong.returncode == 1
     assert "invalid key provided" in wrong.stderr
@@ -204,7 +206,7 @@ def test_a_locked_manager_takes_part_only_after_its_key(managers: Cluster) -> No
 def test_a_lost_quorum_is_restored_by_force_new_cluster(managers: Cluster) -> None:
     """Two of three are gone for good: every answer says so until the last one goes on alone."""
     lab = managers.lab
-    managers.swarm("m1", "network", "create", "kept")
+    managers.swarm("m1", "network", "create", "--attachable", "kept")
     last, *gone = MANAGERS
     for host in gone:
         lab.kill(host)
@@ -212,6 +214,12 @@ def test_a_lost_quorum_is_restored_by_force_new_cluster(managers: Cluster) -> No
         lambda: "does not have a leader" in managers.attempt(last, "node", "ls").stderr,
         seconds=60,
         what=lambda: managers.attempt(last, "node", "ls").stderr,
+    )
+    run = ("process", "run", "--rm", "--network", "kept", "--", "true")
+    wait_until(
+        lambda: "does not have a leader" in managers.attempt(last, *run).stderr,
+        seconds=90,
+        what=lambda: managers.attempt(last, *run).stderr,
     )
     assert "lose the consensus" in managers.refused(last, "leave")
     address = lab.state.require(last).address

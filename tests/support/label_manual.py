@@ -16,7 +16,7 @@ HEADINGS = {
     Place.NODE: "Labels of nodes",
     Place.CONTAINER: "Labels of standalone containers",
 }
-RESTRICTIONS = {OUTBOUND: " (`swarm run` only)"}
+RESTRICTIONS = {OUTBOUND: " (`swarm process run` only)"}
 """Restrictions on the last of a label's places."""
 
 

@@ -48,10 +48,17 @@ _LIFECYCLES: Final = {
 _MASK: Final = click.IntRange(0, 29)
 _ADDRESS: Final = "IP|INTERFACE[:PORT]"
 NODE_OPTIONS: Final = (
-    option("--listen-addr", "Listen address", default="0.0.0.0:2377", metavar=_ADDRESS),
-    option("--data-path-addr", "Address to use for data path traffic", metavar="IP|INTERFACE"),
+    option(
+        "--listen-addr",
+        "Address that a manager listens on",
+        default="0.0.0.0:2377",
+        metavar=_ADDRESS,
+    ),
+    option(
+        "--data-path-addr", "Address for the traffic between containers", metavar="IP|INTERFACE"
+    ),
     option("--availability", "Availability of the node", type=AVAILABILITY, default="active"),
-    option("--advertise-addr", "Advertised address", metavar=_ADDRESS),
+    option("--advertise-addr", "Address at which other nodes reach this one", metavar=_ADDRESS),
 )
 """Address and availability options shared by ``init``, ``join`` and ``restore``."""
 
@@ -59,7 +66,7 @@ LOG_OPTIONS: Final = (
     LOG_CERT,
     option(
         "--log",
-        "Keep the managers' state in an etcd cluster instead of on their disks",
+        "Keep the managers' state (the replicated log) in etcd instead of on their disks",
         metavar="etcd://HOST:PORT,.../PREFIX",
     ),
 )
@@ -73,11 +80,27 @@ def availability_value(text: str) -> types_pb2.NodeAvailability.ValueType:
 @click.command()
 @add_options(NODE_OPTIONS)
 @flag("--autolock", "Enable manager autolocking (requiring an unlock key after a restart)")
-@option("--data-path-port", "Port for data path traffic, 1024 to 49151 (0 = 4789)", default=0)
-@repeatable("--default-addr-pool, default_addr_pools", "Default address pool", "CIDR")
-@option("--default-addr-pool-mask-length", "Subnet mask length (0 = 24)", type=_MASK, default=0)
+@option(
+    "--data-path-port",
+    "UDP port for the traffic between containers, 1024 to 49151 (default 4789)",
+    default=0,
+    show_default=False,
+    metavar="PORT",
+)
+@repeatable(
+    "--default-addr-pool, default_addr_pools",
+    "Address range for automatic subnets (default 10.0.0.0/8)",
+    "CIDR",
+)
+@option(
+    "--default-addr-pool-mask-length",
+    "Prefix length of automatic subnets (default 24)",
+    type=_MASK,
+    default=0,
+    show_default=False,
+)
 @flag("--encrypt-networks", "Encrypt the ingress network and, by default, every later network")
-@flag("--force-new-cluster", "Force create a new cluster from current state")
+@flag("--force-new-cluster", "Recover from a lost quorum, with this node as the only manager")
 @add_options(LOG_OPTIONS)
 @add_options(option(name, text, type=kind, default=value) for name, text, kind, value in SETTINGS)
 @pass_client
@@ -137,7 +160,7 @@ def init(client: Client, availability: str, data_path_port: int, **flags: Any) -
 )
 @pass_client
 def join(client: Client, remote: tuple[str, ...], availability: str, **flags: Any) -> None:
-    """Join a swarm as a node and/or manager.
+    """Join a swarm as a worker or manager.
 
     On a manager, 'swarm join-token worker' prints the whole command.
 
@@ -202,7 +225,7 @@ def manager_address(client: Client) -> str:
 @click.command()
 @pass_client
 def unlock(client: Client) -> None:
-    """Unlock swarm."""
+    """Unlock this manager after a restart, if the swarm has autolock."""
     node = client.info()
     if node.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
         raise PreconditionError("This node is not part of a swarm")

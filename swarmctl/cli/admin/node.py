@@ -57,7 +57,7 @@ def ls(api: Api, options: ListOptions) -> None:
 @flag("--no-resolve", "Do not map IDs to Names")
 @pass_api
 def ps(api: Api, names: tuple[str, ...], options: ListOptions, no_resolve: bool) -> None:
-    """List tasks running on one or more nodes, defaults to current node."""
+    """List the tasks of one or more nodes, by default of this one."""
     ids = [find_node(api, name)["ID"] for name in names or ("self",)]
     tasks, nodes = api.get(path("tasks", filters={"node": ids}), "/nodes")
     hostnames = {member["ID"]: hostname(member) for member in nodes}
@@ -67,7 +67,7 @@ def ps(api: Api, names: tuple[str, ...], options: ListOptions, no_resolve: bool)
 @node.command()
 @_nodes_argument
 @format_option
-@flag("--pretty", "Print the information in a human friendly format")
+@flag("--pretty", "Print the information in a human-friendly format")
 @pass_api
 def inspect(api: Api, names: tuple[str, ...], form: str, pretty: bool) -> None:
     """Display detailed information on one or more nodes."""
@@ -79,7 +79,7 @@ def inspect(api: Api, names: tuple[str, ...], form: str, pretty: bool) -> None:
 @option("--availability", "Availability of the node", type=AVAILABILITY)
 @option("--role", "Role of the node", type=click.Choice(["worker", "manager"]))
 @repeatable("--label-add", "Add or update a node label", type=KEY_VALUE)
-@repeatable("--label-rm", "Remove a node label if exists", "KEY")
+@repeatable("--label-rm", "Remove a node label", "KEY")
 @flag("--dry-run", "Only list what a drain would move, stop or leave waiting")
 @flag("-y, --yes", "Do not pause after the warnings of a drain")
 @pass_api
@@ -125,9 +125,15 @@ def _edit(
 
 
 @node.command("set-address")
-@option("--advertise-addr", "Advertised address", metavar="IP|INTERFACE[:PORT]|auto")
-@option("--data-path-addr", "Address to use for data path traffic", metavar="IP|INTERFACE|auto")
-@option("--listen-addr", "Listen address", metavar="IP|INTERFACE[:PORT]|auto")
+@option(
+    "--advertise-addr",
+    "Address at which other nodes reach this one",
+    metavar="IP|INTERFACE[:PORT]|auto",
+)
+@option(
+    "--data-path-addr", "Address for the traffic between containers", metavar="IP|INTERFACE|auto"
+)
+@option("--listen-addr", "Address that a manager listens on", metavar="IP|INTERFACE[:PORT]|auto")
 @pass_client
 def set_address(client: Client, **flags: str) -> None:
     """Change the addresses of this node.
@@ -198,7 +204,7 @@ def _change_role(
 @_nodes_argument
 @pass_api
 def promote(api: Api, names: tuple[str, ...]) -> int:
-    """Promote one or more nodes to manager in the swarm."""
+    """Promote one or more workers to managers."""
     return _change_role(api, names, "manager", "promoted to a manager")
 
 
@@ -207,7 +213,7 @@ def promote(api: Api, names: tuple[str, ...]) -> int:
 @flag("-f, --force", "Demote a manager even if it has the only copy of an image in use")
 @pass_api
 def demote(api: Api, names: tuple[str, ...], force: bool) -> int:
-    """Demote one or more nodes from manager in the swarm."""
+    """Demote one or more managers to workers."""
     status = _change_role(api, names, "worker", "demoted to a worker", force=force)
     for warning in image_warnings(api, click.get_current_context().obj):
         click.echo(f"Warning: {warning}", err=True)
@@ -216,7 +222,7 @@ def demote(api: Api, names: tuple[str, ...], force: bool) -> int:
 
 @node.command()
 @_nodes_argument
-@flag("-f, --force", "Force remove a node from the swarm")
+@flag("-f, --force", "Remove a node even if it is not down")
 @pass_api
 def rm(api: Api, names: tuple[str, ...], force: bool) -> int:
     """Remove one or more nodes from the swarm."""

@@ -26,10 +26,10 @@ LOG_CERT: Final = option(
     default=None,
 )
 SETTINGS: Final = (
-    ("--task-history-limit", "Task history retention limit", int, 5),
+    ("--task-history-limit", "Number of tasks to keep in the history of each replica", int, 5),
     ("--snapshot-interval", "Number of log entries between Raft snapshots", int, 10_000),
     ("--max-snapshots", "Accepted for compatibility; managers keep one snapshot", int, 0),
-    ("--dispatcher-heartbeat", "Dispatcher heartbeat period", DURATION, "5s"),
+    ("--dispatcher-heartbeat", "Interval between the heartbeats of a node", DURATION, "5s"),
     ("--cert-expiry", "Validity period for node certificates", DURATION, "2160h"),
 )
 """Options shared by ``init`` and ``update``, as (name, help, type, default for ``init``)."""
@@ -81,7 +81,7 @@ def print_join_command(role: str, token: str, address: str) -> None:
 
 
 @click.command("unlock-key")
-@flag("-q, --quiet", "Only display token")
+@flag("-q, --quiet", "Only display the key")
 @flag("--rotate", "Rotate unlock key")
 @pass_api
 def unlock_key(api: Api, quiet: bool, rotate: bool) -> None:
@@ -129,7 +129,7 @@ def print_unlock_key(key: str) -> None:
 @LOG_CERT
 @option(
     "--log",
-    "Move the managers' state to an etcd cluster, or back to their disks",
+    "Move the managers' state (the replicated log) to etcd, or back to their disks",
     metavar="etcd://HOST:PORT,.../PREFIX|raft",
     default=None,
 )
@@ -137,7 +137,7 @@ def print_unlock_key(key: str) -> None:
 @add_options(option(name, text, type=kind) for name, text, kind, _ in SETTINGS)
 @click.pass_context
 def update(ctx: click.Context, /, log: str | None, log_cert: str | None, **flags: Any) -> None:
-    """Update the swarm."""
+    """Change the settings of the swarm."""
     is_changed = any(value is not None for value in flags.values())
     if not is_changed and log is None and log_cert is None:
         click.echo(ctx.get_help())

@@ -1,4 +1,5 @@
 """Commands for containers that run a program of the host instead of an image.
 
-Start at ``commands``. ``stream`` connects the terminal to a container.
+``group`` lists them, and ``commands`` implements most. ``stream`` connects the terminal to a
+container, and ``image_hint`` notices an image in place of a program.
 """

@@ -1,4 +1,4 @@
-"""The commands ``swarm run``, ``exec``, ``ps``, ``logs``, ``stop`` and ``rm``."""
+"""The commands ``swarm process run``, ``exec``, ``ps``, ``logs``, ``stop`` and ``rm``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import CALL_TIMEOUT, Client, CommandNotStartedError
 from swarm.errors import SwarmError
-from swarmctl.cli.containers.image_hint import looks_like_image
+from swarmctl.cli.containers.image_hint import looks_like_image, warn_about_image
 from swarmctl.cli.containers.stream import run_stream, terminal_size
 from swarmctl.cli.parsing.groups import for_each
 from swarmctl.cli.parsing.inputs import environment
@@ -98,8 +98,8 @@ def exit_code_125() -> Iterator[None]:
 @repeatable("--dns-search", "Set custom DNS search domains", "DOMAIN")
 @option("-m, --memory", "Memory limit, such as 512m", type=SIZE)
 @option("--cpus", "Number of CPUs, such as 0.5", type=CPUS)
-@option("--pids-limit", "Tune container pids limit (0 for unlimited)", type=COUNT, default=0)
-@repeatable("-v, --volume", "Bind mount a volume", "SOURCE:TARGET[:ro]")
+@option("--pids-limit", "Maximum number of processes (0 for no limit)", type=COUNT, default=0)
+@repeatable("-v, --volume", "Mount a file or directory of the host", "SOURCE:TARGET[:ro]")
 @option("-u, --user", "Username or UID (format: <name|uid>[:<group|gid>])")
 @flag("--read-only", "Mount the container's root filesystem as read only")
 @_interactive_option
@@ -109,26 +109,20 @@ def exit_code_125() -> Iterator[None]:
 @exit_code_125()
 @pass_client
 def run(client: Client, argv: tuple[str, ...], **flags: Any) -> int:
-    """Create and run a new container.
+    """Run a program of this host in a new container.
 
-    The container runs a program of this host, with its own writable files, network and hostname. To
-    run an image, use 'docker run --network NAME IMAGE'.
+    The container has its own writable files, network and hostname. COMMAND is not an image: to run
+    one, use 'docker run --network NAME IMAGE'.
 
     \b
     Example:
-      swarm run -d --name web --network blue -- python3 -m http.server
+      swarm process run -d --name web --network blue -- python3 -m http.server
     """  # noqa: D301
-    try:
-        return _run(client, argv, flags)
-    except CommandNotStartedError as error:
-        if not looks_like_image(argv[0]):
-            raise
-        networks = [f"--network={name}" for name in flags["networks"]]
-        hint = f"To run an image, use: {shlex.join(['docker', 'run', *networks, *argv])}"
-        raise CommandNotStartedError(f"{error}. {hint}", error.exit_code) from error
-
-
-def _run(client: Client, argv: tuple[str, ...], flags: dict[str, Any]) -> int:
+    env = environment(flags["env_file"], flags["env"])
+    volumes = (text.split(":") for text in flags["volume"] if ":" in text)  # validated later
+    sources = {target: source for source, target, *_ in volumes}
+    if looks_like_image(argv[0], env=env, workdir=flags["workdir"], mounts=sources):
+        warn_about_image(argv[0], "docker run", argv)
     if flags["label"]:
         from swarmctl.label_warnings import ignored_container_labels  # slow to import
 
@@ -137,7 +131,7 @@ def _run(client: Client, argv: tuple[str, ...], flags: dict[str, Any]) -> int:
     request = local_pb2.CreateContainerRequest(
         name=flags["name"],
         argv=argv,
-        env=environment(flags["env_file"], flags["env"]),
+        env=env,
         cwd=flags["workdir"],
         hostname=flags["hostname"],
         tty=flags["tty"],
@@ -262,7 +256,7 @@ def exec_(
 )
 @pass_client
 def ps(client: Client, show_all: bool, options: ListOptions) -> None:
-    """List the containers without an image; 'docker ps' lists the others."""
+    """List the containers without an image."""
     request = local_pb2.ListContainersRequest(all=show_all or "status" in options.filters)
     rows = [
         _row(container, options)
@@ -335,7 +329,13 @@ def logs(client: Client, container: str, follow: bool) -> None:
 @click.command()
 @_containers_argument
 @option("-s, --signal, name", "Signal to send to the container", default="TERM")
-@option("-t, --timeout", "Seconds to wait before killing the container", type=float, default=10.0)
+@option(
+    "-t, --timeout",
+    "Seconds to wait before killing the container",
+    type=float,
+    default=10.0,
+    metavar="SECONDS",
+)
 @pass_client
 def stop(client: Client, containers: tuple[str, ...], name: str, timeout: float) -> int:
     """Stop one or more running containers."""

@@ -83,7 +83,7 @@ def endpoints_on(
 
 @click.command()
 @option("--netns", "Network namespace, such as /run/netns/blue", metavar="PATH")
-@option("--pid", "Process in the network namespace", default=0, metavar="PID")
+@option("--pid", "Process in the network namespace", default=0, show_default=False, metavar="PID")
 @option("--network", "Network to attach to", required=True, shell_complete=complete_networks)
 @option("--name", "Name that other containers can resolve")
 @repeatable("--alias", "Additional name")
@@ -104,8 +104,8 @@ def attach(
 ) -> None:
     """Attach an existing network namespace to a network, and print the endpoint ID.
 
-    Something else must keep the namespace alive: a process in it, or a mount. Use 'swarm detach'
-    with the endpoint ID to detach it.
+    Something else must keep the namespace alive: a process in it, or a mount. To detach it, pass
+    the endpoint ID to 'swarm process detach'.
     """
     if bool(netns) == bool(pid):
         raise click.UsageError("specify either --netns or --pid")
@@ -144,7 +144,10 @@ def detach(client: Client, endpoint: str, network: str) -> None:
 def connect_network(
     client: Client, name: str, container: str, alias: tuple[str, ...], ip: str, ip6: str
 ) -> None:
-    """Connect a container to a network."""
+    """Connect a container without an image to a network.
+
+    For Docker's containers, use 'docker network connect'.
+    """
     request = local_pb2.ConnectNetworkRequest(
         container=container,
         network=local_pb2.EndpointSettings(network=name, aliases=alias, ipv4=ip, ipv6=ip6),
@@ -158,7 +161,10 @@ def connect_network(
 @flag("-f, --force", "Force the container to disconnect from a network")
 @pass_client
 def disconnect_network(client: Client, name: str, container: str, force: bool) -> None:
-    """Disconnect a container from a network."""
+    """Disconnect a container without an image from a network.
+
+    For Docker's containers, use 'docker network disconnect'.
+    """
     request = local_pb2.DisconnectNetworkRequest(container=container, network=name, force=force)
     client.local.DisconnectNetwork(request)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import importlib
 import sys
 from collections import deque
@@ -12,7 +13,7 @@ import click
 
 from swarm.errors import SwarmError
 from swarmctl.cli.parsing.help import Headings, write_sections
-from swarmctl.cli.parsing.options import BOOLEANS, TURNED_OFF
+from swarmctl.cli.parsing.options import BOOLEANS, GIVEN_OPTIONS, TURNED_OFF
 from swarmctl.cli.printing.output import print_error
 
 _ALIASES: Final = {"list": "ls", "remove": "rm"}
@@ -27,6 +28,7 @@ class Group(click.Group):
     Args:
         lazy: maps command names to import paths, such as ``swarmctl.cli.admin.node:node``. These
             commands are imported on first use, to keep start-up fast.
+        unlisted: like ``lazy``, for names that work but are hidden from the help and completion.
         headings: the sections in which the help lists the commands.
         settings: as :class:`click.Group`.
     """
@@ -35,11 +37,13 @@ class Group(click.Group):
         self,
         *,
         lazy: Mapping[str, str] | None = None,
+        unlisted: Mapping[str, str] | None = None,
         headings: Headings | None = None,
         **settings: Any,
     ) -> None:
         super().__init__(**settings)
-        self._lazy = lazy or {}
+        self._unlisted = unlisted or {}
+        self._lazy = {**(lazy or {}), **self._unlisted}
         self._headings = {**headings, "Other commands": "*"} if headings else {"Commands": "*"}
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -61,6 +65,9 @@ class Group(click.Group):
             return super().get_command(ctx, name)
         module, _, attribute = self._lazy[name].partition(":")
         command: click.Command = getattr(importlib.import_module(module), attribute)
+        if name in self._unlisted:
+            command = copy.copy(command)  # another group may list it
+            command.hidden = True
         return command
 
     def resolve_command(
@@ -75,7 +82,8 @@ class Group(click.Group):
 def _without_flag_values(ctx: click.Context, command: click.Command, words: list[str]) -> list[str]:
     """Rewrite ``--flag=true`` as ``--flag``, and drop ``--flag=false``.
 
-    Docker accepts both forms, but click does not.
+    Docker accepts both forms, but click does not. This also records :data:`TURNED_OFF` and
+    :data:`GIVEN_OPTIONS` in the context.
     """
     options: dict[str, click.Option] = {}
     for param in command.params:
@@ -106,9 +114,13 @@ def _without_flag_values(ctx: click.Context, command: click.Command, words: list
         else:
             kept.append([word])
     rewritten = []
+    given = [f"{param.opts[-1]}=false" for param in command.params if param in turned_off]
     for part in kept:
         if flags.get(part[0]) not in turned_off:
             rewritten += part
+            if part[0].startswith("-"):
+                given += part
+    ctx.meta[GIVEN_OPTIONS] = given
     return [*rewritten, *remaining]
 
 

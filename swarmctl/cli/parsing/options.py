@@ -22,6 +22,8 @@ BOOLEANS: Final = {"true": True, "t": True, "1": True, "false": False, "f": Fals
 """The Boolean literals that Go accepts, in lower case."""
 TURNED_OFF: Final = "swarm.turned_off"
 """Key in click's ``Context.meta``: the parameters that were given as ``--NAME=false``."""
+GIVEN_OPTIONS: Final = "swarm.given_options"
+"""Key in click's ``Context.meta``: the command's options and their values, as words."""
 
 _NANOSECONDS: Final = {
     "ns": 1,
@@ -39,10 +41,29 @@ _DURATION_PART: Final = re.compile(r"(\d{1,19}(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m
 
 
 def option(names: str, help_text: str, **settings: Any) -> Callable[[FunctionT], FunctionT]:
-    """Declare a click option with comma-separated ``names``. Untyped options default to ""."""
+    """Declare a click option with comma-separated ``names``. Untyped options default to "".
+
+    Unless there is a ``metavar``, the help names a string after the option's last word, and a
+    number ``NUMBER``.
+    """
     if settings.keys().isdisjoint({"type", "default", "multiple", "is_flag"}):
-        settings |= {"default": "", "show_default": False}
-    return click.option(*names.split(", "), help=help_text, **settings)
+        settings["default"] = ""
+    if settings.get("default") == "":
+        settings["show_default"] = False
+    declarations = names.split(", ")
+    if not settings.get("metavar"):
+        kind = click.types.convert_type(settings.get("type"), settings.get("default"))
+        settings["metavar"] = _metavar(declarations, kind)
+    return click.option(*declarations, help=help_text, **settings)
+
+
+def _metavar(declarations: Sequence[str], kind: object) -> str | None:
+    if isinstance(kind, click.types.IntParamType | click.types.FloatParamType):
+        return "NUMBER"
+    if kind is click.STRING:
+        long_name = next(name for name in declarations if name.startswith("--"))
+        return long_name.rpartition("-")[2].upper()
+    return None
 
 
 def repeatable(
@@ -100,7 +121,9 @@ command_argument = click.argument(
     type=click.UNPROCESSED,
     callback=_without_dashes,
 )
-format_option = option("-f, --format, form", FORMAT_HELP, default="")
+format_option = option(
+    "-f, --format, form", "Format output as 'json' or with a Go template", default=""
+)
 
 
 def pass_client(command: Callable[..., Any]) -> Callable[..., Any]:

@@ -20,20 +20,34 @@ from swarmctl.cli.services.values import Json
 
 def addressing_options(*, for_update: bool) -> Iterator[Any]:
     """Yield the decorators for ``--vip``, ``--slot-address``, ``--srv`` and ``--discovery``."""
-    change = " (replaces all; '' for none)" if for_update else ""
-    yield repeatable("--vip", f"Fix the virtual address on one network{change}", "ADDRESS")
-    for name, noun, metavar, removed_by in (
-        ("--slot-address", "a fixed address for the task in a slot", "SLOT=ADDRESS", "SLOT"),
-        ("--srv", "a named port for SRV records", "NAME=PORT[/PROTOCOL]", "NAME[/PROTOCOL]"),
+    change = "; replaces all, and '' removes them" if for_update else ""
+    yield repeatable(
+        "--vip", f"Fix the virtual address on one network{change} (label {VIP})", "ADDRESS"
+    )
+    for name, noun, metavar, removed_by, label in (
+        (
+            "--slot-address",
+            "a fixed address for the task in a slot",
+            "SLOT=ADDRESS",
+            "SLOT",
+            f"{ADDRESS}.SLOT",
+        ),
+        (
+            "--srv",
+            "a named port for SRV records",
+            "NAME=PORT[/PROTOCOL]",
+            "NAME[/PROTOCOL]",
+            f"{SRV}.NAME",
+        ),
     ):
         if for_update:
-            yield repeatable(f"{name}-add", f"Add or update {noun}", metavar)
+            yield repeatable(f"{name}-add", f"Add or update {noun} (label {label})", metavar)
             yield repeatable(f"{name}-rm", f"Remove {noun}", removed_by)
         else:
-            yield repeatable(name, f"Add {noun}", metavar)
+            yield repeatable(name, f"Add {noun} (label {label})", metavar)
     yield option(
         "--discovery",
-        "When tasks appear in DNS (default healthy)",
+        f"When tasks appear in DNS; healthy by default (label {DISCOVERY})",
         type=click.Choice(["healthy", "early"]),
     )
 

@@ -17,8 +17,11 @@ _FORM: Final = "[PORT=]PREFIX,..."
 
 def client_options(*, for_update: bool) -> Iterator[Any]:
     """Yield the click options ``--clients``, ``--clients-add`` and ``--clients-rm``."""
-    change = " (replaces the list)" if for_update else ""
-    text = f"Admit only these clients to a published port, or 'none' or 'any'{change}"
+    change = "; replaces the list" if for_update else ""
+    text = (
+        f"Admit only these client addresses to a published port, or 'none' or 'any'{change}"
+        f" (label {CLIENTS})"
+    )
     yield repeatable("--clients", text, _FORM)
     if for_update:
         yield repeatable("--clients-add", "Add clients to the list of a published port", _FORM)

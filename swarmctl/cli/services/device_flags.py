@@ -14,10 +14,12 @@ from swarmctl.cli.parsing.options import repeatable, switch
 def device_options(*, for_update: bool) -> list[Any]:
     """Return the option decorators for ``--device`` and ``--privileged``."""
     name = "--device-add" if for_update else "--device"
-    options: list[Any] = [repeatable(name, "Add a device of the node", "PATH[:TARGET][:rwm]")]
+    text = f"Add a device of the node (label {devices.DEVICES})"
+    options: list[Any] = [repeatable(name, text, "PATH[:TARGET][:rwm]")]
     if for_update:
         options.append(repeatable("--device-rm", "Remove a device", "PATH"))
-    options.append(switch("--privileged", "Give the tasks all privileges on their node"))
+    text = f"Give the tasks all privileges on their node (label {devices.PRIVILEGED})"
+    options.append(switch("--privileged", text))
     return options
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -10,8 +10,9 @@ import click
 
 from swarm.errors import NotFoundError
 from swarmctl.cli.api import Api, path
-from swarmctl.cli.containers.image_hint import looks_like_image
+from swarmctl.cli.containers.image_hint import looks_like_image, warn_about_image
 from swarmctl.cli.parsing.help import SectionedCommand
+from swarmctl.cli.parsing.inputs import variable
 from swarmctl.cli.parsing.options import (
     COUNT,
     KEY_VALUE,
@@ -41,7 +42,10 @@ _HEADINGS: Final = {
         "name image args mode replicas label* with-registry-auth force rollback detach quiet"
     ),
     "Container": "env* entrypoint workdir hostname container-label* init tty stop-* log-*",
-    "Networking": "publish* network* endpoint-mode vip slot-address* srv* discovery dns* host*",
+    "Published ports": "publish* clients*",
+    "Networking": "network* endpoint-mode vip slot-address* srv* discovery dns* host*",
+    "Load balancing": "affinity prefer weight grace",
+    "Network policy": "allow* outbound*",
     "Storage": "mount* sticky secret* config*",
     "Placement": "constraint* placement-pref* replicas-max-per-node",
     "Resources": (
@@ -50,7 +54,7 @@ _HEADINGS: Final = {
     "Health and restarts": "health-* no-healthcheck restart-*",
     "Updates and rollbacks": "update-* rollback-*",
     "Jobs": "schedule* max-concurrent",
-    "Security": "clients* allow* outbound* user group* read-only cap-* privileged",
+    "Security": "user group* read-only cap-* privileged",
 }
 
 
@@ -86,24 +90,20 @@ def _setting_options() -> Iterator[Any]:
         if setting.type is bool:
             yield switch(setting.names, setting.help)
         else:
-            metavar = _metavar(setting.type)
-            yield option(setting.names, setting.help, type=setting.type, metavar=metavar)
-
-
-def _metavar(kind: object) -> str | None:
-    return None if kind is str or isinstance(kind, click.ParamType) else "COMMAND"
+            yield option(setting.names, setting.help, type=setting.type, metavar=setting.metavar)
 
 
 def _collection_options(*, for_update: bool) -> Iterator[Any]:
     for collection in COLLECTIONS:
         name = collection.names.split()[-1]
         noun = collection.noun
+        note = collection.note
         metavar = collection.metavar
         if for_update:
-            yield repeatable(f"{name}-add", f"Add or update {noun}", metavar)
+            yield repeatable(f"{name}-add", f"Add or update {noun}{note}", metavar)
             yield repeatable(f"{name}-rm", f"Remove {noun}", collection.removed_by or metavar)
         else:
-            yield repeatable(collection.names, f"Add {noun}", metavar)
+            yield repeatable(collection.names, f"Add {noun}{note}", metavar)
 
 
 @click.command(cls=SectionedCommand, headings=_HEADINGS)
@@ -118,8 +118,8 @@ def _collection_options(*, for_update: bool) -> Iterator[Any]:
 def create(api: Api, command: tuple[str, ...], wait: bool, quiet: bool, **values: Any) -> None:
     """Create a new service.
 
-    With --image, tasks are containers of Docker or Podman, and COMMAND replaces the command of the
-    image. Without it, tasks run COMMAND from the files of their node.
+    Unlike 'docker service create', this takes the image as --image, and COMMAND replaces the
+    image's command. Without --image, COMMAND is a program that is installed on the nodes.
 
     \b
     Examples:
@@ -127,19 +127,32 @@ def create(api: Api, command: tuple[str, ...], wait: bool, quiet: bool, **values
       swarm service create --name files -p 8000:8000 -- python3 -m http.server
     """  # noqa: D301
     flags = _by_option(values)
+    may_be_image = not flags["--image"] and _warn_if_image(command, flags)
     spec = new_spec(command, flags, partial(_resolve, api))
     answer = api.call("POST", "/services/create", spec, _credentials(spec, flags))
     print_warnings(answer)
     service_id = answer["ID"]
-    if not flags["--image"] and looks_like_image(command[0]):
+    if may_be_image:
         print_warning(
-            f"the service runs the nodes' program {command[0]}, which this host does not have."
-            f" If you meant the image, run 'swarm service rm {spec['Name']}',"
-            f" and create it again with --image {command[0]}"
+            "the service was created anyway, because other nodes may have the program."
+            f" If you meant the image, first run 'swarm service rm {spec['Name']}'"
         )
     click.echo(service_id)
     if wait:
         wait_until_converged(api, service_id, quiet=quiet)
+
+
+def _warn_if_image(command: Sequence[str], flags: Flags) -> bool:
+    """Warn and return True if the command of a service without an image looks like an image."""
+    if not command:
+        return False
+    program, *arguments = command
+    env = map(variable, flags["--env"])
+    if not looks_like_image(program, env=env, workdir=flags["--workdir"] or "/"):
+        return False
+    rest = ["--", *arguments] if arguments else []
+    warn_about_image(program, "swarm service create", ["--image", program, *rest])
+    return True
 
 
 @click.command(cls=SectionedCommand, headings=_HEADINGS)

@@ -36,6 +36,7 @@ class Setting(NamedTuple):
     path: str
     type: Any
     help: str
+    metavar: str | None = None
 
 
 def _same(value: Any) -> Any:
@@ -54,6 +55,7 @@ class Collection(NamedTuple):
         removes: whether the value of ``--NAME-rm`` selects an entry. By default, it is compared
             with the key.
         removed_by: the metavar of ``--NAME-rm``, if it differs.
+        note: the end of the help for adding an entry.
     """
 
     names: str
@@ -65,6 +67,7 @@ class Collection(NamedTuple):
     removes: Callable[[Any, str], bool] | None = None
     removed_by: str = ""
     is_map: bool = False
+    note: str = ""
 
 
 def _rollout(kind: str, *actions: str) -> tuple[Setting, ...]:
@@ -76,7 +79,7 @@ def _rollout(kind: str, *actions: str) -> tuple[Setting, ...]:
             f"--{kind}-parallelism",
             f"{config}.Parallelism",
             COUNT,
-            f"Tasks to {kind} at a time (default 1; 0 for all)",
+            f"Tasks that the {kind} replaces at a time (default 1; 0 for all)",
         ),
         Setting(f"--{kind}-delay", f"{config}.Delay", DURATION, f"Delay between task {kind}s"),
         Setting(
@@ -192,6 +195,7 @@ SETTINGS: Final = (
         "Task.Resources.SwapBytes",
         _swap_bytes,
         "Swap in addition to --limit-memory, such as 512m (-1 for no limit)",
+        "BYTES",
     ),
     Setting(
         "--memory-swappiness",
@@ -227,13 +231,18 @@ SETTINGS: Final = (
         "Mount the container's root filesystem as read only",
     ),
     Setting(
-        "--entrypoint", "Container.Command", values.words, "Override the ENTRYPOINT of the image"
+        "--entrypoint",
+        "Container.Command",
+        values.words,
+        "Override the ENTRYPOINT of the image",
+        "COMMAND",
     ),
     Setting(
         "--health-cmd",
         "Container.Healthcheck.Test",
         _health_command,
         "Command that checks the container's health",
+        "COMMAND",
     ),
     Setting(
         "--health-interval",
@@ -295,6 +304,7 @@ COLLECTIONS: Final = (
         "a published port",
         "[[PREFIX:]PORT:]PORT|target=PORT,...",
         removed_by="TARGET[/PROTOCOL]",
+        note="; PREFIX is where nodes listen, not who may connect (label overswarm.publish)",
     ),
     Collection(
         "--network",
@@ -319,11 +329,12 @@ COLLECTIONS: Final = (
     Collection(
         "--constraint",
         "Task.Placement.Constraints",
-        "a placement constraint, such as node.role==worker",
+        "a placement constraint",
         "EXPRESSION",
         values.constraint,
         _constraint_key,
         lambda entry, text: _constraint_key(entry) == _constraint_key(text),
+        note=", such as node.role==worker",
     ),
     Collection(
         "--placement-pref",
@@ -336,11 +347,12 @@ COLLECTIONS: Final = (
     Collection(
         "--generic-resource",
         "Task.Resources.Reservations.GenericResources",
-        "a resource reservation, such as gpu=1",
+        "a resource reservation",
         "KIND=COUNT",
         values.generic_resource,
         lambda entry: next(iter(entry.values()))["Kind"],
         removed_by="KIND",
+        note=", such as gpu=1",
     ),
     Collection(
         "--mount",

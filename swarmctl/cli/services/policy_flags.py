@@ -14,17 +14,22 @@ class _Label(NamedTuple):
     option: str
     noun: str
     example: str
+    key: str
 
 
-_ALLOW: Final = _Label("--allow", "a rule for incoming connections", "5432 from api")
-_OUTBOUND: Final = _Label("--outbound", "a rule for connections to the outside", "443 to any")
+_ALLOW: Final = _Label(
+    "--allow", "a rule for connections from other containers", "5432 from api", "overswarm.allow"
+)
+_OUTBOUND: Final = _Label(
+    "--outbound", "a rule for connections to the outside", "443 to any", "overswarm.outbound"
+)
 
 
 def policy_options(*, for_update: bool) -> list[Any]:
     """Return the option decorators for ``--allow`` and ``--outbound``."""
     options = []
-    for name, noun, example in (_ALLOW, _OUTBOUND):
-        text = f"Add {noun}, such as '{example}'"
+    for name, noun, example, key in (_ALLOW, _OUTBOUND):
+        text = f"Add {noun}, such as '{example}' (label {key})"
         option_name = f"{name}-add" if for_update else name
         options.append(repeatable(option_name, text, "RULE"))
         if for_update:

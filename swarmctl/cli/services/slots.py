@@ -69,9 +69,10 @@ def homes(client: Client, names: tuple[str, ...], options: ListOptions) -> None:
 @flag("-f, --force", "Release even a running slot; its data stays on the old node")
 @pass_client
 def release(client: Client, targets: tuple[str, ...], to: str | None, force: bool) -> None:
-    """Let slots of sticky services start on another node.
+    """Let sticky replicas move to another node, without their data.
 
-    Their data is not copied. Each slot then stays on its new node.
+    This ends the tie between a replica's slot and its node. The data is not copied, and the slot
+    then stays on its new node.
     """
     slots = list(map(_parse_slot, targets))
     node_id = _find_node(client, to) if to else ""

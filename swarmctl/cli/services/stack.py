@@ -24,12 +24,13 @@ _FILE_OPTION: Final = re.compile(r"^(-c=?|--compose-file=)")
 @click.argument("arguments", metavar="COMMAND [ARG...]", nargs=-1, type=click.UNPROCESSED)
 @click.pass_obj
 def stack(host: str | None, arguments: tuple[str, ...]) -> None:
-    """Manage stacks, using the docker command.
+    """List or remove stacks, or deploy one as Docker Swarm does.
 
-    The commands are those of 'docker stack': deploy, ls, ps, services, config and rm. For example:
-    swarm stack deploy -c compose.yaml shop
+    This runs 'docker stack', with its commands: ls, ps, services, rm, config and deploy. It also
+    works on the stacks that 'swarm deploy' creates.
 
-    A deployment first prints what 'swarm policy check' finds in its files.
+    Use 'swarm stack deploy -c FILE STACK' for a file that was written for Docker Swarm, and 'swarm
+    deploy' otherwise. A deployment first prints what 'swarm policy check' finds in its files.
     """
     docker = find_docker()
     address = Api(host).address

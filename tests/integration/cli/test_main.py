@@ -26,6 +26,9 @@ def no_daemon(tmp_path: Path) -> str:
     [
         (["node", "ls"], 1, "cannot connect to the Swarm daemon"),
         (["run", "--network", "n", "--", "true"], 125, "cannot connect to the Swarm daemon"),
+        (["process", "run", "--", "true"], 125, "cannot connect to the Swarm daemon"),
+        (["process", "run", "--gpus", "all", "true"], 125, "Use 'docker run --network NAME'"),
+        (["process", "exec", "--privileged", "c", "true"], 125, "docker.sock exec ..."),
         (["exec", "c", "true"], 125, "cannot connect to the Swarm daemon"),
         (["node", "ls", "--frob"], 125, "No such option"),
         (["network", "create"], 1, "Missing argument"),

@@ -7,7 +7,6 @@ import click
 import pytest
 
 from agent.config import Options
-from swarmctl.cli.containers.image_hint import looks_like_image
 from swarmctl.cli.tree import swarm
 
 
@@ -61,11 +60,6 @@ def test_the_daemons_switches_show_their_real_defaults(contexts):
         assert re.findall(r"default: ([\w-]+)", param.get_help_record(context)[1]) == [default[2:]]
 
 
-def test_words_that_look_like_images():
-    images = ["absent-program", "sh:1.2", "registry.example:5000/team/app@sha256:ab"]
-    assert list(filter(looks_like_image, [*images, "sh", "/opt/app", "./app", "a b", ""])) == images
-
-
 @pytest.mark.parametrize("name", ["swarm service create", "swarm service update"])
 def test_arguments_are_not_listed_as_options(contexts, name):
     _, _, others = contexts[name].get_help().partition("Other options:")
@@ -77,3 +71,23 @@ def test_no_option_shows_two_defaults(contexts):
         for param in context.command.params:
             _, text = param.get_help_record(context) or ("", "")
             assert not ("(default" in text and "[default" in text), (name, text)
+
+
+def test_the_first_screen_has_the_common_commands():
+    context = click.Context(swarm, info_name="swarm", terminal_width=78)
+    screen = "\n".join(context.get_help().splitlines()[:23])
+    assert re.findall(r"(?m)^  (\w+)  ", screen) == [
+        *("deploy", "service", "stack", "node", "secret"),
+        *("init", "join", "migrate", "doctor", "ui"),
+    ]
+
+
+def test_no_option_shows_the_name_of_a_python_type_or_an_empty_default(contexts):
+    for name, context in contexts.items():
+        vague = r'--[\w-]+ (?:TEXT|INTEGER|FLOAT|_?[A-Z]+_[A-Z_]+)\b|default:\s+""'
+        assert re.findall(vague, context.get_help()) == [], name
+
+
+def test_only_commands_are_shown_as_commands(contexts):
+    options = re.findall(r"(--[\w-]+) COMMAND", contexts["swarm service update"].get_help())
+    assert options == ["--args", "--entrypoint", "--health-cmd"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import re
 import shlex
 from pathlib import Path
 
@@ -344,3 +345,29 @@ def test_swap_options(run, swap, size):
     spec = run(f"create --image a --limit-memory 8m --memory-swap {swap} --memory-swappiness 0")
     resources = stored(spec)["TaskTemplate"]["Resources"]
     assert (resources["SwapBytes"], resources["MemorySwappiness"]) == (size, 0)
+
+
+@pytest.mark.parametrize(
+    ("option", "value", "suffix"),
+    [
+        ("--affinity", "client", ""),
+        ("--prefer", "local", ""),
+        ("--weight", "4", ""),
+        ("--grace", "0", ""),
+        ("--allow", "80 from web", ""),
+        ("--outbound", "443 to any", ""),
+        ("--clients", "192.0.2.0/24", ""),
+        ("--device", "/dev/fuse", ""),
+        ("--vip", "10.0.0.9", ""),
+        ("--slot-address", "1=10.0.0.9", ".1"),
+        ("--srv", "http=80", ".http"),
+    ],
+)
+def test_an_option_sets_the_label_that_its_help_names(run, option, value, suffix):
+    context = click.Context(swarm)
+    create = swarm.get_command(context, "service").get_command(context, "create")
+    (text,) = (param.help for param in create.params if option in param.opts)
+    label = re.search(r"\(label ([a-z.]+[a-z])", text)[1] + suffix
+    labels = run(f"create --image nginx {option} '{value}'")["Labels"]
+    assert list(labels) == [label]
+    assert labels[label].startswith(value.rpartition("=")[2])
