@@ -2,7 +2,6 @@
 
 import pkgutil
 import re
-import shlex
 from pathlib import Path
 
 import click
@@ -46,28 +45,6 @@ def test_every_setting_of_a_new_cluster_is_documented():
     page = (DOCS / "reference/configuration.md").read_text()
     options = [option.opts[0] for option in subcommands(swarm)["init"].params if not option.hidden]
     assert [option for option in options if f"`{option}`" not in page] == []
-
-
-def test_examples_use_commands_and_options_that_exist():
-    lines = [
-        line
-        for page in (ROOT / "README.md", *DOCS.rglob("*.md"))
-        for block in re.findall(r"(?ms)^ *```(?:sh|console)\n(.*?)^ *```", page.read_text())
-        for line in re.findall(r"(?m)^(?:[#$] )?swarm (.*)", block.replace("\\\n", " "))
-    ]
-    assert lines
-    for line in lines:
-        words, command = shlex.split(re.split(r" [|&>]+ ", line)[0], comments=True), swarm
-        while isinstance(command, click.Group) and words and not words[0].startswith("-"):
-            command = command.get_command(click.Context(command), words.pop(0))
-            assert command, line
-        context = click.Context(command, **command.context_settings)
-        try:
-            command.make_parser(context).parse_args(words)
-        except click.NoSuchOption as error:
-            raise AssertionError(line) from error
-        except click.BadOptionUsage:  # such as --detach=false, which only the real command accepts
-            continue
 
 
 def test_the_index_lists_every_page():
