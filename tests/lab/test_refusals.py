@@ -170,7 +170,7 @@ def test_container_refusals(cluster: Cluster) -> None:
     assert missing.returncode == 127
     assert "/no/such/command" in missing.stderr
     image = cluster.attempt("w1", "run", "--rm", "nginx:1")
-    assert (image.returncode, "use: docker run nginx:1" in image.stderr) == (127, True)
+    assert (image.returncode, "use: docker run --rm nginx:1" in image.stderr) == (127, True)
     assert cluster.attempt("w1", "run", "--rm", "--", "sh", "-c", "exit 7").returncode == 7
     piped = cluster.lab.run(
         "w1", "bash", "-c", "set -o pipefail; swarm exec only seq 200000 | head -1"
