@@ -1,6 +1,6 @@
 """Translates a Compose project into a stack, and plans its deployment.
 
-The input is the output of ``docker compose config``, and the result is the JSON of Docker's API.
+The input is the output of ``docker compose config``, and the result is SwarmKit's typed specs.
 This package does no I/O.
 The command that gathers the input and carries out the plan is :mod:`swarmctl.cli.deploy`.
 
@@ -12,6 +12,7 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
 - ``image_volumes``: adds the volumes that only an image declares.
 - ``placement``: keeps services on the nodes that have their data.
 - ``conflicts``: checks the stack against what already exists.
-- ``plan``: compares the stack with the running services.
-- ``values``: converts durations, sizes and templates.
+- ``changes``, ``plan``: compare the stack with the running services.
+- ``specs``: reads specs and tasks.
+- ``values``: converts durations, sizes, choices and templates.
 """

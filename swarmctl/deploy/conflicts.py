@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
-from swarm.api.docker.swarmkit.specs_pb2 import Mount, NetworkSpec, ServiceSpec
+from swarm.api.docker.swarmkit import types_pb2
+from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
 from swarm.contract import STICKY_LABEL
-from swarm.docker.convert import Json, from_json
 from swarm.settings import devices
 from swarm.settings.label_values import boolean_of
 from swarm.settings.local_data import is_data
@@ -20,14 +18,11 @@ from swarmctl.deploy.model import (
     Report,
     Stack,
     StackService,
-    is_job,
-    mode_of,
-    mounts_of,
-    stack_of,
 )
 from swarmctl.deploy.networks import PREDEFINED
-from swarmctl.deploy.placement import constraints_of, local_data, may_run_on
+from swarmctl.deploy.placement import local_data, may_run_on
 from swarmctl.deploy.ports import port_key
+from swarmctl.deploy.specs import is_job, labels_of, mode_of, mounts_of, stack_of
 from swarmctl.policy.findings import Fault, Specs
 from swarmctl.text import listed
 
@@ -36,8 +31,8 @@ def check_conflicts(project: Project, stack: Stack, cluster: ClusterState) -> No
     """Add to the stack's report whatever in the cluster stands in its way."""
     if not _check_plain_compose(stack, cluster):
         _check_writers(stack, cluster)
-        for request in stack.networks.values():
-            _check_network(request, cluster, stack.report.about(f"network {request['Name']}"))
+        for name, network in stack.networks.items():
+            _check_network(network, cluster, stack.report.about(f"network {name}"))
     _check_external(project, cluster, stack.report)
     _check_ports(stack, cluster)
     _check_policy(stack, cluster)
@@ -46,13 +41,9 @@ def check_conflicts(project: Project, stack: Stack, cluster: ClusterState) -> No
         _check_constraints(service, cluster, report)
         _check_devices(service, cluster, report)
         if service.name in cluster.services:
-            _check_replacement(service.spec, cluster.services[service.name]["Spec"], report)
+            _check_replacement(service.spec, cluster.services[service.name].spec, report)
         else:
             _check_external_volumes(project, service, cluster, report)
-
-
-def _container_name(container: Json) -> str:
-    return str(container["Names"][0]).removeprefix("/")
 
 
 def _check_plain_compose(stack: Stack, cluster: ClusterState) -> bool:
@@ -62,10 +53,10 @@ def _check_plain_compose(stack: Stack, cluster: ClusterState) -> bool:
     """
     names = []
     for container in cluster.containers:
-        labels = container.get("Labels") or {}
+        labels = container.labels
         # The project's label alone proves nothing: images that Compose has built carry it.
         if labels.get(PROJECT_LABEL) == stack.name and "com.docker.compose.config-hash" in labels:
-            names.append(_container_name(container))
+            names.append(container.name)
     if names:
         stack.report.refuse(
             f"project {stack.name} already exists here under plain Compose ({listed(names)}): run"
@@ -79,22 +70,18 @@ def _check_writers(stack: Stack, cluster: ClusterState) -> None:
     """Refuse to add a writer to data that a container or a leftover service writes to."""
     writers = {}
     for container in cluster.containers:
-        if container["State"] not in {"running", "paused", "restarting"}:
-            continue
-        name = _container_name(container)
-        for mount in container.get("Mounts") or ():
-            if mount.get("RW"):
-                source = mount.get("Name") or mount.get("Source")
-                writers[source] = (f"container {name}", f"docker stop {name}")
+        if container.is_running:
+            for source in container.written:
+                writers[source] = (f"container {container.name}", f"docker stop {container.name}")
     for name, deployed in cluster.stack_services(stack.name).items():
         if name not in stack.services and cluster.running_on(name):
-            for source in local_data(deployed["Spec"]):
+            for source in local_data(deployed.spec):
                 writers[source] = (f"service {name}", f"swarm service scale {name}=0")
     for service in stack.services.values():
         sources = _written(service.spec)
         is_known_job = is_job(service.spec) and service.name in cluster.services
         if is_known_job or cluster.running_on(service.name):
-            sources -= _written(cluster.services[service.name]["Spec"])
+            sources -= _written(cluster.services[service.name].spec)
         for source in sorted(sources & writers.keys()):
             writer, command = writers[source]
             stack.report.refuse(
@@ -103,29 +90,27 @@ def _check_writers(stack: Stack, cluster: ClusterState) -> None:
             )
 
 
-def _written(spec: Json) -> set[str]:
-    return {mount["Source"] for mount in mounts_of(spec) if is_data(from_json(Mount, mount))}
+def _written(spec: ServiceSpec) -> set[str]:
+    return {mount.source for mount in mounts_of(spec) if is_data(mount)}
 
 
-def _check_network(request: Json, cluster: ClusterState, report: Report) -> None:
-    name = request["Name"]
+def _check_network(wanted: NetworkSpec, cluster: ClusterState, report: Report) -> None:
+    name = wanted.annotations.name
     if name not in cluster.networks:
         if name in cluster.local_networks:
             report.refuse(f"this node has a local one of that name: run 'docker network rm {name}'")
         return
-    spec = cluster.networks[name]["Spec"]
-    options = spec.get("DriverConfiguration", {}).get("Options", {})
-    pools = spec.get("IPAMOptions", {}).get("Configs", ())
-    labels = {key: value for key, value in request["Labels"].items() if key != STACK_LABEL}
+    spec = cluster.networks[name].spec
+    labels = {item for item in wanted.annotations.labels.items() if item[0] != STACK_LABEL}
     differs = {
-        "internal": request.get("Internal", False) != spec.get("Internal", False),
-        "attachable": request.get("Attachable", False) != spec.get("Attachable", False),
-        "enable_ipv6": request.get("EnableIPv6", False) != spec.get("IPv6Enabled", False),
-        "labels": not labels.items() <= spec["Labels"].items(),
-        "ipam": not _subnets(request.get("IPAM", {}).get("Config", ())) <= _subnets(pools),
+        "internal": wanted.internal != spec.internal,
+        "attachable": wanted.attachable != spec.attachable,
+        "enable_ipv6": wanted.ipv6_enabled != spec.ipv6_enabled,
+        "labels": not labels.issubset(spec.annotations.labels.items()),
+        "ipam": not _subnets(wanted) <= _subnets(spec),
     }
-    for option, value in request.get("Options", {}).items():
-        differs[option] = options.get(option) != value
+    for option, value in sorted(wanted.driver_config.options.items()):
+        differs[option] = spec.driver_config.options.get(option) != value
     advice = "give the network another name, so that a new one is created"
     for setting in filter(differs.get, differs):
         if setting in {"internal", "encrypted"}:
@@ -134,8 +119,8 @@ def _check_network(request: Json, cluster: ClusterState, report: Report) -> None
             report.warn(f"the change of {setting} is ignored: {advice}")
 
 
-def _subnets(pools: Iterable[Json]) -> set[str]:
-    return {pool["Subnet"] for pool in pools if "Subnet" in pool}
+def _subnets(network: NetworkSpec) -> set[str]:
+    return {pool.subnet for pool in network.ipam.configs if pool.subnet}
 
 
 def _external(project: Project, kind: str) -> list[str]:
@@ -166,9 +151,9 @@ def _check_external_volumes(
         return
     missing = set(_external(project, "volume")) - cluster.volumes.keys()
     for mount in mounts_of(service.spec):
-        if mount.get("Source") in missing:
+        if mount.source in missing:
             report.refuse(
-                f"this node lacks the external volume {mount['Source']}: create it, or add a"
+                f"this node lacks the external volume {mount.source}: create it, or add a"
                 " constraint for the node that has it"
             )
 
@@ -178,10 +163,10 @@ def _has_own_constraints(project: Project, service: StackService) -> bool:
     return bool(deploy.get("placement", {}).get("constraints"))
 
 
-def _mesh_ports(spec: Json) -> list[str]:
+def _mesh_ports(spec: ServiceSpec) -> list[str]:
     keys = []
-    for port in spec.get("EndpointSpec", {}).get("Ports", ()):
-        if port.get("PublishedPort") and port["PublishMode"] == "ingress":
+    for port in spec.endpoint.ports:
+        if port.published_port and port.publish_mode == types_pb2.PUBLISH_MODE_INGRESS:
             keys.append(port_key(port))
     return keys
 
@@ -189,7 +174,7 @@ def _mesh_ports(spec: Json) -> list[str]:
 def _check_ports(stack: Stack, cluster: ClusterState) -> None:
     owners: dict[str, str] = {}
     for name, deployed in cluster.services.items():
-        owners.update(dict.fromkeys(_mesh_ports(deployed["Spec"]), name))
+        owners.update(dict.fromkeys(_mesh_ports(deployed.spec), name))
     for service in stack.services.values():
         for port in _mesh_ports(service.spec):
             owner = owners.setdefault(port, service.name)
@@ -203,15 +188,11 @@ def _check_ports(stack: Stack, cluster: ClusterState) -> None:
 def _check_policy(stack: Stack, cluster: ClusterState) -> None:
     """Report what ``swarm policy check`` would find, including invalid labels."""
     existing = Specs(
-        (from_json(ServiceSpec, service["Spec"]) for service in cluster.services.values()),
-        {item["ID"]: from_json(NetworkSpec, item["Spec"]) for item in cluster.networks.values()},
+        (service.spec for service in cluster.services.values()),
+        {network.id: network.spec for network in cluster.networks.values()},
     )
-    networks = {}
-    for name, request in stack.networks.items():
-        driver = {"Name": request["Driver"], "Options": request.get("Options")}
-        networks[name] = from_json(NetworkSpec, request | {"DriverConfiguration": driver})
-    services = [from_json(ServiceSpec, service.spec) for service in stack.services.values()]
-    for finding in existing.of_stack(Specs(services, networks)):
+    services = [service.spec for service in stack.services.values()]
+    for finding in existing.of_stack(Specs(services, stack.networks)):
         if finding.fault in {Fault.INVALID, Fault.UNCHANGED}:
             stack.report.refuse(str(finding))
         else:
@@ -224,12 +205,13 @@ def _check_constraints(service: StackService, cluster: ClusterState, report: Rep
     evicted_from = cluster.running_on(service.name) - allowed
     excluded_homes = evicted_from & cluster.homes.get(service.name, set())
     if not allowed:
-        problem = f"no node meets its constraints ({listed(constraints_of(service.spec))})"
+        constraints = listed(service.spec.task.placement.constraints)
+        problem = f"no node meets its constraints ({constraints})"
         if evicted_from:
             report.refuse(f"{problem}, so it would stop: change them")
         else:
             report.warn(f"it cannot start yet, because {problem}")
-    elif excluded_homes and boolean_of(service.spec["Labels"], STICKY_LABEL):
+    elif excluded_homes and boolean_of(labels_of(service.spec), STICKY_LABEL):
         report.refuse(
             f"its data is on {listed(map(cluster.hostname, excluded_homes))}, which its constraints"
             " exclude: change them, or move the data and run 'swarm service release --to'"
@@ -237,7 +219,7 @@ def _check_constraints(service: StackService, cluster: ClusterState, report: Rep
 
 
 def _check_devices(service: StackService, cluster: ClusterState, report: Report) -> None:
-    access = devices.parse_lenient(service.spec["Labels"])
+    access = devices.parse_lenient(labels_of(service.spec))
     if access == devices.NONE:
         return
     refusals = []
@@ -253,8 +235,8 @@ def _check_devices(service: StackService, cluster: ClusterState, report: Report)
         report.warn(f"it cannot start yet, because node {min(refusals)}")
 
 
-def _check_replacement(spec: Json, deployed: Json, report: Report) -> None:
-    name = spec["Name"]
+def _check_replacement(spec: ServiceSpec, deployed: ServiceSpec, report: Report) -> None:
+    name = spec.annotations.name
     if stack_of(deployed) != stack_of(spec):
         report.refuse(f"{name} exists outside this project: remove it, or use --project-name")
     elif mode_of(deployed) != mode_of(spec):
@@ -262,6 +244,6 @@ def _check_replacement(spec: Json, deployed: Json, report: Report) -> None:
             f"its mode cannot change from {mode_of(deployed)} to {mode_of(spec)}:"
             f" run 'swarm service rm {name}' first"
         )
-    for label in sorted(deployed["Labels"].keys() - spec["Labels"].keys()):
+    for label in sorted(set(labels_of(deployed)) - set(labels_of(spec))):
         if label.startswith("overswarm."):
             report.warn(f"it loses the label {label}, which the file does not set")

@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
-import base64
 import re
 from typing import Final
 
+from google.protobuf.wrappers_pb2 import BoolValue
+
+from swarm.api.docker.swarmkit import specs_pb2
+from swarm.api.docker.swarmkit.specs_pb2 import (
+    ContainerSpec,
+    DNSConfig,
+    HealthConfig,
+    Privileges,
+    Ulimit,
+)
 from swarm.docker.convert import Json
 from swarm.settings import devices
 from swarmctl.deploy.model import FileName, Project, Report
-from swarmctl.deploy.values import duration, escape_template, present
+from swarmctl.deploy.values import duration, escape_template, nonzero_duration
 
 _SEPARATOR: Final = re.compile("[=:]")
 _SELINUX_PARTS: Final = ("user", "role", "type", "level")
 
 
-def container_spec(project: Project, key: str, report: Report) -> Json:
+def container_spec(project: Project, key: str, report: Report) -> ContainerSpec:
     """Return a service's ``ContainerSpec``, without its mounts, secrets and configs."""
     service = project.services[key]
     entrypoint = service.get("entrypoint")
@@ -25,35 +34,36 @@ def container_spec(project: Project, key: str, report: Report) -> Json:
         if not arguments:
             report.refuse("an empty entrypoint needs a command")
         entrypoint, arguments = arguments, None
-    return present(
-        Image=project.image_of(key),
-        Labels=project.labels_of(service),
-        Command=entrypoint,
-        Args=arguments,
-        Hostname=escape_template(service.get("hostname", "")),
-        Env=_environment(service.get("environment", {})),
-        Dir=service.get("working_dir"),
-        User=service.get("user"),
-        Groups=service.get("group_add"),
-        Privileges=_privileges(project, service, report),
-        Init=service.get("init"),
-        TTY=service.get("tty"),
-        OpenStdin=service.get("stdin_open"),
-        ReadOnly=service.get("read_only"),
-        StopSignal=service.get("stop_signal"),
-        StopGracePeriod=duration(service.get("stop_grace_period")),
-        Healthcheck=_health_check(service.get("healthcheck", {})),
-        Hosts=sorted(map(_hosts_line, service.get("extra_hosts", ()))),
-        DNSConfig=present(
-            Nameservers=service.get("dns"),
-            Search=service.get("dns_search"),
-            Options=service.get("dns_opt"),
-        ),
-        Sysctls=service.get("sysctls"),
-        CapabilityAdd=sorted(map(_capability, service.get("cap_add", ()))),
-        CapabilityDrop=sorted(map(_capability, service.get("cap_drop", ()))),
-        Ulimits=[_ulimit(*entry) for entry in sorted(service.get("ulimits", {}).items())],
-        OomScoreAdj=service.get("oom_score_adj"),
+    dns = DNSConfig(
+        nameservers=service.get("dns"),
+        search=service.get("dns_search"),
+        options=service.get("dns_opt"),
+    )
+    return ContainerSpec(
+        image=project.image_of(key),
+        labels=project.labels_of(service),
+        command=entrypoint,
+        args=arguments,
+        hostname=escape_template(service.get("hostname", "")),
+        env=_environment(service.get("environment", {})),
+        dir=service.get("working_dir", ""),
+        user=service.get("user", ""),
+        groups=service.get("group_add"),
+        privileges=_privileges(project, service, report),
+        init=BoolValue(value=service["init"]) if "init" in service else None,
+        tty=service.get("tty", False),
+        open_stdin=service.get("stdin_open", False),
+        read_only=service.get("read_only", False),
+        stop_signal=service.get("stop_signal", ""),
+        stop_grace_period=duration(service.get("stop_grace_period")),
+        healthcheck=_health_check(service.get("healthcheck", {})),
+        hosts=sorted(map(_hosts_line, service.get("extra_hosts", ()))),
+        dns_config=dns if dns.ListFields() else None,
+        sysctls=service.get("sysctls"),
+        capability_add=sorted(map(_capability, service.get("cap_add", ()))),
+        capability_drop=sorted(map(_capability, service.get("cap_drop", ()))),
+        ulimits=[_ulimit(*entry) for entry in sorted(service.get("ulimits", {}).items())],
+        oom_score_adj=service.get("oom_score_adj", 0),
     )
 
 
@@ -91,16 +101,18 @@ def _environment(variables: dict[str, str | None]) -> list[str]:
     return entries
 
 
-def _health_check(check: Json) -> Json:
+def _health_check(check: Json) -> HealthConfig | None:
+    if not any(value != [] for key, value in check.items() if not key.startswith("x-")):
+        return None
     if check.get("disable"):
-        return {"Test": ["NONE"]}
-    return present(
-        Test=check.get("test"),
-        Interval=duration(check.get("interval")),
-        Timeout=duration(check.get("timeout")),
-        StartPeriod=duration(check.get("start_period")),
-        StartInterval=duration(check.get("start_interval")),
-        Retries=check.get("retries"),
+        return HealthConfig(test=["NONE"])
+    return HealthConfig(
+        test=check.get("test"),
+        interval=nonzero_duration(check.get("interval")),
+        timeout=nonzero_duration(check.get("timeout")),
+        start_period=nonzero_duration(check.get("start_period")),
+        start_interval=nonzero_duration(check.get("start_interval")),
+        retries=check.get("retries", 0),
     )
 
 
@@ -120,35 +132,38 @@ def _capability(name: str) -> str:
     return name if name == "ALL" else f"CAP_{name}"
 
 
-def _ulimit(name: str, limit: int | Json) -> Json:
+def _ulimit(name: str, limit: int | Json) -> Ulimit:
     if isinstance(limit, int):
-        return {"Name": name, "Soft": limit, "Hard": limit}
-    return {"Name": name, "Soft": limit.get("soft", 0), "Hard": limit.get("hard", 0)}
+        return Ulimit(name=name, soft=limit, hard=limit)
+    return Ulimit(name=name, soft=limit.get("soft", 0), hard=limit.get("hard", 0))
 
 
-def _privileges(project: Project, service: Json, report: Report) -> Json:
-    privileges: Json = {}
-    for option in service.get("security_opt", ()):
+def _privileges(project: Project, service: Json, report: Report) -> Privileges | None:
+    options = service.get("security_opt", ())
+    privileges = Privileges()
+    for option in options:
         name, value = _split(option)
         part, _, context = value.partition(":")
         match name, value:
             case "no-new-privileges", "" | "true" | "false":
-                privileges["NoNewPrivileges"] = value != "false"
+                privileges.no_new_privileges = value != "false"
             case "seccomp", "unconfined":
-                privileges["Seccomp"] = {"Mode": "unconfined"}
+                privileges.ClearField("seccomp")
+                privileges.seccomp.mode = specs_pb2.SECCOMP_MODE_UNCONFINED
             case "seccomp", _ if seccomp_file(option):
-                profile = base64.b64encode(project.contents[FileName("seccomp", value)])
-                privileges["Seccomp"] = {"Mode": "custom", "Profile": profile.decode()}
+                privileges.seccomp.mode = specs_pb2.SECCOMP_MODE_CUSTOM
+                privileges.seccomp.profile = project.contents[FileName("seccomp", value)]
             case "apparmor", "unconfined":
-                privileges["AppArmor"] = {"Mode": "disabled"}
+                privileges.apparmor.mode = specs_pb2.APP_ARMOR_MODE_DISABLED
             case "apparmor", "docker-default":
-                privileges["AppArmor"] = {"Mode": "default"}
+                privileges.apparmor.mode = specs_pb2.APP_ARMOR_MODE_DEFAULT
             case "label", "disable":
-                privileges.setdefault("SELinuxContext", {})["Disable"] = True
+                privileges.selinux_context.disable = True
             case "label", _ if part in _SELINUX_PARTS:
-                privileges.setdefault("SELinuxContext", {})[part.title()] = context
+                setattr(privileges.selinux_context, part, context)
             case "systempaths", "unconfined":
                 report.warn(f"security_opt {option} is ignored: system paths stay masked")
             case _:
                 report.refuse(f"security_opt {option} is not supported by services: remove it")
-    return privileges
+    has_effect = any(_split(option)[0] != "systempaths" for option in options)
+    return privileges if has_effect else None

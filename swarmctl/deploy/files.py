@@ -6,22 +6,32 @@ rest of its new spec, after its dependencies, and a rollback brings the old cont
 
 from __future__ import annotations
 
-import base64
 import hashlib
 import re
+from collections.abc import Callable, Iterator
 from typing import Final
 
+from swarm.api.docker.swarmkit.specs_pb2 import (
+    ConfigReference,
+    ConfigSpec,
+    ContainerSpec,
+    FileTarget,
+    SecretReference,
+    SecretSpec,
+    ServiceSpec,
+)
+from swarm.api.docker.swarmkit.types_pb2 import Annotations, Driver
 from swarm.docker.convert import Json
 from swarmctl.deploy.model import (
     PROJECT_LABEL,
     ClusterState,
     FileName,
+    FileSpec,
     Project,
     Report,
     Stack,
-    container_of,
 )
-from swarmctl.deploy.values import file_mode, present
+from swarmctl.deploy.values import file_mode
 
 KINDS: Final = ("secret", "config")
 MAX_BYTES: Final = {"secret": 500 * 1024, "config": 1000 * 1024}
@@ -30,9 +40,9 @@ MAX_BYTES: Final = {"secret": 500 * 1024, "config": 1000 * 1024}
 _STEM_LENGTH: Final = 50  # leaves room for the hash in a name of 63 characters
 
 
-def file_specs(project: Project, cluster_id: str, report: Report) -> dict[FileName, Json]:
+def file_specs(project: Project, cluster_id: str, report: Report) -> dict[FileName, FileSpec]:
     """Return the specs of the project's own secrets and configs, by their key."""
-    specs = {}
+    specs: dict[FileName, FileSpec] = {}
     for file, content in project.contents.items():
         if file.kind not in KINDS:
             continue
@@ -43,62 +53,75 @@ def file_specs(project: Project, cluster_id: str, report: Report) -> dict[FileNa
                 " change it, or use a bind mount"
             )
         definition = project.config[f"{file.kind}s"][file.name]
-        spec = present(
-            Labels=project.labels_of(definition) | {PROJECT_LABEL: project.name},
-            Templating=present(Name=definition.get("template_driver")),
-        )
+        labels = project.labels_of(definition) | {PROJECT_LABEL: project.name}
+        templating = definition.get("template_driver", "")
         name = definition["name"]
-        settings = [cluster_id, name, definition.get("template_driver", "")]
-        settings += [f"{key}={value}" for key, value in sorted(spec["Labels"].items())]
+        settings = [cluster_id, name, templating]
+        settings += [f"{key}={value}" for key, value in sorted(labels.items())]
         # Names are visible, so a fast or unsalted hash would help to guess a password.
         digest = hashlib.scrypt(content, salt="\0".join(settings).encode(), n=2**14, r=8, p=1)
         stem = re.sub(r"[^\w.-]", "-", name, flags=re.ASCII)[:_STEM_LENGTH]
-        spec["Name"] = f"{stem}-{digest.hex()[:12]}"
-        spec["Data"] = base64.b64encode(content).decode()
-        specs[file] = spec
+        spec_type = SecretSpec if file.kind == "secret" else ConfigSpec
+        specs[file] = spec_type(
+            annotations=Annotations(name=f"{stem}-{digest.hex()[:12]}", labels=labels),
+            data=content,
+            templating=Driver(name=templating) if templating else None,
+        )
     return specs
 
 
-def file_references(
-    project: Project, service: Json, kind: str, specs: dict[FileName, Json]
-) -> list[Json]:
-    """Return a service's ``Secrets`` or ``Configs``, without their IDs."""
-    references = []
+def add_files(
+    container: ContainerSpec, project: Project, service: Json, specs: dict[FileName, FileSpec]
+) -> None:
+    """Add a service's secrets and configs to its container, without their IDs."""
+    for name, file in _references(project, service, "secret", specs):
+        container.secrets.append(SecretReference(secret_name=name, file=file))
+    for name, file in _references(project, service, "config", specs):
+        container.configs.append(ConfigReference(config_name=name, file=file))
+
+
+def _references(
+    project: Project, service: Json, kind: str, specs: dict[FileName, FileSpec]
+) -> Iterator[tuple[str, FileTarget]]:
     for entry in service.get(f"{kind}s", ()):
         key = entry["source"]
         definition = project.config[f"{kind}s"][key]
         if definition.get("external"):
             name = definition["name"]
         else:
-            name = specs[FileName(kind, key)]["Name"]
+            name = specs[FileName(kind, key)].annotations.name
         target = entry.get("target") or key
-        file = {
-            "Name": target.removeprefix("/run/secrets/") if kind == "secret" else target,
-            "UID": entry.get("uid", "0"),
-            "GID": entry.get("gid", "0"),
-            "Mode": file_mode(entry.get("mode", 0o444)),
-        }
-        references.append({"File": file, f"{kind.title()}Name": name})
-    return references
+        file = FileTarget(
+            name=target.removeprefix("/run/secrets/") if kind == "secret" else target,
+            uid=entry.get("uid", "0"),
+            gid=entry.get("gid", "0"),
+            mode=file_mode(entry.get("mode", 0o444)),
+        )
+        yield name, file
 
 
-def used_files(spec: Json) -> list[tuple[FileName, Json]]:
-    """Return the secrets and configs of a service's spec, each with the reference to it."""
-    used = []
-    for kind in KINDS:
-        for reference in container_of(spec).get(f"{kind.title()}s", ()):
-            used.append((FileName(kind, reference[f"{kind.title()}Name"]), reference))
-    return used
+def used_files(spec: ServiceSpec) -> list[FileName]:
+    """Return the secrets and configs of a service's spec."""
+    container = spec.task.container
+    secrets = [FileName("secret", secret.secret_name) for secret in container.secrets]
+    return secrets + [FileName("config", config.config_name) for config in container.configs]
+
+
+def set_file_ids(spec: ServiceSpec, id_of: Callable[[FileName], str]) -> None:
+    """Set the ID in each reference to a secret or config."""
+    for secret in spec.task.container.secrets:
+        secret.secret_id = id_of(FileName("secret", secret.secret_name))
+    for config in spec.task.container.configs:
+        config.config_id = id_of(FileName("config", config.config_name))
 
 
 def obsolete_files(stack: Stack, cluster: ClusterState) -> list[FileName]:
     """Return the files of earlier deployments that no service uses, or would after a rollback."""
     needed: set[FileName] = set()
     for service in cluster.services.values():
-        for spec in filter(None, (service["Spec"], service.get("PreviousSpec"))):
-            needed.update(file for file, _ in used_files(spec))
+        needed.update(used_files(service.spec), used_files(service.previous_spec))
     obsolete = []
     for file, stored in cluster.files.items():
-        if stored["Spec"]["Labels"].get(PROJECT_LABEL) == stack.name and file not in needed:
+        if stored.spec.annotations.labels.get(PROJECT_LABEL) == stack.name and file not in needed:
             obsolete.append(file)
     return obsolete

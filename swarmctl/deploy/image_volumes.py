@@ -11,11 +11,13 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import STICKY_LABEL
 from swarm.docker.convert import Json
 from swarm.settings.label_values import boolean_of
-from swarmctl.deploy.model import ClusterState, Project, Stack, StackService, container_of, is_job
+from swarmctl.deploy.model import ClusterState, Project, Stack, StackService
 from swarmctl.deploy.mounts import normal_target
+from swarmctl.deploy.specs import is_job, labels_of, mode_of
 
 _MARK: Final = "overswarm-image-volume"
 """The label by which a later deployment recognises these volumes without the image."""
@@ -28,9 +30,9 @@ class ImageVolumes(NamedTuple):
     lost: set[str]
 
 
-def is_disposable(spec: Json) -> bool:
+def is_disposable(spec: specs_pb2.ServiceSpec) -> bool:
     """Return whether nobody expects the volumes of a service's image to outlive a task."""
-    return is_job(spec) or boolean_of(spec["Labels"], STICKY_LABEL) is False
+    return is_job(spec) or boolean_of(labels_of(spec), STICKY_LABEL) is False
 
 
 def can_gain_volumes(service: StackService, reference: str, cluster: ClusterState) -> bool:
@@ -41,17 +43,17 @@ def can_gain_volumes(service: StackService, reference: str, cluster: ClusterStat
     """
     spec = service.spec
     deployed = cluster.services.get(service.name)
-    if deployed is not None and container_of(deployed["Spec"])["Image"] == reference:
+    if deployed is not None and deployed.spec.task.container.image == reference:
         return False
-    is_single = spec["Mode"].get("Replicated", {}).get("Replicas") in {0, 1}
-    return is_single and spec.get("UpdateConfig", {}).get("Order") != "start-first"
+    is_single = mode_of(spec) == "replicated" and spec.replicated.replicas <= 1
+    return is_single and spec.update.order != specs_pb2.UPDATE_ORDER_START_FIRST
 
 
 def choose_volumes(
     service: StackService, image: Json | None, cluster: ClusterState, *, can_gain: bool
 ) -> ImageVolumes:
     """Decide about the volumes of a service's image. ``image`` is None if this node lacks it."""
-    in_file = {mount["Target"] for mount in container_of(service.spec).get("Mounts", ())}
+    in_file = {mount.target for mount in service.spec.task.container.mounts}
     earlier = _added_earlier(cluster, service.name) - in_file
     if image is None:
         return ImageVolumes(earlier, set())
@@ -84,8 +86,5 @@ def with_volumes(project: Project, targets: Mapping[str, set[str]]) -> Project:
 def _added_earlier(cluster: ClusterState, name: str) -> set[str]:
     if name not in cluster.services:
         return set()
-    targets = set()
-    for mount in container_of(cluster.services[name]["Spec"]).get("Mounts", ()):
-        if _MARK in mount.get("VolumeOptions", {}).get("Labels", ()):
-            targets.add(mount["Target"])
-    return targets
+    mounts = cluster.services[name].spec.task.container.mounts
+    return {mount.target for mount in mounts if _MARK in mount.volume_options.labels}

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from typing import Final
 
+from swarm.api.docker.swarmkit.specs_pb2 import RestartPolicy, ServiceSpec, UpdateConfig
 from swarm.docker.convert import Json
+from swarm.docker.jobs import take_literally
 from swarm.errors import InvalidArgumentError
 from swarmctl.deploy.model import Project, Report
-from swarmctl.deploy.values import duration, present
+from swarmctl.deploy.values import choice, duration, nonzero_duration
 
 JOB_RETRIES: Final = 3
 """Retries of a job whose restart policy has no limit, so that a deployment can report failure."""
 
+_MODES: Final = ("replicated", "replicated-job", "global", "global-job")
 _CONDITIONS: Final = {"no": "none", "always": "any", "unless-stopped": "any"}
 
 
@@ -28,26 +31,24 @@ def replicas_of(service: Json) -> int:
     return int(service.get("deploy", {}).get("replicas", service.get("scale", 1)))
 
 
-def service_mode(project: Project, key: str) -> Json:
+def set_mode(spec: ServiceSpec, project: Project, key: str) -> None:
+    """Give a spec its mode, and its number of replicas."""
     service = project.services[key]
     mode = service.get("deploy", {}).get("mode", "replicated")
     if mode in {"replicated", "global"} and must_complete(project, key):
         mode += "-job"
+    if mode not in _MODES:
+        raise InvalidArgumentError(f"deploy.mode must be one of {', '.join(_MODES)}, not {mode!r}")
+    getattr(spec, mode.replace("-", "_")).SetInParent()
     replicas = replicas_of(service)
-    modes: dict[str, Json] = {
-        "replicated": {"Replicated": {"Replicas": replicas}},
-        "replicated-job": {
-            "ReplicatedJob": {"MaxConcurrent": replicas, "TotalCompletions": replicas}
-        },
-        "global": {"Global": {}},
-        "global-job": {"GlobalJob": {}},
-    }
-    if mode not in modes:
-        raise InvalidArgumentError(f"deploy.mode must be one of {', '.join(modes)}, not {mode!r}")
-    return modes[mode]
+    if mode == "replicated":
+        spec.replicated.replicas = replicas
+    elif mode == "replicated-job":
+        spec.replicated_job.max_concurrent = spec.replicated_job.total_completions = replicas
+        take_literally(spec)
 
 
-def restart_policy(service: Json, report: Report, *, is_job: bool) -> Json:
+def restart_policy(service: Json, report: Report, *, is_job: bool) -> RestartPolicy:
     """Return the ``RestartPolicy``. By default, a service always restarts and a job never does."""
     policy = service.get("deploy", {}).get("restart_policy")
     if policy is None:
@@ -62,25 +63,26 @@ def restart_policy(service: Json, report: Report, *, is_job: bool) -> Json:
         attempts = attempts or JOB_RETRIES
     elif not is_job and condition == "none":
         report.warn("its restart policy also keeps it from being replaced when its node fails")
-    return present(
-        Condition=condition,
-        MaxAttempts=attempts,
-        Delay=duration(policy.get("delay")),
-        Window=duration(policy.get("window")),
+    return RestartPolicy(
+        condition=choice(RestartPolicy, "condition", condition, "the restart policy"),
+        max_attempts=attempts,
+        delay=duration(policy.get("delay")),
+        window=duration(policy.get("window")),
     )
 
 
-def update_config(settings: Json | None) -> Json | None:
+def update_config(settings: Json | None) -> UpdateConfig | None:
     """Translate ``update_config`` or ``rollback_config``."""
     if settings is None:
         return None
-    return present(
-        Parallelism=settings.get("parallelism", 1),
-        Delay=duration(settings.get("delay")),
-        FailureAction=settings.get("failure_action"),
-        Monitor=duration(settings.get("monitor")),
-        MaxFailureRatio=settings.get("max_failure_ratio"),
-        Order=settings.get("order"),
+    action = settings.get("failure_action")
+    return UpdateConfig(
+        parallelism=settings.get("parallelism", 1),
+        delay=nonzero_duration(settings.get("delay")),
+        failure_action=choice(UpdateConfig, "failure_action", action, "failure_action"),
+        monitor=nonzero_duration(settings.get("monitor")),
+        max_failure_ratio=settings.get("max_failure_ratio", 0),
+        order=choice(UpdateConfig, "order", settings.get("order"), "order"),
     )
 
 

@@ -4,15 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
+from swarm.api.docker.swarmkit import types_pb2
+from swarm.api.docker.swarmkit.objects_pb2 import Config, Network, Secret, Service, Task
+from swarm.api.docker.swarmkit.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from swarm.docker.convert import Json
 from swarm.model import Node
 from swarm.settings.policy import STACK_LABEL
+from swarmctl.deploy.specs import stack_of
 
 PROJECT_LABEL: Final = "com.docker.compose.project"
 IMAGE_LABEL: Final = "com.docker.stack.image"
 """Label of a service that holds its image as the file names it, without a pinned digest."""
+
+FileSpec: TypeAlias = SecretSpec | ConfigSpec
 
 
 class FileName(NamedTuple):
@@ -58,52 +64,71 @@ class Project:
         return {**definition.get("labels", {}), STACK_LABEL: self.name}
 
 
+class TaskCounts(NamedTuple):
+    """How many tasks a service has, as ``service ls`` shows them."""
+
+    running: int = 0
+    desired: int = 0
+    completed: int = 0
+
+
+class Container(NamedTuple):
+    """A container that is not a task. ``written`` has its writable volumes and host paths."""
+
+    name: str
+    labels: Mapping[str, str]
+    is_running: bool
+    written: Sequence[str]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterState:
-    """What exists before a deployment, mostly as Docker's API shows it.
+    """What exists before a deployment.
 
     Attributes:
         id: the cluster's ID.
         node_id: the node on which the command runs.
         nodes: all nodes, by ID.
-        services: all services with their ``ServiceStatus``, by name.
+        services: all services, by name.
+        counts: the numbers of tasks of the project's services, by name.
         tasks: the tasks of the project's services.
         homes: the IDs of the nodes that have a sticky service's data, by the service's name.
-        networks: the swarm's networks with their ``ID`` and ``Spec``, by name.
+        networks: the swarm's networks, by name.
         files: all secrets and configs.
         local_networks: the names of the networks that only this node's engine has.
-        volumes: the volumes of this node's engine, by name.
+        volumes: the labels of the volumes of this node's engine, by the volume's name.
         containers: the containers of this node's engine that are not tasks.
     """
 
     id: str
     node_id: str
     nodes: Mapping[str, Node]
-    services: Mapping[str, Json] = field(default_factory=dict)
-    tasks: Sequence[Json] = ()
+    services: Mapping[str, Service] = field(default_factory=dict)
+    counts: Mapping[str, TaskCounts] = field(default_factory=dict)
+    tasks: Sequence[Task] = ()
     homes: Mapping[str, set[str]] = field(default_factory=dict)
-    networks: Mapping[str, Json] = field(default_factory=dict)
-    files: Mapping[FileName, Json] = field(default_factory=dict)
+    networks: Mapping[str, Network] = field(default_factory=dict)
+    files: Mapping[FileName, Secret | Config] = field(default_factory=dict)
     local_networks: Sequence[str] = ()
-    volumes: Mapping[str, Json] = field(default_factory=dict)
-    containers: Sequence[Json] = ()
+    volumes: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    containers: Sequence[Container] = ()
 
     def hostname(self, node_id: str) -> str:
         node = self.nodes.get(node_id)
         return node.description.hostname if node and node.description else node_id
 
-    def tasks_of(self, name: str) -> list[Json]:
-        service_id = self.services.get(name, {}).get("ID")
-        return [task for task in self.tasks if task["ServiceID"] == service_id]
+    def tasks_of(self, name: str) -> list[Task]:
+        if name not in self.services:
+            return []
+        return [task for task in self.tasks if task.service_id == self.services[name].id]
 
     def running_on(self, name: str) -> set[str]:
         """Return the IDs of the nodes on which a service has a running task."""
         tasks = self.tasks_of(name)
-        return {task["NodeID"] for task in tasks if task["Status"]["State"] == "running"}
+        return {task.node_id for task in tasks if task.status.state == types_pb2.TASK_STATE_RUNNING}
 
-    def stack_services(self, stack: str) -> dict[str, Json]:
-        services = self.services.items()
-        return {name: item for name, item in services if stack_of(item["Spec"]) == stack}
+    def stack_services(self, stack: str) -> dict[str, Service]:
+        return {name: item for name, item in self.services.items() if stack_of(item.spec) == stack}
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,54 +162,29 @@ class StackService:
     """
 
     key: str
-    spec: Json = field(repr=False)
+    spec: ServiceSpec = field(repr=False)
     dependencies: dict[str, Json]
     notes: list[str] = field(default_factory=list)
 
     @property
     def name(self) -> str:
-        return str(self.spec["Name"])
+        return self.spec.annotations.name
 
 
 @dataclass(frozen=True, slots=True)
 class Stack:
-    """A translated project.
+    """The services, networks, secrets and configs that a Compose project becomes in the swarm.
 
     Attributes:
         name: the project's name.
         services: the services by name, each after those that it depends on.
-        networks: the requests that create the project's own networks, by name.
+        networks: the specs of the project's own networks, by name.
         files: the specs of its own secrets and configs, by their key in the Compose file.
         report: what cannot take effect. A stack with errors must not be deployed.
     """
 
     name: str
     services: dict[str, StackService]
-    networks: dict[str, Json]
-    files: dict[FileName, Json] = field(repr=False)
+    networks: dict[str, NetworkSpec]
+    files: dict[FileName, FileSpec] = field(repr=False)
     report: Report
-
-
-def stack_of(labelled: Json) -> str:
-    """Return the stack to which a spec or a volume belongs, or an empty string."""
-    return str((labelled.get("Labels") or {}).get(STACK_LABEL, ""))
-
-
-def container_of(spec: Json) -> Json:
-    """Return the container settings in a service's spec."""
-    return spec["TaskTemplate"].get("ContainerSpec") or {}
-
-
-def mounts_of(spec: Json) -> list[Json]:
-    """Return the mounts in a service's spec. A deployed service may have no image."""
-    settings = spec["TaskTemplate"].get("ProcessSpec") or container_of(spec)
-    return list(settings.get("Mounts", ()))
-
-
-def mode_of(spec: Json) -> str:
-    """Return ``Replicated``, ``Global``, ``ReplicatedJob`` or ``GlobalJob``."""
-    return str(next(iter(spec["Mode"])))
-
-
-def is_job(spec: Json) -> bool:
-    return mode_of(spec).endswith("Job")

@@ -6,21 +6,19 @@ import hashlib
 import posixpath
 from typing import Final
 
+from swarm.api.docker.swarmkit import specs_pb2
+from swarm.api.docker.swarmkit.specs_pb2 import BindOptions, Mount, TmpfsOptions, VolumeOptions
+from swarm.api.docker.swarmkit.types_pb2 import Driver
 from swarm.docker.convert import Json
 from swarmctl.deploy.model import Project, Report
-from swarmctl.deploy.values import escape_template, file_mode, present, size
+from swarmctl.deploy.values import choice, escape_template, file_mode, size
 
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108
 _TMPFS_DEFAULTS: Final = frozenset({"", "rw", "noexec", "nosuid", "nodev"})
-_RECURSION: Final = {
-    "disabled": "NonRecursive",
-    "writable": "ReadOnlyNonRecursive",
-    "readonly": "ReadOnlyForceRecursive",
-}
 
 
-def mounts(project: Project, key: str, report: Report) -> list[Json]:
-    """Return a service's ``Mounts``, ordered by their targets."""
+def mounts(project: Project, key: str, report: Report) -> list[Mount]:
+    """Return a service's mounts, ordered by their targets."""
     service = project.services[key]
     translated = []
     if "shm_size" in service:
@@ -29,8 +27,9 @@ def mounts(project: Project, key: str, report: Report) -> list[Json]:
     translated.extend(_mount(project, key, entry, report) for entry in service.get("volumes", ()))
     by_target = {}
     for mount in translated:
-        target = normal_target(mount["Target"])
-        by_target[target] = mount | {"Target": escape_template(target)}
+        target = normal_target(mount.target)
+        mount.target = escape_template(target)
+        by_target[target] = mount
     return [by_target[target] for target in sorted(by_target)]
 
 
@@ -39,39 +38,39 @@ def normal_target(path: str) -> str:
     return posixpath.normpath(posixpath.join("/", path))
 
 
-def _mount(project: Project, key: str, entry: Json, report: Report) -> Json:
-    mount = {"Type": entry["type"], "Target": entry.get("target", "")}
-    if entry.get("read_only"):
-        mount["ReadOnly"] = True
+def _mount(project: Project, key: str, entry: Json, report: Report) -> Mount:
+    mount = Mount(target=entry.get("target", ""), read_only=entry.get("read_only", False))
     match entry["type"]:
         case "bind":
-            mount["Source"] = escape_template(entry["source"])
-            mount |= present(BindOptions=_bind_options(entry.get("bind")))
+            mount.type = specs_pb2.MOUNT_TYPE_BIND
+            mount.source = escape_template(entry["source"])
+            if "bind" in entry:
+                mount.bind_options.CopyFrom(_bind_options(entry["bind"]))
         case "volume":
-            mount |= _volume(project, key, entry)
+            mount.MergeFrom(_volume(project, key, entry))
         case "tmpfs":
-            options = entry.get("tmpfs", {})
-            mount["TmpfsOptions"] = {
-                "SizeBytes": int(options.get("size", 0)),
-                "Mode": file_mode(options.get("mode", 0)),
-            }
+            settings = entry.get("tmpfs", {})
+            options = TmpfsOptions(
+                size_bytes=int(settings.get("size", 0)), mode=file_mode(settings.get("mode", 0))
+            )
+            mount.MergeFrom(Mount(type=specs_pb2.MOUNT_TYPE_TMPFS, tmpfs_options=options))
         case other:
             report.refuse(f"volumes of type {other} are not supported: use a volume or bind mount")
     return mount
 
 
-def _bind_options(bind: Json | None) -> Json:
-    if bind is None:
-        return {}
-    options = present(
-        Propagation=bind.get("propagation"), CreateMountpoint=bind.get("create_host_path", True)
+def _bind_options(bind: Json) -> BindOptions:
+    recursion = bind.get("recursive")
+    return BindOptions(
+        propagation=choice(BindOptions, "propagation", bind.get("propagation"), "propagation"),
+        create_mountpoint=bind.get("create_host_path", True),
+        non_recursive=recursion == "disabled",
+        read_only_non_recursive=recursion == "writable",
+        read_only_force_recursive=recursion == "readonly",
     )
-    if bind.get("recursive") in _RECURSION:
-        options[_RECURSION[bind["recursive"]]] = True
-    return options
 
 
-def _volume(project: Project, key: str, entry: Json) -> Json:
+def _volume(project: Project, key: str, entry: Json) -> Mount:
     settings = entry.get("volume", {})
     if entry.get("source"):
         definition = project.config["volumes"][entry["source"]]
@@ -79,36 +78,38 @@ def _volume(project: Project, key: str, entry: Json) -> Json:
         # Compose hands an anonymous volume on to the next container. Tasks need a name for that.
         digest = hashlib.sha256(normal_target(entry["target"]).encode()).hexdigest()[:8]
         definition = {"name": f"{project.service_name(key)}_{digest}_" + "{{.Task.Slot}}"}
-    options = present(NoCopy=settings.get("nocopy"), Subpath=settings.get("subpath"))
+    options = VolumeOptions(no_copy=settings.get("nocopy"), subpath=settings.get("subpath"))
     if not definition.get("external"):
-        options["Labels"] = _escaped(settings.get("labels", {}) | project.labels_of(definition))
+        options.labels.update(_escaped(settings.get("labels", {}) | project.labels_of(definition)))
     if "driver" in definition or "driver_opts" in definition:
-        options["DriverConfig"] = present(
-            Name=definition.get("driver", "local"),
-            Options=_escaped(definition.get("driver_opts", {})),
-        )
-    return present(Source=escape_template(definition["name"]), VolumeOptions=options)
+        driver_options = _escaped(definition.get("driver_opts", {}))
+        driver = Driver(name=definition.get("driver", "local"), options=driver_options)
+        options.driver_config.CopyFrom(driver)
+    return Mount(
+        type=specs_pb2.MOUNT_TYPE_VOLUME,
+        source=escape_template(definition["name"]),
+        volume_options=options if options.ListFields() else None,
+    )
 
 
 def _escaped(values: dict[str, str]) -> dict[str, str]:
     return {key: escape_template(value) for key, value in values.items()}
 
 
-def _tmpfs(entry: str, report: Report) -> Json:
+def _tmpfs(entry: str, report: Report) -> Mount:
     """Translate ``PATH[:OPTION,...]``."""
     target, _, words = entry.partition(":")
-    options: Json = {}
-    mount: Json = {"Type": "tmpfs", "Target": target, "TmpfsOptions": options}
+    mount = Mount(type=specs_pb2.MOUNT_TYPE_TMPFS, target=target, tmpfs_options=TmpfsOptions())
     for word in words.split(","):
         name, _, value = word.partition("=")
         if name == "size":
-            options["SizeBytes"] = size(value)
+            mount.tmpfs_options.size_bytes = size(value)
         elif name == "mode":
-            options["Mode"] = file_mode(value)
+            mount.tmpfs_options.mode = file_mode(value)
         elif name == "ro":
-            mount["ReadOnly"] = True
+            mount.read_only = True
         elif name == "exec":
-            options["Options"] = [["exec"]]
+            mount.tmpfs_options.options = '[["exec"]]'
         elif name not in _TMPFS_DEFAULTS:
             report.warn(f"tmpfs {target}: the option {word} is ignored: services cannot set it")
     return mount

@@ -5,13 +5,20 @@ from __future__ import annotations
 from ipaddress import ip_address, ip_network
 from typing import Final
 
+from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec
+from swarm.api.docker.swarmkit.types_pb2 import (
+    Annotations,
+    Driver,
+    IPAMConfig,
+    IPAMOptions,
+    NetworkAttachmentConfig,
+)
 from swarm.docker.convert import Json
 from swarm.docker.network_options import is_overlay_option
 from swarm.settings import addressing
 from swarm.util.ip import IPNetwork
 from swarmctl.deploy.lifecycle import replicas_of
 from swarmctl.deploy.model import Project, Report
-from swarmctl.deploy.values import present
 
 PREDEFINED: Final = ("host", "bridge")
 """The networks that every node has. They provide no names."""
@@ -28,8 +35,8 @@ _MAX_RANGE_BITS: Final = 4
 """The range for automatic addresses is at most this many bits longer than its subnet."""
 
 
-def network_request(project: Project, key: str, report: Report) -> Json:
-    """Return the request that creates an overlay network in place of one of the project's."""
+def network_spec(project: Project, key: str, report: Report) -> NetworkSpec:
+    """Return the overlay network that takes the place of one of the project's networks."""
     network = project.config["networks"][key]
     ipam = network.get("ipam", {})
     if network.get("driver", "bridge") not in {"bridge", "overlay"}:
@@ -43,24 +50,23 @@ def network_request(project: Project, key: str, report: Report) -> Json:
     for service in project.services.values():
         fixed += _fixed_addresses(service.get("networks", {}).get(key))
     pools = [_pool(pool, fixed, report) for pool in ipam.get("config", ())]
-    return present(
-        Name=network["name"],
-        Driver="overlay",
-        Labels=project.labels_of(network),
-        Options=_options(network.get("driver_opts", {}), report),
-        Internal=network.get("internal"),
-        Attachable=network.get("attachable"),
-        EnableIPv6=network.get("enable_ipv6"),
-        IPAM=present(Config=pools),
+    options = _options(network.get("driver_opts", {}), report)
+    return NetworkSpec(
+        annotations=Annotations(name=network["name"], labels=project.labels_of(network)),
+        driver_config=Driver(name="overlay", options=options),
+        internal=network.get("internal"),
+        attachable=network.get("attachable"),
+        ipv6_enabled=network.get("enable_ipv6"),
+        ipam=IPAMOptions(configs=pools),
     )
 
 
-def attachments(project: Project, key: str, report: Report) -> list[Json]:
-    """Return a service's ``Networks``, with every name that it has under Compose."""
+def attachments(project: Project, key: str, report: Report) -> list[NetworkAttachmentConfig]:
+    """Return a service's networks, with every name that it has under Compose."""
     service = project.services[key]
     mode = service.get("network_mode")
     if mode in PREDEFINED:
-        return [{"Target": mode}]
+        return [NetworkAttachmentConfig(target=mode)]
     if mode == "none":
         report.refuse("network_mode none is not supported: give it an internal network of its own")
     elif mode:
@@ -68,11 +74,11 @@ def attachments(project: Project, key: str, report: Report) -> list[Json]:
     names = _names(project, key)
     result = []
     for network, settings in sorted(service.get("networks", {}).items()):
-        attachment = {"Target": project.config["networks"][network]["name"]}
-        if attachment["Target"] not in PREDEFINED:
+        attachment = NetworkAttachmentConfig(target=project.config["networks"][network]["name"])
+        if attachment.target not in PREDEFINED:
             options = settings or {}
-            aliases = sorted(names.union(options.get("aliases", ())))
-            attachment |= present(Aliases=aliases, DriverOpts=options.get("driver_opts"))
+            attachment.aliases.extend(sorted(names.union(options.get("aliases", ()))))
+            attachment.driver_attachment_opts.update(options.get("driver_opts", {}))
         result.append(attachment)
     return result
 
@@ -120,14 +126,16 @@ def _options(options: dict[str, str], report: Report) -> dict[str, str]:
     return kept
 
 
-def _pool(pool: Json, fixed: list[str], report: Report) -> Json:
+def _pool(pool: Json, fixed: list[str], report: Report) -> IPAMConfig:
     automatic = pool.get("ip_range")
     if not automatic and "subnet" in pool:
         try:
             automatic = _range_without(pool["subnet"], fixed)
         except ValueError as error:
             report.refuse(str(error))
-    return present(Subnet=pool.get("subnet"), IPRange=automatic, Gateway=pool.get("gateway"))
+    return IPAMConfig(
+        subnet=pool.get("subnet", ""), range=automatic or "", gateway=pool.get("gateway", "")
+    )
 
 
 def _range_without(subnet: str, fixed: list[str]) -> str | None:

@@ -11,23 +11,18 @@ from pathlib import PurePosixPath
 from typing import Final
 
 from swarm.api.docker.swarmkit import specs_pb2
+from swarm.api.docker.swarmkit.specs_pb2 import Mount, ServiceSpec
 from swarm.contract import STICKY_LABEL
-from swarm.docker.convert import Json, from_json
+from swarm.docker.convert import Json
 from swarm.model import Node, NodeAvailability, NodeState
 from swarm.scheduler.constraints import satisfies
 from swarm.settings import devices
 from swarm.settings.label_values import boolean_of
 from swarm.settings.local_data import is_local_data
+from swarm.settings.policy import STACK_LABEL
 from swarmctl.deploy.lifecycle import replicas_of
-from swarmctl.deploy.model import (
-    ClusterState,
-    Project,
-    Stack,
-    StackService,
-    mode_of,
-    mounts_of,
-    stack_of,
-)
+from swarmctl.deploy.model import ClusterState, Project, Stack, StackService
+from swarmctl.deploy.specs import is_global, labels_of, mounts_of
 from swarmctl.text import listed
 
 _PIN: Final = "node.id=="
@@ -41,31 +36,25 @@ def place(project: Project, stack: Stack, cluster: ClusterState) -> None:
         _place_group(project, stack, cluster, group)
     for service in stack.services.values():
         data = local_data(service.spec)
-        is_replicated = mode_of(service.spec).startswith("Replicated")
-        if data and is_replicated and not _may_leave_data(service):
-            service.spec["Labels"].setdefault(STICKY_LABEL, "true")
+        if data and not is_global(service.spec) and not _may_leave_data(service):
+            if STICKY_LABEL not in labels_of(service.spec):
+                labels_of(service.spec)[STICKY_LABEL] = "true"
             service.notes.append(f"sticky: stays with its data in {listed(data.values())}")
 
 
-def local_data(spec: Json) -> dict[str, str]:
+def local_data(spec: ServiceSpec) -> dict[str, str]:
     """Return the local volumes and host paths that a service writes to, each with its target."""
-    mounts = mounts_of(spec)
-    return {mount["Source"]: mount["Target"] for mount in mounts if _is_local_data(mount)}
+    return {mount.source: mount.target for mount in mounts_of(spec) if is_local_data(mount)}
 
 
-def may_run_on(spec: Json, node: Node) -> bool:
+def may_run_on(spec: ServiceSpec, node: Node) -> bool:
     """Return whether a node meets a service's constraints."""
-    task = from_json(specs_pb2.TaskSpec, {"Placement": {"Constraints": constraints_of(spec)}})
-    return satisfies(task.placement.SerializeToString(), node)
+    return satisfies(spec.task.placement.SerializeToString(), node)
 
 
-def constraints_of(spec: Json) -> list[str]:
-    return list(spec["TaskTemplate"].get("Placement", {}).get("Constraints", ()))
-
-
-def pinned_node(spec: Json) -> str:
+def pinned_node(spec: ServiceSpec) -> str:
     """Return the ID of the node to which a deployment has pinned a service, if any."""
-    for constraint in constraints_of(spec):
+    for constraint in spec.task.placement.constraints:
         if constraint.startswith(_PIN):
             return constraint.removeprefix(_PIN)
     return ""
@@ -78,22 +67,19 @@ def has_traefik_labels(service: Json) -> bool:
     return not is_disabled and any(label.startswith("traefik.") for label in labels)
 
 
-def _is_local_data(mount: Json) -> bool:
-    return is_local_data(from_json(specs_pb2.Mount, mount))
-
-
 def _may_leave_data(service: StackService) -> bool:
-    return boolean_of(service.spec["Labels"], STICKY_LABEL) is False
+    return boolean_of(labels_of(service.spec), STICKY_LABEL) is False
 
 
-def _volumes(spec: Json) -> set[str]:
+def _volumes(spec: ServiceSpec) -> set[str]:
     """Return the local volumes that a service reads or writes, except those of single tasks."""
-    if mode_of(spec).startswith("Global") or boolean_of(spec["Labels"], STICKY_LABEL) is False:
+    if is_global(spec) or boolean_of(labels_of(spec), STICKY_LABEL) is False:
         return set()
     names = set()
     for mount in mounts_of(spec):
-        if mount["Type"] == "volume" and _is_local_data(mount | {"ReadOnly": False}):
-            names.add(mount["Source"])
+        writable = Mount(type=mount.type, source=mount.source, volume_options=mount.volume_options)
+        if mount.type == specs_pb2.MOUNT_TYPE_VOLUME and is_local_data(writable):
+            names.add(mount.source)
     return {name for name in names if "{{" not in name}
 
 
@@ -111,13 +97,13 @@ def _volume_groups(stack: Stack) -> list[list[StackService]]:
     return groups
 
 
-def _host_paths(spec: Json) -> list[str]:
+def _host_paths(spec: ServiceSpec) -> list[str]:
     """Return the host paths that a service mounts, directly or as the device of a volume."""
     paths = []
     for mount in mounts_of(spec):
-        options = mount.get("VolumeOptions", {}).get("DriverConfig", {}).get("Options", {})
-        if mount["Type"] == "bind":
-            paths.append(mount["Source"])
+        options = mount.volume_options.driver_config.options
+        if mount.type == specs_pb2.MOUNT_TYPE_BIND:
+            paths.append(mount.source)
         elif "bind" in options.get("o", "") and "device" in options:
             paths.append(options["device"])
     return paths
@@ -126,23 +112,23 @@ def _host_paths(spec: Json) -> list[str]:
 def _host_need(project: Project, service: StackService) -> str:
     """Return what ties a service to one host, unless its file was written for several."""
     spec = service.spec
-    if constraints_of(spec) or mode_of(spec).startswith("Global") or _may_leave_data(service):
+    if spec.task.placement.constraints or is_global(spec) or _may_leave_data(service):
         return ""
     if project.services[service.key].get("network_mode") == "host":
         return "the host's network"
     if has_traefik_labels(project.services[service.key]):
         return "container labels for Traefik"
     paths = _host_paths(spec)
-    paths += [device.source for device in devices.parse_lenient(spec["Labels"]).devices]
+    paths += [device.source for device in devices.parse_lenient(labels_of(spec)).devices]
     return next((path for path in paths if path not in _ON_EVERY_NODE), "")
 
 
 def _earlier_pin(cluster: ClusterState, service: StackService) -> set[str]:
     """Return the node to which a service is pinned, unless its file now names a node itself."""
     deployed = cluster.services.get(service.name)
-    if deployed is None or any(map(_NAMES_NODE.match, constraints_of(service.spec))):
+    if deployed is None or any(map(_NAMES_NODE.match, service.spec.task.placement.constraints)):
         return set()
-    return {pinned_node(deployed["Spec"])} & cluster.nodes.keys()
+    return {pinned_node(deployed.spec)} & cluster.nodes.keys()
 
 
 def _nodes_with_data(cluster: ClusterState, name: str) -> set[str]:
@@ -151,10 +137,10 @@ def _nodes_with_data(cluster: ClusterState, name: str) -> set[str]:
         return cluster.homes[name]
     if running := cluster.running_on(name):
         return running
-    has_run = [task for task in cluster.tasks_of(name) if "ContainerStatus" in task["Status"]]
+    has_run = [task for task in cluster.tasks_of(name) if task.status.HasField("container")]
     if not has_run:
         return set()
-    return {max(has_run, key=lambda task: task["CreatedAt"])["NodeID"]}
+    return {max(has_run, key=lambda task: task.meta.created_at.ToNanoseconds()).node_id}
 
 
 def _data_owners(stack: Stack, cluster: ClusterState, group: list[StackService]) -> set[str]:
@@ -166,7 +152,7 @@ def _data_owners(stack: Stack, cluster: ClusterState, group: list[StackService])
         if local_data(service.spec) and service.name in cluster.homes:
             owners.add(service.name)
     for name, deployed in cluster.stack_services(stack.name).items():
-        if sources & (_volumes(deployed["Spec"]) | local_data(deployed["Spec"]).keys()):
+        if sources & (_volumes(deployed.spec) | local_data(deployed.spec).keys()):
             owners.add(name)
     return owners
 
@@ -176,9 +162,7 @@ def _needs_one_node(project: Project, group: list[StackService]) -> bool:
     if len(group) > 1:
         return True
     spec = group[0].spec
-    is_spread = (
-        spec["TaskTemplate"]["Placement"].get("MaxReplicas") or STICKY_LABEL in spec["Labels"]
-    )
+    is_spread = spec.task.placement.max_replicas or STICKY_LABEL in labels_of(spec)
     return replicas_of(project.services[group[0].key]) > 1 and not is_spread
 
 
@@ -201,7 +185,7 @@ def _choose_nodes(
         return set(), ""
     service = group[0]
     for name in sorted(volumes & cluster.volumes.keys()):
-        if stack_of(cluster.volumes[name]) == stack.name:
+        if cluster.volumes[name].get(STACK_LABEL) == stack.name:
             continue
         if not homes:
             return {cluster.node_id}, f"the volume {name} already exists"
@@ -253,10 +237,9 @@ def _place_group(
         elif not may_run_on(service.spec, node):
             report.refuse(f"{reason} on {hostnames}, which its constraints exclude: change them")
         else:
-            constraints = constraints_of(service.spec)
+            constraints = service.spec.task.placement.constraints
             if not any(map(_NAMES_NODE.match, constraints)):
                 constraints.append(_PIN + node.id)
-            service.spec["TaskTemplate"]["Placement"]["Constraints"] = constraints
             service.notes.append(f"runs only on {hostnames}: {reason}")
             if not is_available(node):
                 report.warn(f"it can start only on {hostnames}, which is down, paused or drained")

@@ -5,45 +5,23 @@ A plan names the settings that change but not their values, any of which could b
 
 from __future__ import annotations
 
-import copy
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any, Final
+from typing import Final
 
+from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
-from swarm.contract import SCHEDULE_LABEL
-from swarm.docker.convert import Json, from_json, to_json
-from swarm.docker.json_fields import snake_case
-from swarm.images.reference import CONSTRAINT_PREFIX
+from swarm.docker.jobs import job_size
 from swarm.settings import labels
-from swarmctl.deploy.files import used_files
-from swarmctl.deploy.model import (
-    IMAGE_LABEL,
-    ClusterState,
-    FileName,
-    Stack,
-    StackService,
-    container_of,
-    is_job,
-)
-from swarmctl.deploy.placement import constraints_of, may_run_on
+from swarmctl.deploy.changes import LABEL, changed_settings
+from swarmctl.deploy.model import IMAGE_LABEL, ClusterState, FileName, Stack, StackService
+from swarmctl.deploy.placement import may_run_on
 from swarmctl.deploy.ports import describe_ports
-from swarmctl.engineapi.service_specs import with_defaults
+from swarmctl.deploy.specs import is_job, is_live, labels_of, runs_once
 from swarmctl.text import listed
 
-_COMPOSE_NAMES: Final = {
-    "Args": "command",
-    "Command": "entrypoint",
-    "Dir": "working_dir",
-    "EndpointSpec": "ports",
-    "Hosts": "extra_hosts",
-    "LogDriver": "logging",
-    "Mode": "replicas",
-    "Mounts": "volumes",
-    "Privileges": "security_opt",
-}
 _WITHOUT_RESTART: Final = frozenset({"replicas", "update_config", "rollback_config"})
-_LABEL: Final = "label "
+_PAUSED: Final = (types_pb2.UPDATE_STATE_PAUSED, types_pb2.UPDATE_STATE_ROLLBACK_PAUSED)
 
 
 class Action(StrEnum):
@@ -87,11 +65,6 @@ def plan(stack: Stack, cluster: ClusterState) -> list[Step]:
     return list(steps.values())
 
 
-def runs_once(spec: Json) -> bool:
-    """Return whether a service is a job that deployments run, rather than a schedule."""
-    return is_job(spec) and SCHEDULE_LABEL not in spec["Labels"]
-
-
 def orphans(stack: Stack, cluster: ClusterState) -> list[str]:
     """Return the deployed services that the project no longer has."""
     return sorted(cluster.stack_services(stack.name).keys() - stack.services.keys())
@@ -103,8 +76,9 @@ def describe(stack: Stack, cluster: ClusterState, steps: list[Step], *, prune: b
     for name in sorted(stack.networks.keys() - cluster.networks.keys()):
         rows.append(("create", f"network {name}", []))
     for file, spec in stack.files.items():
-        if FileName(file.kind, spec["Name"]) not in cluster.files:
-            rows.append(("create", f"{file.kind} {spec['Name'].rpartition('-')[0]}", []))
+        stored_name = spec.annotations.name
+        if FileName(file.kind, stored_name) not in cluster.files:
+            rows.append(("create", f"{file.kind} {stored_name.rpartition('-')[0]}", []))
     for step in steps:
         kind = "job" if is_job(step.service.spec) else "service"
         rows.append((step.action, f"{kind} {step.service.name}", _details(step)))
@@ -123,29 +97,6 @@ def describe(stack: Stack, cluster: ClusterState, steps: list[Step], *, prune: b
     return lines
 
 
-def changed_settings(spec: Json, deployed: Json, cluster: ClusterState) -> list[str]:
-    """Return the names of the settings in which two specs of a service differ."""
-    new = _settings(spec, cluster)
-    old = _settings(deployed, cluster)
-    return sorted(name for name in new.keys() | old.keys() if new.get(name) != old.get(name))
-
-
-def as_update(spec: Json, deployed: Json, cluster: ClusterState) -> Json:
-    """Return the spec to send for an existing service.
-
-    An equivalent task template is kept as it is stored. Other clients spell out defaults, and
-    managers would replace the tasks for that difference alone.
-    """
-    stored = deployed["TaskTemplate"]
-    template = spec["TaskTemplate"] | {"ForceUpdate": stored["ForceUpdate"]}
-    changes = changed_settings(deployed | {"TaskTemplate": template}, deployed, cluster)
-    if not changes:
-        template = dict(stored)
-    elif changes == ["placement"]:
-        template = stored | {"Placement": template["Placement"]}
-    return spec | {"TaskTemplate": template}
-
-
 def _details(step: Step) -> list[str]:
     if step.action is Action.KEEP:
         return []
@@ -161,20 +112,20 @@ def _step(service: StackService, cluster: ClusterState) -> Step:
     deployed = cluster.services.get(service.name)
     if deployed is None:
         action = Action.RUN if runs_once(spec) else Action.CREATE
-        return Step(service, action, f"image {spec['Labels'][IMAGE_LABEL]}")
-    changes = changed_settings(spec, deployed["Spec"], cluster)
+        return Step(service, action, f"image {labels_of(spec)[IMAGE_LABEL]}")
+    changes = changed_settings(spec, deployed.spec, cluster)
     reason = f"changes {', '.join(changes)}"
     if runs_once(spec):
         if changes:
             return Step(service, Action.RUN, reason)
-        if not _has_completed(deployed):
+        if not _has_completed(deployed.spec, cluster):
             return Step(service, Action.RUN, "its last run has not succeeded")
     elif not is_job(spec):
         if any(_replaces_tasks(change, spec, cluster) for change in changes):
             return Step(service, Action.RESTART, reason)
-        if deployed.get("UpdateStatus", {}).get("State", "").endswith("paused"):
+        if deployed.update_status.state in _PAUSED:
             return Step(service, Action.RESTART, "resumes its paused update")
-        if _has_given_up(deployed, cluster):
+        if _has_given_up(deployed.spec, cluster):
             return Step(service, Action.RESTART, "its tasks have stopped", force=True)
     return Step(service, Action.UPDATE, reason) if changes else Step(service, Action.KEEP)
 
@@ -196,67 +147,34 @@ def _follow_dependencies(step: Step, earlier: dict[str, Step]) -> None:
         return
 
 
-def _has_completed(job: Json) -> bool:
-    status = job["ServiceStatus"]
-    if size := job["Spec"]["Mode"].get("ReplicatedJob"):
-        return bool(status["CompletedTasks"] >= size["TotalCompletions"])
-    return bool(status["CompletedTasks"] and not status["DesiredTasks"])
+def _has_completed(job: ServiceSpec, cluster: ClusterState) -> bool:
+    counts = cluster.counts[job.annotations.name]
+    if job.HasField("replicated_job"):
+        return counts.completed >= job_size(job).completions
+    return bool(counts.completed and not counts.desired)
 
 
-def _has_given_up(deployed: Json, cluster: ClusterState) -> bool:
+def _has_given_up(spec: ServiceSpec, cluster: ClusterState) -> bool:
     """Return whether a service lacks tasks that its restart policy will not replace."""
-    spec = deployed["Spec"]
-    policy = spec["TaskTemplate"].get("RestartPolicy", {})
-    if policy.get("Condition", "any") == "any" and not policy.get("MaxAttempts"):
+    policy = spec.task.restart
+    is_always = policy.condition == specs_pb2.RESTART_CONDITION_ANY and not policy.max_attempts
+    if is_always or not spec.task.HasField("restart"):
         return False
-    tasks = cluster.tasks_of(spec["Name"])
+    tasks = cluster.tasks_of(spec.annotations.name)
     live = [task for task in tasks if is_live(task)]
-    return bool(tasks and len(live) < deployed["ServiceStatus"]["DesiredTasks"])
+    return bool(tasks and len(live) < cluster.counts[spec.annotations.name].desired)
 
 
-def is_live(task: Json) -> bool:
-    """Return whether a task runs or is going to."""
-    has_ended = task["Status"]["State"] in {
-        "complete",
-        "failed",
-        "rejected",
-        "shutdown",
-        "orphaned",
-    }
-    return not has_ended and task["DesiredState"] not in {"shutdown", "remove"}
-
-
-def _replaces_tasks(setting: str, spec: Json, cluster: ClusterState) -> bool:
+def _replaces_tasks(setting: str, spec: ServiceSpec, cluster: ClusterState) -> bool:
     if setting == "placement":
-        in_use = cluster.running_on(spec["Name"]) & cluster.nodes.keys()
+        in_use = cluster.running_on(spec.annotations.name) & cluster.nodes.keys()
         return not all(may_run_on(spec, cluster.nodes[node_id]) for node_id in in_use)
-    if not setting.startswith(_LABEL):
+    if not setting.startswith(LABEL):
         return setting not in _WITHOUT_RESTART
-    key = setting.removeprefix(_LABEL)
+    key = setting.removeprefix(LABEL)
     label = labels.find(key, labels.Place.SERVICE)
     if label is None:
         return False
     if label.change is labels.Change.FIRST_REPLACES_TASKS:
-        return key not in cluster.services[spec["Name"]]["Spec"]["Labels"]
+        return key not in labels_of(cluster.services[spec.annotations.name].spec)
     return label.change is labels.Change.REPLACES_TASKS
-
-
-def _settings(spec: Json, cluster: ClusterState) -> dict[str, Any]:
-    """Flatten a spec into named settings, which are the same before and after it is stored."""
-    spec = copy.deepcopy(to_json(with_defaults(from_json(ServiceSpec, spec))))
-    for file, reference in used_files(spec):
-        del reference[f"{file.kind.title()}ID"]
-    container = container_of(spec)
-    constraints = [text for text in constraints_of(spec) if not text.startswith(CONSTRAINT_PREFIX)]
-    task = spec.pop("TaskTemplate")
-    task["Placement"]["Constraints"] = constraints
-    for attachment in task.get("Networks", ()):
-        if network := cluster.networks.get(attachment["Target"]):
-            attachment["Target"] = network["ID"]
-    settings = {_LABEL + key: value for key, value in spec.pop("Labels").items()}
-    for entry in container.pop("Env", ()):
-        settings[f"variable {entry.partition('=')[0]}"] = entry
-    for key, value in (spec | task | container).items():
-        if key not in {"ContainerSpec", "ForceUpdate"}:
-            settings[_COMPOSE_NAMES.get(key) or snake_case(key)] = value
-    return settings

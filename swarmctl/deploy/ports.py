@@ -3,32 +3,35 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Final
+from typing import Any, Final
 
+from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
+from swarm.api.docker.swarmkit.types_pb2 import PortConfig, PortProtocol
 from swarm.docker.convert import Json
 from swarm.errors import InvalidArgumentError
 from swarm.settings import addressing
 from swarmctl.deploy.model import Project, Report
-from swarmctl.deploy.values import present
+from swarmctl.deploy.specs import labels_of
+from swarmctl.deploy.values import choice
 
 _MAX_PORT: Final = 65535
 
 
 def published_ports(
     project: Project, service: Json, report: Report
-) -> tuple[list[Json], dict[str, str]]:
-    """Return a service's ``Ports``, and the labels that restrict them to host addresses."""
+) -> tuple[list[PortConfig], dict[str, str]]:
+    """Return a service's ports, and the labels that restrict them to host addresses."""
     if not service.get("ports") or not _can_publish(project, service, report):
         return [], {}
-    ports: dict[str, Json] = {}
+    ports: dict[str, PortConfig] = {}
     addresses: dict[str, set[str]] = defaultdict(set)
     for entry in service["ports"]:
-        port = present(
-            Name=entry.get("name"),
-            Protocol=entry.get("protocol", "tcp").lower(),
-            TargetPort=entry["target"],
-            PublishedPort=_number(str(entry.get("published") or 0), report),
-            PublishMode=entry.get("mode", "ingress"),
+        port = PortConfig(
+            name=entry.get("name"),
+            protocol=_choice_or_default("protocol", entry.get("protocol"), report),
+            target_port=entry["target"],
+            published_port=_number(str(entry.get("published") or 0), report),
+            publish_mode=_choice_or_default("publish_mode", entry.get("mode"), report),
         )
         key = port_key(port)
         if ports.setdefault(key, port) != port:
@@ -41,22 +44,35 @@ def published_ports(
     return [ports[key] for key in sorted(ports)], labels
 
 
-def port_key(port: Json) -> str:
+def port_key(port: PortConfig) -> str:
     """Return ``NUMBER/PROTOCOL``, by which labels refer to a port."""
-    return f"{port.get('PublishedPort') or port['TargetPort']}/{port['Protocol']}"
+    return f"{port.published_port or port.target_port}/{protocol_of(port)}"
 
 
-def describe_ports(spec: Json) -> list[str]:
+def protocol_of(port: PortConfig) -> str:
+    return PortProtocol.Name(port.protocol).removeprefix("PORT_PROTOCOL_").lower()
+
+
+def describe_ports(spec: ServiceSpec) -> list[str]:
     """Return a line for each port that a service publishes."""
-    settings = addressing.parse_lenient(spec["Labels"])
+    settings = addressing.parse_lenient(labels_of(spec))
     lines = []
-    for port in spec["EndpointSpec"].get("Ports", ()):
-        published = port.get("PublishedPort")
-        prefixes = settings.prefixes_of(published or port["TargetPort"], port["Protocol"])
+    for port in spec.endpoint.ports:
+        published = port.published_port
+        prefixes = settings.prefixes_of(published or port.target_port, protocol_of(port))
         hosts = ", ".join(map(addressing.show_prefix, prefixes)) or "all addresses"
-        target = f"{port['TargetPort']}/{port['Protocol']}"
+        target = f"{port.target_port}/{protocol_of(port)}"
         lines.append(f"publishes {target} as {published or 'a free port'} on {hosts}")
     return lines
+
+
+def _choice_or_default(field: str, text: str | None, report: Report) -> Any:
+    """Convert a port's protocol or mode. Docker accepts unknown ones, so they get a warning."""
+    try:
+        return choice(PortConfig, field, text, f"ports: the {field.removeprefix('publish_')}")
+    except InvalidArgumentError as error:
+        report.warn(f"{error}, so the default is used")
+        return None
 
 
 def _can_publish(project: Project, service: Json, report: Report) -> bool:
@@ -70,10 +86,10 @@ def _can_publish(project: Project, service: Json, report: Report) -> bool:
     return True
 
 
-def _number(published: str, report: Report) -> int | None:
+def _number(published: str, report: Report) -> int:
     first, _, last = published.partition("-")
     if not first.isdecimal() or int(first) > _MAX_PORT:
         raise InvalidArgumentError(f"ports: {published!r} is not a port number")
     if last:
         report.warn(f"ports: only {first} of the range {published} is used, by all replicas")
-    return int(first) or None
+    return int(first)

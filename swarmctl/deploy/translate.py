@@ -6,34 +6,36 @@ import re
 from graphlib import TopologicalSorter
 from typing import Final
 
-from swarm.api.docker.swarmkit import specs_pb2
+from swarm.api.docker.swarmkit import specs_pb2, types_pb2
+from swarm.api.docker.swarmkit.specs_pb2 import Placement, ServiceSpec, TaskSpec
+from swarm.api.docker.swarmkit.types_pb2 import Annotations, Driver, EndpointSpec
 from swarm.contract import SCHEDULE_LABEL
-from swarm.docker.convert import Json, from_json, replaced_values
+from swarm.docker.convert import Json
 from swarm.errors import InvalidArgumentError
 from swarm.scheduler import constraints
 from swarm.settings import addressing
 from swarmctl.deploy import lifecycle
 from swarmctl.deploy.conflicts import check_conflicts
 from swarmctl.deploy.container import access_labels, container_spec
-from swarmctl.deploy.files import file_references, file_specs
+from swarmctl.deploy.files import add_files, file_specs
 from swarmctl.deploy.keys import check_keys
 from swarmctl.deploy.model import (
     IMAGE_LABEL,
     ClusterState,
     FileName,
+    FileSpec,
     Project,
     Report,
     Stack,
     StackService,
-    is_job,
-    mode_of,
 )
 from swarmctl.deploy.mounts import mounts
-from swarmctl.deploy.networks import address_labels, attachments, network_request
+from swarmctl.deploy.networks import address_labels, attachments, network_spec
 from swarmctl.deploy.placement import has_traefik_labels, place
 from swarmctl.deploy.ports import published_ports
-from swarmctl.deploy.resources import resources
-from swarmctl.deploy.values import present
+from swarmctl.deploy.resources import pids_limit, resources
+from swarmctl.deploy.specs import is_job, labels_of, mode_of
+from swarmctl.deploy.values import choice
 
 _SERVICE_NAME: Final = re.compile(r"[\w-]{1,62}[a-zA-Z0-9]", re.ASCII)
 _PULL_POLICIES: Final = ("always", "never", "missing", "if_not_present", "build")
@@ -51,8 +53,8 @@ def translate(project: Project, cluster: ClusterState) -> Stack:
     stack = Stack(project.name, {}, {}, file_specs(project, cluster.id, report), report)
     for key, network in project.config.get("networks", {}).items():
         if not network.get("external"):
-            request = network_request(project, key, report.about(f"network {key}"))
-            stack.networks[network["name"]] = request
+            network_report = report.about(f"network {key}")
+            stack.networks[network["name"]] = network_spec(project, key, network_report)
     graph = {key: _dependencies(project, key) for key in sorted(project.services)}
     for key in TopologicalSorter(graph).static_order():
         service_report = report.about(f"service {key}")
@@ -63,10 +65,14 @@ def translate(project: Project, cluster: ClusterState) -> Stack:
         except InvalidArgumentError as error:
             service_report.refuse(str(error))
             continue
-        if spec["Name"] in stack.services:
-            service_report.refuse(f"another service is also called {spec['Name']}: rename one")
+        except ValueError as error:  # protobuf refuses a number that does not fit its field
+            service_report.refuse(f"a number is negative or too large ({error})")
+            continue
+        name = spec.annotations.name
+        if name in stack.services:
+            service_report.refuse(f"another service is also called {name}: rename one")
         dependencies = {project.service_name(other): entry for other, entry in graph[key].items()}
-        stack.services[spec["Name"]] = StackService(key, spec, dependencies)
+        stack.services[name] = StackService(key, spec, dependencies)
     place(project, stack, cluster)
     check_conflicts(project, stack, cluster)
     return stack
@@ -78,7 +84,9 @@ def _dependencies(project: Project, key: str) -> dict[str, Json]:
     return {other: entry for other, entry in entries.items() if other in project.services}
 
 
-def _service_spec(project: Project, key: str, files: dict[FileName, Json], report: Report) -> Json:
+def _service_spec(
+    project: Project, key: str, files: dict[FileName, FileSpec], report: Report
+) -> ServiceSpec:
     service = project.services[key]
     deploy = service.get("deploy", {})
     ports, port_labels = published_ports(project, service, report)
@@ -87,66 +95,64 @@ def _service_spec(project: Project, key: str, files: dict[FileName, Json], repor
     for label, value in derived.items():
         if labels.setdefault(label, value) != value:
             report.refuse(f"the label {label} contradicts the service's other keys: remove it")
-    spec: Json = {
-        "Name": project.service_name(key),
-        "Labels": labels,
-        "Mode": lifecycle.service_mode(project, key),
-        "EndpointSpec": present(Mode=deploy.get("endpoint_mode", "vip"), Ports=ports),
-    }
-    updates = present(
-        UpdateConfig=lifecycle.update_config(deploy.get("update_config")),
-        RollbackConfig=lifecycle.update_config(deploy.get("rollback_config")),
+    mode = choice(EndpointSpec, "mode", deploy.get("endpoint_mode"), "endpoint_mode")
+    spec = ServiceSpec(
+        annotations=Annotations(name=project.service_name(key), labels=labels),
+        endpoint=EndpointSpec(mode=mode, ports=ports),
+    )
+    lifecycle.set_mode(spec, project, key)
+    updates = ServiceSpec(
+        update=lifecycle.update_config(deploy.get("update_config")),
+        rollback=lifecycle.update_config(deploy.get("rollback_config")),
     )
     if not is_job(spec):
-        spec |= updates
-    elif updates:
+        spec.MergeFrom(updates)
+    elif updates.ListFields():
         report.warn("update_config and rollback_config are ignored: the service runs as a job")
-    container = container_spec(project, key, report) | present(
-        Mounts=mounts(project, key, report),
-        Secrets=file_references(project, service, "secret", files),
-        Configs=file_references(project, service, "config", files),
-    )
+    container = container_spec(project, key, report)
+    container.mounts.extend(mounts(project, key, report))
+    container.pids_limit = pids_limit(service)
+    add_files(container, project, service, files)
     logging = service.get("logging", {})
-    spec["TaskTemplate"] = present(
-        ContainerSpec=container,
-        Resources=resources(service, report),
-        RestartPolicy=lifecycle.restart_policy(service, report, is_job=is_job(spec)),
-        Networks=attachments(project, key, report),
-        LogDriver=present(Name=logging.get("driver"), Options=logging.get("options")),
+    log_driver = Driver(name=logging.get("driver"), options=logging.get("options"))
+    task = TaskSpec(
+        container=container,
+        resources=resources(service, report),
+        restart=lifecycle.restart_policy(service, report, is_job=is_job(spec)),
+        networks=attachments(project, key, report),
+        log_driver=log_driver if log_driver.ListFields() else None,
+        placement=_placement(service),
     )
-    spec["TaskTemplate"]["Placement"] = _placement(service)
+    spec.task.CopyFrom(task)
     return spec
 
 
-def _placement(service: Json) -> Json:
+def _placement(service: Json) -> Placement:
     settings = service.get("deploy", {}).get("placement", {})
     for constraint in settings.get("constraints", ()):
         constraints.parse(constraint)
-    preferences = settings.get("preferences", ())
-    placement = present(
-        Constraints=list(settings.get("constraints", ())),
-        Preferences=[{"Spread": {"SpreadDescriptor": item.get("spread")}} for item in preferences],
-        MaxReplicas=settings.get("max_replicas_per_node"),
+    placement = Placement(
+        constraints=settings.get("constraints"), max_replicas=settings.get("max_replicas_per_node")
     )
+    for preference in settings.get("preferences", ()):
+        spread = specs_pb2.SpreadOver(spread_descriptor=preference.get("spread"))
+        placement.preferences.add(spread=spread)
     if platform := service.get("platform"):
         if "/" not in platform and platform != "linux":
             platform = f"linux/{platform}"
         system, architecture, *_ = f"{platform}/".split("/")
-        placement["Platforms"] = [present(OS=system, Architecture=architecture)]
+        placement.platforms.add(os=system, architecture=architecture)
     return placement
 
 
-def _check_spec(project: Project, key: str, spec: Json, report: Report) -> None:
+def _check_spec(project: Project, key: str, spec: ServiceSpec, report: Report) -> None:
     """Report values that Compose accepts, but that would fail or be replaced later."""
-    from_json(specs_pb2.ServiceSpec, spec)
-    for text in replaced_values(specs_pb2.ServiceSpec, spec):
-        report.warn(text)
-    if not _SERVICE_NAME.fullmatch(spec["Name"]):
+    if not _SERVICE_NAME.fullmatch(spec.annotations.name):
         report.refuse(
-            f"the name {spec['Name']} must have at most 63 characters, and end with a letter or"
-            " digit: rename the service or the project"
+            f"the name {spec.annotations.name} must have at most 63 characters, and end with a"
+            " letter or digit: rename the service or the project"
         )
-    if SCHEDULE_LABEL in spec["Labels"] and lifecycle.must_complete(project, key):
+    if SCHEDULE_LABEL in labels_of(spec) and lifecycle.must_complete(project, key):
         report.refuse("a deployment runs no scheduled job, so no service can wait for this one")
     service = project.services[key]
     if service.get("pull_policy", "missing") not in _PULL_POLICIES:
@@ -158,16 +164,15 @@ def _check_spec(project: Project, key: str, spec: Json, report: Report) -> None:
         )
 
 
-def _check_addressing(spec: Json, report: Report) -> None:
+def _check_addressing(spec: ServiceSpec, report: Report) -> None:
     """Report combinations that managers would refuse in the middle of a deployment."""
-    endpoint = spec["EndpointSpec"]
-    port_modes = {port["PublishMode"] for port in endpoint.get("Ports", ())}
-    if endpoint["Mode"] == "dnsrr" and "ingress" in port_modes:
+    port_modes = {port.publish_mode for port in spec.endpoint.ports}
+    is_round_robin = spec.endpoint.mode == types_pb2.ENDPOINT_RESOLUTION_MODE_DNSRR
+    if is_round_robin and types_pb2.PUBLISH_MODE_INGRESS in port_modes:
         report.refuse("endpoint_mode dnsrr cannot use the routing mesh: give its ports mode: host")
-    if not addressing.parse_lenient(spec["Labels"]).slots:
+    if not addressing.parse_lenient(labels_of(spec)).slots:
         return
-    if mode_of(spec) != "Replicated":
+    if mode_of(spec) != "replicated":
         report.refuse("a job or global service cannot have a fixed address: remove the address")
-    orders = {spec.get(config, {}).get("Order") for config in ("UpdateConfig", "RollbackConfig")}
-    if "start-first" in orders:
+    if specs_pb2.UPDATE_ORDER_START_FIRST in {spec.update.order, spec.rollback.order}:
         report.refuse("two tasks cannot share a fixed address: use the order stop-first")

@@ -1,11 +1,14 @@
-"""Converts the values in Compose's output to those of Docker's API."""
+"""Converts the values in Compose's output to those of a spec."""
 
 from __future__ import annotations
 
 import re
 from typing import Any, Final
 
-from swarm.docker.convert import Json
+from google.protobuf.duration_pb2 import Duration
+from google.protobuf.message import Message
+
+from swarm.docker.json_enums import JsonEnum
 from swarm.errors import InvalidArgumentError
 
 _NANOSECONDS: Final = {"ns": 1, "µs": 1e3, "ms": 1e6, "s": 1e9, "m": 60e9, "h": 3600e9}
@@ -18,14 +21,35 @@ _PLACEHOLDER: Final = (
 _OTHER_BRACES: Final = re.compile(r"\{\{(?!" + _PLACEHOLDER + ")")
 
 
-def duration(text: str | None) -> int | None:
-    """Convert a duration as Go prints it, such as ``1m30s``, to nanoseconds."""
+def duration(text: str | None) -> Duration | None:
+    """Convert a duration as Go prints it, such as ``1m30s``."""
     if text is None:
         return None
     if text.startswith("-"):
         raise InvalidArgumentError(f"the duration {text} must not be negative")
     parts = _DURATION_PART.findall(text)
-    return sum(round(float(number) * _NANOSECONDS[unit]) for number, unit in parts)
+    value = Duration()
+    value.FromNanoseconds(sum(round(float(number) * _NANOSECONDS[unit]) for number, unit in parts))
+    return value
+
+
+def nonzero_duration(text: str | None) -> Duration | None:
+    """Convert a duration for which zero selects the default, as if it were missing."""
+    value = duration(text)
+    return value if value is not None and value.ToNanoseconds() else None
+
+
+def choice(kind: type[Message], field: str, text: str | None, key: str) -> Any:
+    """Return the value of a spec's enum field that ``text`` names, or the default for None.
+
+    Raises:
+        InvalidArgumentError: there is no such value. The message calls the setting ``key``.
+    """
+    descriptor: Any = kind.DESCRIPTOR
+    value = JsonEnum(descriptor.fields_by_name[field]).find(text or "")
+    if value is None:
+        raise InvalidArgumentError(f"{key} cannot be {text!r}")
+    return value
 
 
 def size(text: str) -> int:
@@ -53,8 +77,3 @@ def escape_template(text: str) -> str:
     such as ``{{.Task.Slot}}``, are the exception.
     """
     return _OTHER_BRACES.sub('{{"{{"}}', text)
-
-
-def present(**fields: Any) -> Json:
-    """Return a JSON object without the fields that are None or empty. Zero and False remain."""
-    return {key: value for key, value in fields.items() if value not in (None, "", [], {})}

@@ -9,8 +9,9 @@ from swarm.errors import PreconditionError, SwarmError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.deploy.images import Images
-from swarmctl.cli.deploy.rollout import Rollout, create_prerequisites
+from swarmctl.cli.deploy.rollout import Rollout
 from swarmctl.cli.deploy.state import read_state
+from swarmctl.cli.deploy.submit import Submitter, create_prerequisites
 from swarmctl.cli.printing.output import print_error, print_warning
 from swarmctl.deploy.files import obsolete_files
 from swarmctl.deploy.image_volumes import deployed_volumes, with_volumes
@@ -64,23 +65,22 @@ class Deployment:
 
     def roll_out(self, steps: list[Step], timeout: float, *, with_registry_auth: bool) -> None:
         create_prerequisites(self._api, self._stack, self._cluster)
-        rollout = Rollout(
+        submitter = Submitter(
             api=self._api,
             stack=self._stack,
             read_state=self._read_state,
-            steps=steps,
             with_registry_auth=with_registry_auth,
         )
-        rollout.run(timeout)
+        Rollout(api=self._api, submitter=submitter, steps=steps).run(timeout)
 
     def clean_up(self, *, prune: bool) -> None:
         if prune:
             for name in orphans(self._stack, self._cluster):
-                self._api.call("DELETE", path("services", self._cluster.services[name]["ID"]))
+                self._api.call("DELETE", path("services", self._cluster.services[name].id))
         try:
             cluster = self._read_state()
             for file in obsolete_files(self._stack, cluster):
-                self._api.call("DELETE", path(f"{file.kind}s", cluster.files[file]["ID"]))
+                self._api.call("DELETE", path(f"{file.kind}s", cluster.files[file].id))
         except SwarmError as error:
             print_warning(f"old secrets and configs remain until the next deployment: {error}")
 

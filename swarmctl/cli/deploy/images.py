@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 from urllib.parse import quote
 
+from swarm.api.docker.swarmkit.types_pb2 import Platform
 from swarm.client import Client
 from swarm.docker.convert import Json
 from swarm.errors import NotFoundError, SwarmError
@@ -22,9 +24,9 @@ from swarmctl.deploy.model import (
     Project,
     Stack,
     StackService,
-    container_of,
 )
 from swarmctl.deploy.placement import is_available, local_data, may_run_on
+from swarmctl.deploy.specs import labels_of
 from swarmctl.images import reference_of
 
 
@@ -32,7 +34,7 @@ class PinnedImage(NamedTuple):
     """A reference to an image's content, with its platforms if a registry has listed them."""
 
     reference: str
-    platforms: list[Json] | None = None
+    platforms: Sequence[Platform] = ()
 
 
 @dataclass(kw_only=True)
@@ -82,9 +84,10 @@ class Images:
         if service.key in self._buildable():
             service.notes.insert(0, "built here, and pushed to the managers")
         if image := self._pinned.get(service.key):
-            container_of(service.spec)["Image"] = image.reference
-            if image.platforms:
-                service.spec["TaskTemplate"]["Placement"].setdefault("Platforms", image.platforms)
+            task = service.spec.task
+            task.container.image = image.reference
+            if not task.placement.platforms:
+                task.placement.platforms.extend(image.platforms)
 
     def _buildable(self) -> list[str]:
         return [key for key, service in self.project.services.items() if "build" in service]
@@ -126,23 +129,22 @@ class Images:
         return PinnedImage(image)
 
     def _runs(self, key: str) -> bool:
-        status = self.cluster.services[self.project.service_name(key)]["ServiceStatus"]
-        return bool(status["RunningTasks"] or status["CompletedTasks"])
+        counts = self.cluster.counts[self.project.service_name(key)]
+        return bool(counts.running or counts.completed)
 
     def _deployed(self, key: str) -> PinnedImage | None:
         """Return a service's present image, if it stands for the one that the file names."""
         service = self.cluster.services.get(self.project.service_name(key))
         image = self.project.image_of(key)
-        if service is None or service["Spec"]["Labels"].get(IMAGE_LABEL) != image:
+        if service is None or labels_of(service.spec).get(IMAGE_LABEL) != image:
             return None
-        spec = service["Spec"]
-        reference = container_of(spec)["Image"]
+        reference = service.spec.task.container.image
         if is_swarm_image(reference):
             return PinnedImage(reference)
         # 'service update --image' changes the image, but not the label.
         if reference != image and reference.partition("@")[0] not in {image, f"{image}:latest"}:
             return None
-        return PinnedImage(reference, spec["TaskTemplate"].get("Placement", {}).get("Platforms"))
+        return PinnedImage(reference, service.spec.task.placement.platforms)
 
     def _look_up(self, image: str) -> PinnedImage:
         if "@" in image:
@@ -153,7 +155,7 @@ class Images:
         for platform in found.get("Platforms") or ():
             # Nodes report 32-bit ARM under several names, so Docker leaves it unspecified.
             architecture = "" if platform["architecture"] == "arm" else platform["architecture"]
-            platforms.append({"OS": platform["os"], "Architecture": architecture})
+            platforms.append(Platform(os=platform["os"], architecture=architecture))
         return PinnedImage(f"{image}@{found['Descriptor']['digest']}", platforms)
 
     def _inspect(self, image: str) -> Json | None:

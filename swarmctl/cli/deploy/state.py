@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from swarm.api.docker.swarmkit import control_pb2
+from swarm.api.docker.swarmkit.objects_pb2 import Config, Secret, Service
 from swarm.client import Client
-from swarm.docker.convert import to_json
+from swarm.docker.convert import Json
 from swarm.settings.policy import STACK_LABEL
 from swarmctl.cli.api import Api, path
-from swarmctl.deploy.files import KINDS
-from swarmctl.deploy.model import ClusterState, FileName
+from swarmctl.deploy.model import ClusterState, Container, FileName, TaskCounts
+from swarmctl.deploy.specs import stack_of
+
+_BATCH: Final = 1000
+"""Number of IDs that managers accept in one request."""
 
 
 def read_state(api: Api, client: Client, stack: str) -> ClusterState:
@@ -18,32 +24,60 @@ def read_state(api: Api, client: Client, stack: str) -> ClusterState:
     for home in cluster.slot_homes:
         if home.node_id:
             homes.setdefault(home.service, set()).add(home.node_id)
-    networks = client.control.ListNetworks(control_pb2.ListNetworksRequest()).networks
-    files = {}
-    for kind in KINDS:
-        for file in api.get(f"/{kind}s"):
-            files[FileName(kind, file["Spec"]["Name"])] = file
-    services, tasks, visible_networks, volumes, containers = api.get(
-        path("services", status=1),
-        path("tasks", filters={"label": [f"{STACK_LABEL}={stack}"]}),
-        path("networks"),
-        path("volumes"),
-        path("containers", "json", all=1),
+    control = client.control
+    networks = control.ListNetworks(control_pb2.ListNetworksRequest()).networks
+    services = control.ListServices(control_pb2.ListServicesRequest()).services
+    own = [service for service in services if stack_of(service.spec) == stack]
+    filters = control_pb2.ListTasksRequest.Filters(labels={STACK_LABEL: stack}, as_docker=True)
+    visible_networks, volumes, containers = api.get(
+        path("networks"), path("volumes"), path("containers", "json", all=1)
     )
     standalone = []
-    for container in containers:
-        if "com.docker.swarm.task.id" not in (container.get("Labels") or {}):
+    for container in map(_container, containers):
+        if "com.docker.swarm.task.id" not in container.labels:
             standalone.append(container)
     return ClusterState(
         id=cluster.id,
         node_id=client.info().node_id,
         nodes={node.id: node for node in client.nodes()},
-        services={service["Spec"]["Name"]: service for service in services},
-        tasks=tasks,
+        services={service.spec.annotations.name: service for service in services},
+        counts=_counts(client, own),
+        tasks=control.ListTasks(control_pb2.ListTasksRequest(filters=filters)).tasks,
         homes=homes,
-        networks={network.spec.annotations.name: to_json(network) for network in networks},
-        files=files,
+        networks={network.spec.annotations.name: network for network in networks},
+        files=_files(client),
         local_networks=[item["Name"] for item in visible_networks if item["Scope"] == "local"],
-        volumes={volume["Name"]: volume for volume in volumes.get("Volumes") or ()},
+        volumes={item["Name"]: item.get("Labels") or {} for item in volumes.get("Volumes") or ()},
         containers=standalone,
+    )
+
+
+def _counts(client: Client, services: list[Service]) -> dict[str, TaskCounts]:
+    names = {service.id: service.spec.annotations.name for service in services}
+    ids = list(names)
+    counts = {}
+    for start in range(0, len(ids), _BATCH):
+        request = control_pb2.ListServiceStatusesRequest(services=ids[start : start + _BATCH])
+        for status in client.control.ListServiceStatuses(request).statuses:
+            numbers = TaskCounts(status.running_tasks, status.desired_tasks, status.completed_tasks)
+            counts[names[status.service_id]] = numbers
+    return counts
+
+
+def _files(client: Client) -> dict[FileName, Secret | Config]:
+    files: dict[FileName, Secret | Config] = {}
+    for secret in client.control.ListSecrets(control_pb2.ListSecretsRequest()).secrets:
+        files[FileName("secret", secret.spec.annotations.name)] = secret
+    for config in client.control.ListConfigs(control_pb2.ListConfigsRequest()).configs:
+        files[FileName("config", config.spec.annotations.name)] = config
+    return files
+
+
+def _container(summary: Json) -> Container:
+    mounts = summary.get("Mounts") or ()
+    return Container(
+        name=summary["Names"][0].removeprefix("/"),
+        labels=summary.get("Labels") or {},
+        is_running=summary["State"] in {"running", "paused", "restarting"},
+        written=[mount.get("Name") or mount.get("Source") for mount in mounts if mount.get("RW")],
     )

@@ -6,16 +6,27 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
+from swarm.contract import SCHEDULE_LABEL
 from swarm.docker.convert import Json
 from swarm.errors import PreconditionError
 from swarmctl.cli.services.wait import MONITOR, progress
-from swarmctl.deploy.model import is_job
-from swarmctl.deploy.plan import is_live, runs_once
 
 MAX_FAILURES: Final = 4
 """Failures of one replica that fail a deployment. Applications often exit until a peer is up."""
 STALL_SECONDS: Final = 3.0
 """Time that the scheduler gets to replace a failed task, before the failure counts as final."""
+
+
+def is_live(task: Json) -> bool:
+    """Return whether a task runs or is going to."""
+    has_ended = task["Status"]["State"] in {
+        "complete",
+        "failed",
+        "rejected",
+        "shutdown",
+        "orphaned",
+    }
+    return not has_ended and task["DesiredState"] not in {"shutdown", "remove"}
 
 
 class Watch:
@@ -40,6 +51,7 @@ class Watch:
         self.is_done = False
         self.suspect: Json | None = None
         self._spec = submitted["Spec"]
+        self._is_job = any(mode.endswith("Job") for mode in self._spec["Mode"])
         self._past = {task["ID"] for task in earlier if not is_live(task)}
         self._earlier = {task["ID"] for task in earlier}
         self._failures: dict[str, Json] = {}
@@ -59,7 +71,7 @@ class Watch:
             PreconditionError: the new version has failed.
         """
         self.is_ready = self.is_done = False
-        if is_job(self._spec) and not runs_once(self._spec):
+        if self._is_job and SCHEDULE_LABEL in self._spec["Labels"]:
             self.text = "scheduled"
             self.is_ready = self.is_done = True
             return
@@ -74,7 +86,7 @@ class Watch:
             self._handle_other_spec(state)
             return
         # The spec is the wanted one, even if an earlier rollback has restored it.
-        status = progress(service, current if is_job(self._spec) else live, is_rollback=True)
+        status = progress(service, current if self._is_job else live, is_rollback=True)
         self.text = status.text
         for task_id in status.running:
             self._running_since.setdefault(task_id, now)
@@ -82,14 +94,14 @@ class Watch:
         monitor = (self._spec.get("UpdateConfig", {}).get("Monitor") or MONITOR) / 1e9
         ages = [now - self._running_since[task_id] for task_id in status.running]
         self.is_done = self.is_ready and all(age >= monitor for age in ages)
-        wanted = 1 if is_job(self._spec) else max(1, service["ServiceStatus"]["DesiredTasks"])
+        wanted = 1 if self._is_job else max(1, service["ServiceStatus"]["DesiredTasks"])
         is_stalled = not self.is_ready and len(live) < wanted and state != "updating"
         self._check_failures(now, is_stalled=is_stalled)
 
     def _record_failures(self, tasks: Sequence[Json]) -> None:
         for task in tasks:
             state = task["Status"]["State"]
-            has_exited = state == "complete" and not is_job(self._spec)
+            has_exited = state == "complete" and not self._is_job
             if task["ID"] not in self._past and (has_exited or state in {"failed", "rejected"}):
                 self._failures[task["ID"]] = task
 
@@ -105,13 +117,13 @@ class Watch:
 
     def _check_failures(self, now: float, *, is_stalled: bool) -> None:
         slots = Counter(task.get("Slot") or task.get("NodeID") for task in self._failures.values())
-        if not is_job(self._spec) and max(slots.values(), default=0) >= MAX_FAILURES:
+        if not self._is_job and max(slots.values(), default=0) >= MAX_FAILURES:
             raise PreconditionError(f"a replica has stopped {MAX_FAILURES} times")
         if not (is_stalled and self._failures):
             self._stalled_since = None
         elif self._stalled_since is None:
             self._stalled_since = now
         elif now - self._stalled_since >= STALL_SECONDS:
-            if is_job(self._spec):
+            if self._is_job:
                 raise PreconditionError("the job failed")
             raise PreconditionError("a task has stopped, and its restart policy starts no other")

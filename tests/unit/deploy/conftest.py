@@ -1,16 +1,17 @@
 """Resolves Compose files with the real program, for a cluster that is described by hand."""
 
-import copy
 import dataclasses
 import textwrap
 
 import pytest
 
+from swarm.api.docker.swarmkit import types_pb2
+from swarm.api.docker.swarmkit.objects_pb2 import Service, Task
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.docker.convert import from_json, to_json
 from swarm.model import Node, NodeDescription, NodeState, NodeStatus
 from swarmctl.cli.deploy.compose import Compose, Selection
-from swarmctl.deploy.model import ClusterState
+from swarmctl.deploy.model import ClusterState, TaskCounts
 
 
 @pytest.fixture(scope="session")
@@ -49,15 +50,15 @@ def deployed(cluster):
     def describe(stack, node="m1"):
         services, homes, tasks = {}, {}, []
         for name, service in stack.services.items():
-            services[name] = {
-                "ID": name,
-                "Spec": copy.deepcopy(to_json(from_json(ServiceSpec, service.spec))),
-                "ServiceStatus": {"RunningTasks": 1, "DesiredTasks": 1, "CompletedTasks": 1},
-            }
-            state = {"Status": {"State": "running"}, "DesiredState": "running"}
-            tasks.append({"ServiceID": name, "NodeID": node, **state})
-            if service.spec["Labels"].get("overswarm.sticky") == "true":
+            services[name] = Service(id=name, spec=from_json(ServiceSpec, to_json(service.spec)))
+            running = types_pb2.TASK_STATE_RUNNING
+            status = types_pb2.TaskStatus(state=running)
+            tasks.append(Task(service_id=name, node_id=node, status=status, desired_state=running))
+            if service.spec.annotations.labels.get("overswarm.sticky") == "true":
                 homes[name] = {node}
-        return dataclasses.replace(cluster, services=services, homes=homes, tasks=tasks)
+        counts = dict.fromkeys(services, TaskCounts(running=1, desired=1, completed=1))
+        return dataclasses.replace(
+            cluster, services=services, counts=counts, homes=homes, tasks=tasks
+        )
 
     return describe

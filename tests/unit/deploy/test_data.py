@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from swarmctl.deploy.model import Container
 from swarmctl.deploy.placement import pinned_node
 from swarmctl.deploy.translate import translate
 
@@ -22,7 +23,10 @@ def placements(stack):
     """Return each service's pinned node, and whether it is sticky."""
     assert stack.report.errors == []
     return {
-        service.key: (pinned_node(service.spec), "overswarm.sticky" in service.spec["Labels"])
+        service.key: (
+            pinned_node(service.spec),
+            "overswarm.sticky" in service.spec.annotations.labels,
+        )
         for service in stack.services.values()
     }
 
@@ -65,7 +69,7 @@ def test_only_what_needs_this_host_is_pinned(resolve, cluster, deployed):
 
 
 def test_a_volume_from_compose_is_reused(database, cluster, deployed):
-    stack = translate(database, replace(cluster, volumes={"shop_data": {"Labels": None}}))
+    stack = translate(database, replace(cluster, volumes={"shop_data": {}}))
     assert placements(stack) == {"db": ("m1", True)}
     on_other_manager = translate(database, replace(deployed(stack), node_id="m2"))
     assert placements(on_other_manager) == {"db": ("m1", True)}
@@ -119,11 +123,7 @@ def test_a_renamed_service_waits_for_the_old_one(database, resolve, cluster, dep
     ],
 )
 def test_a_container_on_the_volume_is_an_error(database, cluster, project, state, advice):
-    container = {
-        "Names": ["/old"],
-        "State": state,
-        "Labels": {"com.docker.compose.project": project, "com.docker.compose.config-hash": "1"},
-        "Mounts": [{"Name": "shop_data", "RW": True}],
-    }
+    labels = {"com.docker.compose.project": project, "com.docker.compose.config-hash": "1"}
+    container = Container("old", labels, is_running=state == "running", written=["shop_data"])
     (error,) = translate(database, replace(cluster, containers=[container])).report.errors
     assert advice in error

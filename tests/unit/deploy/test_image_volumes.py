@@ -3,7 +3,7 @@
 import pytest
 
 from swarmctl.deploy.image_volumes import can_gain_volumes, choose_volumes, with_volumes
-from swarmctl.deploy.model import Project, container_of
+from swarmctl.deploy.model import Project
 from swarmctl.deploy.translate import translate
 
 IMAGE = {"Config": {"Volumes": {"/data/": {}}}}
@@ -20,8 +20,7 @@ def deploy(cluster, details, **settings):
 
 
 def sources(stack):
-    mounts = container_of(stack.services["shop_db"].spec).get("Mounts", ())
-    return [mount.get("Source") for mount in mounts]
+    return [mount.source for mount in stack.services["shop_db"].spec.task.container.mounts]
 
 
 @pytest.mark.parametrize("details", [IMAGE, None])
@@ -33,7 +32,7 @@ def test_later_deployments_use_the_same_volume(cluster, deployed, details, chang
     first, _ = deploy(cluster, IMAGE)
     second, lost = deploy(deployed(first), details, **change)
     assert sources(second) == sources(first) != []
-    assert second.services["shop_db"].spec["Labels"]["overswarm.sticky"] == "true"
+    assert second.services["shop_db"].spec.annotations.labels["overswarm.sticky"] == "true"
     assert not lost
 
 
@@ -53,4 +52,4 @@ def test_a_volume_that_is_found_late_restarts_nothing(cluster, deployed):
 
 def test_a_mount_in_the_file_takes_precedence(cluster):
     stack, lost = deploy(cluster, IMAGE, tmpfs=["/data"])
-    assert (sources(stack), lost) == ([None], set())
+    assert (sources(stack), lost) == ([""], set())

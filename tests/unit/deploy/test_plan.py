@@ -4,7 +4,8 @@ import copy
 
 import pytest
 
-from swarmctl.deploy.model import FileName
+from swarm.api.docker.swarmkit import types_pb2
+from swarmctl.deploy.model import FileName, TaskCounts
 from swarmctl.deploy.plan import describe, plan
 from swarmctl.deploy.translate import translate
 
@@ -70,8 +71,8 @@ def test_a_change_affects_only_what_it_must(project, running, key, change, expec
 
 
 def test_a_failed_deployment_is_taken_up_again(project, running):
-    running.services["shop_migrate"]["ServiceStatus"]["CompletedTasks"] = 0
-    running.services["shop_pool"]["UpdateStatus"] = {"State": "paused"}
+    running.counts["shop_migrate"] = TaskCounts(completed=0)
+    running.services["shop_pool"].update_status.state = types_pb2.UPDATE_STATE_PAUSED
     assert actions(project, running) == ["run migrate", "restart pool"]
 
 

@@ -1,15 +1,12 @@
 """The specs that Compose's real output is translated to."""
 
-import base64
-
 import pytest
 
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
-from swarm.docker.convert import from_json, unknown_keys
+from swarm.docker.convert import from_json, to_json
 from swarm.docker.task_templates import expand_sample
 from swarm.errors import InvalidArgumentError
 from swarm.model import Annotations
-from swarmctl.deploy.model import container_of
 from swarmctl.deploy.ports import describe_ports
 from swarmctl.deploy.translate import translate
 
@@ -19,7 +16,7 @@ pytestmark = pytest.mark.long
 def web_spec(stack):
     assert stack.report.errors == []
     spec = stack.services["shop_web"].spec
-    assert unknown_keys(ServiceSpec, spec) == []
+    assert from_json(ServiceSpec, to_json(spec)) == spec  # the API receives all of it
     return spec
 
 
@@ -43,11 +40,11 @@ def test_dollars_and_braces_reach_the_container_as_under_compose(resolve, direct
           variable: {environment: TOKEN}
     """)
     stack = translate(project, cluster)
-    stored = from_json(ServiceSpec, web_spec(stack)).task.container
+    stored = web_spec(stack).task.container
     container = expand_sample(stored, Annotations(name="shop_web"))
     assert container.args == ["sh", "-c", "echo $HOME $$ {{x}}"]
     assert container.env == ["FORMAT={{.Name}} {{{x}}} {{", "SLOT=1", "TOKEN=a$$b\nc=$d"]
-    contents = {file.name: base64.b64decode(spec["Data"]) for file, spec in stack.files.items()}
+    contents = {file.name: spec.data for file, spec in stack.files.items()}
     assert contents == {"token": b"a$$b\nc=$d", "variable": b"a$$b\nc=$d", "inline": b"$host {{x}}"}
 
 
@@ -110,7 +107,7 @@ def test_single_host_keys_are_mapped(resolve, directory, cluster):
             ipam: {config: [{subnet: 172.20.0.0/24}]}
     """)
     stack = translate(project, cluster)
-    spec = web_spec(stack)
+    spec = to_json(web_spec(stack))
     task = spec["TaskTemplate"]
     assert task["RestartPolicy"] == {"Condition": "on-failure", "MaxAttempts": 5}
     assert task["Networks"] == [{"Target": "shop_default", "Aliases": ["linked", "site", "web"]}]
@@ -118,7 +115,7 @@ def test_single_host_keys_are_mapped(resolve, directory, cluster):
         "Limits": {"NanoCPUs": 500_000_000, "MemoryBytes": 100 << 20, "Pids": 10},
         "SwapBytes": 50 << 20,
     }
-    container = container_of(spec)
+    container = task["ContainerSpec"]
     assert (container["Command"], container.get("Args")) == (["serve"], None)
     assert container["StopGracePeriod"] == 60_500_000_000
     assert container["Hosts"] == ["::1 six"]
@@ -130,11 +127,11 @@ def test_single_host_keys_are_mapped(resolve, directory, cluster):
     assert container["Privileges"] == {
         "NoNewPrivileges": True,
         "Seccomp": {"Mode": "custom", "Profile": "e30="},
-        "SELinuxContext": {"Level": "s0:c1"},
+        "SELinuxContext": {"Disable": False, "User": "", "Role": "", "Type": "", "Level": "s0:c1"},
     }
     assert spec["Labels"]["overswarm.devices"] == "/dev/dri:/dev/gpu:r"
     assert spec["Labels"]["overswarm.address.1"] == "172.20.0.2"
-    assert stack.networks["shop_default"]["IPAM"]["Config"][0]["IPRange"] == "172.20.0.128/25"
+    assert stack.networks["shop_default"].ipam.configs[0].range == "172.20.0.128/25"
 
 
 def test_all_problems_are_reported_together(resolve, directory, cluster):
@@ -150,6 +147,8 @@ def test_all_problems_are_reported_together(resolve, directory, cluster):
           twice: {image: web, ports: ["127.0.0.1:80:81", "80:82"]}
           lacking: {image: web, secrets: [empty, absent], volumes: ["old:/data"]}
           mistyped: {image: web, restart: sometimes}
+          misnamed: {image: web, deploy: {endpoint_mode: random}}
+          huge: {image: web, healthcheck: {retries: 9999999999}}
           balanced: {image: web, ports: ["91:91"], deploy: {endpoint_mode: dnsrr}}
           fixed:
             image: web
@@ -183,6 +182,8 @@ def test_all_problems_are_reported_together(resolve, directory, cluster):
         "external secret absent",
         "external volume old",
         "'sometimes'",
+        "endpoint_mode cannot be 'random'",
+        "negative or too large",
         "overswarm.publish.90/tcp contradicts",
         "host_binding_ipv4",
     ]

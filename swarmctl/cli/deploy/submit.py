@@ -1,0 +1,133 @@
+"""Sends a stack's specs to the Docker API. This is where they become JSON."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from swarm.api.docker.swarmkit.objects_pb2 import Service
+from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
+from swarm.docker.convert import Json, to_json
+from swarm.errors import PreconditionError
+from swarm.images.reference import is_swarm_image
+from swarmctl.cli.api import Api, path
+from swarmctl.cli.printing.output import print_warning
+from swarmctl.cli.services.registry import registry_auth
+from swarmctl.deploy.changes import as_update, changed_settings
+from swarmctl.deploy.files import set_file_ids
+from swarmctl.deploy.model import ClusterState, FileName, Stack
+from swarmctl.deploy.placement import pinned_node
+from swarmctl.deploy.plan import Action, Step
+from swarmctl.deploy.specs import copy_of, runs_once
+
+_UNMATCHED_CLIENT: Final = re.compile(r"'.*' in the rules of \S+ matches ")
+
+
+def create_prerequisites(api: Api, stack: Stack, cluster: ClusterState) -> None:
+    """Create the networks, secrets, configs and host directories that do not exist yet."""
+    for name, network in stack.networks.items():
+        if name not in cluster.networks:
+            response = api.call("POST", "/networks/create", network_request(network))
+            _print_warnings([response.get("Warning", "")], stack)
+    specs = {FileName(file.kind, spec.annotations.name): spec for file, spec in stack.files.items()}
+    for file, spec in specs.items():
+        if file not in cluster.files:
+            api.call("POST", f"/{file.kind}s/create", to_json(spec))
+    for service in stack.services.values():
+        if pinned_node(service.spec) == cluster.node_id:
+            _create_bind_sources(service.spec)
+
+
+def network_request(spec: NetworkSpec) -> Json:
+    """Return the request that creates a network, which differs from the JSON of its spec."""
+    pools = []
+    for pool in spec.ipam.configs:
+        addresses = {"Subnet": pool.subnet, "IPRange": pool.range, "Gateway": pool.gateway}
+        pools.append(_without_empty(addresses))
+    request = {
+        "Name": spec.annotations.name,
+        "Driver": spec.driver_config.name,
+        "Labels": dict(spec.annotations.labels),
+        "Options": dict(spec.driver_config.options),
+        "Internal": spec.internal,
+        "Attachable": spec.attachable,
+        "EnableIPv6": spec.ipv6_enabled,
+        "IPAM": {"Config": pools} if pools else None,
+    }
+    return _without_empty(request)
+
+
+@dataclass(kw_only=True)
+class Submitter:
+    """Creates and updates the services of a stack. Their prerequisites must exist."""
+
+    api: Api
+    stack: Stack
+    read_state: Callable[[], ClusterState]
+    with_registry_auth: bool
+
+    def __post_init__(self) -> None:
+        self.cluster = self.read_state()
+
+    def is_needed(self, step: Step) -> bool:
+        """Return whether a step sends a spec. Renewing credentials does, but restarts nothing."""
+        spec = step.service.spec
+        return step.action is not Action.KEEP or (bool(self._login(spec)) and not runs_once(spec))
+
+    def is_stored(self, step: Step, stored: ServiceSpec) -> bool:
+        """Return whether a service's stored spec is the one that its step wants."""
+        spec = step.service.spec
+        if any(network.target not in self.cluster.networks for network in spec.task.networks):
+            # The swarm gets the networks "host" and "bridge" only with their first service.
+            self.cluster = self.read_state()
+        return not changed_settings(spec, stored, self.cluster)
+
+    def submit(self, step: Step, deployed: Service | None) -> None:
+        """Create a step's service, or update it from its present version ``deployed``."""
+        spec = copy_of(step.service.spec)
+        set_file_ids(spec, self._file_id)
+        target = "/services/create"
+        if deployed is not None:
+            target = path("services", deployed.id, "update", version=deployed.meta.version.index)
+            spec = as_update(spec, deployed.spec, self.cluster)
+            spec.task.force_update += int(step.force)
+        headers = {"X-Registry-Auth": self._login(spec)}
+        response = self.api.call("POST", target, to_json(spec), headers)
+        _print_warnings(response.get("Warnings") or (), self.stack)
+
+    def _file_id(self, file: FileName) -> str:
+        if file not in self.cluster.files:
+            raise PreconditionError(f"{file.kind} {file.name} was removed: deploy again")
+        return self.cluster.files[file].id
+
+    def _login(self, spec: ServiceSpec) -> str:
+        image = spec.task.container.image
+        if not self.with_registry_auth or is_swarm_image(image):
+            return ""
+        return registry_auth(image)
+
+
+def _without_empty(fields: Json) -> Json:
+    return {key: value for key, value in fields.items() if value}
+
+
+def _create_bind_sources(spec: ServiceSpec) -> None:
+    """Create missing host directories, because Docker before 23 ignores ``CreateMountpoint``."""
+    for mount in spec.task.container.mounts:
+        if mount.bind_options.create_mountpoint and "{{" not in mount.source:
+            # If the path is still missing, the engine creates it or fails the task.
+            with contextlib.suppress(OSError):
+                Path(mount.source).mkdir(parents=True)
+
+
+def _print_warnings(warnings: Iterable[str], stack: Stack) -> None:
+    for warning in warnings:
+        # The rules were checked for the whole stack, including services that do not exist yet.
+        if _UNMATCHED_CLIENT.match(warning):
+            continue
+        if warning and warning not in stack.report.warnings:
+            print_warning(warning)

@@ -1,0 +1,100 @@
+"""Finds the settings in which a service's new spec differs from its deployed one."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Any, Final
+
+from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
+from swarm.docker.jobs import job_size
+from swarm.images.reference import CONSTRAINT_PREFIX
+from swarmctl.deploy.files import set_file_ids
+from swarmctl.deploy.model import ClusterState
+from swarmctl.deploy.specs import copy_of, labels_of
+from swarmctl.engineapi.service_specs import with_defaults
+
+LABEL: Final = "label "
+"""Prefix of the settings that stand for a service's labels."""
+
+_NAMES: Final = {
+    "args": "command",
+    "command": "entrypoint",
+    "dir": "working_dir",
+    "endpoint": "ports",
+    "global": "replicas",
+    "global_job": "replicas",
+    "hosts": "extra_hosts",
+    "log_driver": "logging",
+    "mounts": "volumes",
+    "pids_limit": "resources",
+    "privileges": "security_opt",
+    "replicated": "replicas",
+    "replicated_job": "replicas",
+    "restart": "restart_policy",
+    "rollback": "rollback_config",
+    "update": "update_config",
+}
+"""The names of settings in a plan, for the fields that Compose calls something else."""
+
+_NOT_SETTINGS: Final = frozenset(
+    {"annotations", "task", "container", "env", "force_update", "pull_options"}
+)
+"""Fields that are compared part by part, or that the Compose file does not determine."""
+
+
+def changed_settings(spec: ServiceSpec, deployed: ServiceSpec, cluster: ClusterState) -> list[str]:
+    """Return the names of the settings in which two specs of a service differ."""
+    new = _settings(spec, cluster)
+    old = _settings(deployed, cluster)
+    return sorted(name for name in new.keys() | old.keys() if new.get(name) != old.get(name))
+
+
+def as_update(spec: ServiceSpec, deployed: ServiceSpec, cluster: ClusterState) -> ServiceSpec:
+    """Return the spec to send for an existing service.
+
+    An equivalent task template is kept as it is stored. Other clients spell out defaults, and
+    managers would replace the tasks for that difference alone.
+    """
+    with_new_task = copy_of(deployed)
+    with_new_task.task.CopyFrom(spec.task)
+    changes = changed_settings(with_new_task, deployed, cluster)
+    update = copy_of(spec)
+    if changes in ([], ["placement"]):
+        update.task.CopyFrom(deployed.task)
+        update.networks.extend(deployed.networks)
+    if changes:
+        update.task.placement.CopyFrom(spec.task.placement)
+    update.task.force_update = deployed.task.force_update
+    return update
+
+
+def _settings(spec: ServiceSpec, cluster: ClusterState) -> dict[str, list[Any]]:
+    """Flatten a spec into named settings, which are the same before and after it is stored."""
+    spec = _normalised(spec, cluster)
+    settings: dict[str, list[Any]] = defaultdict(list)
+    for key, value in labels_of(spec).items():
+        settings[LABEL + key] = [value]
+    for entry in spec.task.container.env:
+        settings[f"variable {entry.partition('=')[0]}"] = [entry]
+    for message in (spec, spec.task, spec.task.container):
+        for field, value in message.ListFields():
+            if field.name not in _NOT_SETTINGS:
+                settings[_NAMES.get(field.name, field.name)].append((field.name, value))
+    return settings
+
+
+def _normalised(original: ServiceSpec, cluster: ClusterState) -> ServiceSpec:
+    spec = with_defaults(original)
+    set_file_ids(spec, lambda _: "")
+    if spec.HasField("replicated_job"):
+        job = spec.replicated_job
+        job.max_concurrent, job.total_completions = job_size(spec)
+    constraints = spec.task.placement.constraints
+    constraints[:] = [text for text in constraints if not text.startswith(CONSTRAINT_PREFIX)]
+    if not spec.task.networks:
+        spec.task.networks.extend(spec.networks)  # their place before Docker's API 1.25
+    spec.ClearField("networks")
+    for attachment in spec.task.networks:
+        if network := cluster.networks.get(attachment.target):
+            attachment.target = network.id
+    return spec
