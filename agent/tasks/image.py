@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from dataclasses import replace
 from datetime import datetime
 from functools import cached_property
+from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from agent.engines.detect import SOCKETS, TASK_LABEL, EngineVersion
@@ -282,13 +283,7 @@ class ImageContainer:
             secrets = await asyncio.to_thread(
                 self._secrets.write, self._spec, users, groups, engine.root
             )
-        request = image_spec.container_request(
-            self._task,
-            self._spec,
-            engine=engine.version,
-            network=network,
-            secrets=secrets,
-        )
+        request = self._request(engine.version, network, secrets)
         if self._local_image:
             request["Image"] = self._local_image
         query = {"name": container_name(self._task)}
@@ -299,6 +294,17 @@ class ImageContainer:
         warnings = tuple(map(str, answer.get("Warnings") or ()))
         self.observed = Observed(state=State.CREATED, container_id=self._id, warnings=warnings)
         await self._wiring.add_networks(self._id, network)
+
+    def _request(
+        self,
+        engine: EngineVersion,
+        network: image_spec.NetworkSettings,
+        secrets: Mapping[str, Path],
+    ) -> dict[str, Any]:
+        """Return the request that creates the container."""
+        return image_spec.container_request(
+            self._task, self._spec, engine=engine, network=network, secrets=secrets
+        )
 
     async def connect(self) -> None:
         """Do nothing, because the engine connects the container when it starts."""
