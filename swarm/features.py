@@ -44,6 +44,7 @@ class Feature(StrEnum):
     """Support, as a manager, for keeping a task until its replacement is prepared."""
     WITNESS = "witness"
     """Support for confirming to the leader that the host of a stopped daemon is alive."""
+    BRIDGED_NETWORKS = "bridged-networks"
 
 
 SUPPORTED: Final = ",".join(sorted(Feature))

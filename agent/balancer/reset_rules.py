@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from agent.balancer.backends import Target, address_of
+from agent.dataplane.names import BRIDGE
 from agent.dataplane.plan.matches import IP
 from agent.nft.table import Chain, Elements, Table
 
@@ -42,11 +43,14 @@ def table(name: str) -> Table:
         start_waiting = f"{key} != {waiting} update {recent} {{ {key} }} add {waiting} {{ {key} }}"
         rules += [
             f"{tcp} ct direction reply delete {waiting} {{ {key} }}",
-            f"{request} {ip} daddr @lost{version} {has_waited} reject with tcp reset",
-            f"{request} {ip} daddr @watched{version} {start_waiting}",
+            f"{request} ct reply {ip} saddr @lost{version} {has_waited} reject with tcp reset",
+            f"{request} ct reply {ip} saddr @watched{version} {start_waiting}",
         ]
+    balanced = "ct status dnat goto balanced"
     chains = {
-        "forward": Chain("forward priority 15", ("ct status dnat goto balanced",)),
+        # The reset for a bridged packet bypasses NAT, so it must be made before the translation.
+        "bridged": Chain("prerouting priority -150", (f'iifname "{BRIDGE}" {balanced}',)),
+        "forward": Chain("forward priority 15", (f'iifname != "{BRIDGE}" {balanced}',)),
         "balanced": Chain(rules=tuple(rules)),
     }
     return Table(name=name, owner="balancer", chains=chains, sets=sets, logs=logs)

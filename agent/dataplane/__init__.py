@@ -21,7 +21,8 @@ idempotent, and a restarted agent adopts the containers that it finds.
 
 Each network has a router in its own network namespace, with a VXLAN device per VNI and a veth pair
 per local container. Each container has a host route instead of a bridge port, so there is no port
-limit, and only multicast and broadcast packets are flooded.
+limit, and only multicast and broadcast packets are flooded. The router of a *bridged* network also
+joins these devices in a bridge (:mod:`agent.dataplane.plan.fabric`).
 
 - ``dataplane`` is the asynchronous interface, and ``model`` defines its arguments and results.
 - ``names`` derives the names of kernel objects, and ``mtu`` computes the MTU.
@@ -35,7 +36,7 @@ limit, and only multicast and broadcast packets are flooded.
   access, forwarding, the routing mesh's link and the underlay.
 - ``kernel`` manages the routers' namespaces, executes plans, keeps :mod:`agent.fastpath` up to
   date, and checks the host's features.
-- ``drivers`` configure container interfaces, IPsec, forwarding, iptables and firewalld.
+- ``drivers`` configure container interfaces, bridges, IPsec, forwarding, iptables and firewalld.
 - ``watch`` receives the kernel's change notifications.
 
 See ``docs/internals/dataplane.md`` for details.

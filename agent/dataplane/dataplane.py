@@ -273,6 +273,7 @@ class Dataplane:
             NotFoundError: the network or the container's namespace does not exist.
             InvalidArgumentError: an address does not belong to the network.
             ConflictError: the address, MAC or interface name is in use.
+            ExhaustedError: the network is bridged, and has no free port on this node.
         """
         start = time.perf_counter()
         await self._call(Reconciler.attach, endpoint)

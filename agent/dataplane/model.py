@@ -119,7 +119,7 @@ class OverlayNetwork:
             underlay allows.
         encrypted: whether packets leave the node only inside IPsec.
         internal: whether containers have no outbound access through it.
-        l2: whether it needs a bridge instead of a router.
+        l2: whether it is bridged instead of routed.
         options: multicast, floating addresses and gateways.
     """
 

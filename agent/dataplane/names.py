@@ -47,6 +47,13 @@ MESH_DEVICE: Final = "ovmesh0"
 """The host's end of the link to the ingress network's router."""
 MESH_PEER: Final = "host0"
 """The ingress router's end of its link to the host."""
+BRIDGE: Final = "br0"
+"""The bridge in the router of a bridged network."""
+RESPONDER: Final = "responder"
+"""The port of that bridge that answers ARP requests and neighbour solicitations."""
+RESPONDER_VNI: Final = 1
+RESPONDER_PORT: Final = 8472
+"""The UDP port of the responder, whose socket is inside the router."""
 
 DEVICE_GROUP: Final = 0x6F76
 """Interface group of the data plane's devices, so that one request can delete them all."""
@@ -79,6 +86,8 @@ TUNNEL_ZONE: Final = 0x6F75
 """The host's conntrack zone for packets to the data path port."""
 
 BROADCAST_MAC: Final = "ff:ff:ff:ff:ff:ff"
+DEFAULT_MAC: Final = "00:00:00:00:00:00"
+"""Identifies a VXLAN device's forwarding entries for all frames that have no other entry."""
 
 ROUTER_LINK_LOCAL: Final = IPv6Interface("fe80::1/64")
 """The router's address on each container's link, and the container's IPv6 next hop."""

@@ -31,9 +31,9 @@ from agent.dataplane.model import (
     OverlayNetwork,
     VxlanCounters,
 )
-from agent.dataplane.plan import examination, multicast
+from agent.dataplane.plan import examination
 from agent.dataplane.plan.objects import ContainerInterface, ScopeState, keyed
-from agent.dataplane.plan.wanted import WantedNetwork, WantedNetworks, vip_routes
+from agent.dataplane.plan.wanted import WantedNetwork, WantedNetworks
 from agent.nft.writer import TableWriter
 from agent.places import HOST, ContainerNetns, Place
 from swarm.errors import (
@@ -42,7 +42,6 @@ from swarm.errors import (
     NotFoundError,
     PreconditionError,
     SwarmError,
-    UnimplementedError,
 )
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
@@ -152,8 +151,7 @@ class Reconciler:
 
         Raises:
             ConflictError: its VNI is in use on this host.
-            HostError: the kernel does not support encryption, or the underlay's MTU is too small.
-            UnimplementedError: it requests layer 2.
+            HostError: the kernel does not support it, or the underlay's MTU is too small.
         """
         old = self.networks.get(requested.id)
         network = self.wanted_network(requested)
@@ -226,11 +224,15 @@ class Reconciler:
         for ip in add:
             if network.requested.subnet_of(ip) is None:
                 raise InvalidArgumentError(f"{ip} is not in a subnet of {network.requested.name}")
-        vips = network.vips.difference(remove).union(add)
-        before = vip_routes(network.vips - vips)
-        after = vip_routes(vips - network.vips)
-        self.runner.change(network.router, keyed(before), keyed(after))
-        network.vips = vips
+        old = network.vips
+        affected = (*add, *remove)
+        before = keyed(network.service_objects(affected))
+        network.vips = old.difference(remove).union(add)
+        try:
+            self.runner.change(network.router, before, keyed(network.service_objects(affected)))
+        except SwarmError:
+            network.vips = old
+            raise
 
     def set_routes(self, network_id: str, routes: Mapping[IPNetwork, IPAddress]) -> None:
         """Set the routes to a network's floating addresses and to prefixes behind gateways.
@@ -253,13 +255,6 @@ class Reconciler:
         mtu = self.underlay.network_mtu(requested)
         if requested.encrypted:
             self.encryption.require_support(requested)
-        if requested.l2:
-            raise UnimplementedError(
-                f"network {requested.name} requests layer 2, which is not implemented yet"
-            )
-        can_copy = self.kernel.can_copy_packets()
-        if not can_copy:
-            multicast.require_unused(requested)
         for network in self.networks.values():
             other = network.requested
             if other.id == requested.id:
@@ -270,13 +265,16 @@ class Reconciler:
                 )
             if used := other.vnis & requested.vnis:
                 raise ConflictError(f"VNI {min(used)} belongs to network {other.name}")
-        return WantedNetwork(
+        wanted = WantedNetwork(
             requested=requested,
             mtu=mtu,
             settings=self._settings,
             checksum_offload=None if self.underlay.checksum_offload else False,
-            can_copy=can_copy,
+            can_copy=self.kernel.can_copy_packets(),
         )
+        if wanted.fabric.needs_bridge_filter:
+            self.kernel.require_bridges()
+        return wanted
 
     def remove_unused_rules(self) -> None:
         """Remove the host's IPsec state and tunnel rules that no network needs any more.

@@ -50,7 +50,9 @@ RT_TABLE_LOCAL = 255
 NUD_NOARP = 0x40
 NUD_PERMANENT = 0x80
 NTF_SELF = 0x02
+NTF_MASTER = 0x04
 NTF_EXT_LEARNED = 0x10
+NTF_STICKY = 0x40
 
 _NEWLINK = 16
 _DELLINK = 17
@@ -75,6 +77,7 @@ _IFLA_ADDRESS = 1
 _IFLA_IFNAME = 3
 _IFLA_MTU = 4
 _IFLA_LINK = 5
+_IFLA_MASTER = 10
 _IFLA_LINKINFO = 18
 _IFLA_IFALIAS = 20
 _IFLA_STATS64 = 23
@@ -88,12 +91,20 @@ _IFLA_PROP_LIST = 52
 _IFLA_ALT_IFNAME = 53
 _IFLA_INFO_KIND = 1
 _IFLA_INFO_DATA = 2
+_IFLA_INFO_SLAVE_KIND = 4
+_IFLA_INFO_SLAVE_DATA = 5
+_IFLA_BR_MCAST_SNOOPING = 23
+_IFLA_BRPORT_LEARNING = 8
+_IFLA_BRPORT_GROUP_FWD_MASK = 31
+_IFLA_BRPORT_ISOLATED = 33
+_ALL_BUT_PAUSE = 0xFFFD  # of the group addresses 01:80:c2:00:00:0x
 _VETH_INFO_PEER = 1
 _IFLA_VXLAN_ID = 1
 _IFLA_VXLAN_LOCAL = 4
 _IFLA_VXLAN_LEARNING = 7
 _IFLA_VXLAN_UDP_CSUM = 18
 _IFLA_VXLAN_PORT_RANGE = 10
+_IFLA_VXLAN_PROXY = 11
 _IFLA_VXLAN_PORT = 15
 _IFLA_VXLAN_LOCAL6 = 17
 _IFLA_VXLAN_DF = 29
@@ -186,6 +197,7 @@ def create_vxlan(
     group: int,
     dont_fragment: bool = False,
     checksum: bool = True,
+    learns: bool = False,
 ) -> Message:
     """Create a VXLAN device in the namespace ``netns``. Its UDP socket stays in this one.
 
@@ -196,7 +208,7 @@ def create_vxlan(
     data = [
         attribute(_IFLA_VXLAN_ID, vni),
         attribute(local_attribute, local),
-        attribute(_IFLA_VXLAN_LEARNING, b"\0"),
+        attribute(_IFLA_VXLAN_LEARNING, bytes([learns])),
         attribute(_IFLA_VXLAN_PORT, port.to_bytes(2, "big")),
         attribute(_IFLA_VXLAN_PORT_RANGE, _PORTS.pack(*source_ports)),
     ]
@@ -205,6 +217,39 @@ def create_vxlan(
     if not checksum:
         data.append(attribute(_IFLA_VXLAN_UDP_CSUM, b"\0"))
     return _create("vxlan", name, *data, mtu=mtu, mac=mac, group=group, netns=netns)
+
+
+def create_proxy_vxlan(name: str, *, vni: int, port: int, mtu: int, group: int) -> Message:
+    """Create a VXLAN device that answers ARP and NDP from its neighbour entries."""
+    data = (
+        attribute(_IFLA_VXLAN_ID, vni),
+        attribute(_IFLA_VXLAN_LEARNING, b"\0"),
+        attribute(_IFLA_VXLAN_PROXY, b"\1"),
+        attribute(_IFLA_VXLAN_PORT, port.to_bytes(2, "big")),
+    )
+    return _create("vxlan", name, *data, mtu=mtu, group=group)
+
+
+def create_bridge(name: str, *, mac: str, group: int) -> Message:
+    """Create a bridge that floods multicast, whatever groups its ports have joined."""
+    return _create("bridge", name, attribute(_IFLA_BR_MCAST_SNOOPING, b"\0"), mac=mac, group=group)
+
+
+def set_master(index: int, master: int) -> Message:
+    """Add a link to the bridge with the index ``master``, or remove it from its bridge with 0."""
+    return Message(_SETLINK, 0, _ifinfo(index) + attribute(_IFLA_MASTER, master))
+
+
+def set_bridge_port(index: int, *, isolated: bool, learns: bool) -> Message:
+    """Configure a bridge's port. It also passes on link-local protocols such as LLDP and LACP."""
+    data = nested(
+        _IFLA_INFO_SLAVE_DATA,
+        attribute(_IFLA_BRPORT_ISOLATED, bytes([isolated])),
+        attribute(_IFLA_BRPORT_LEARNING, bytes([learns])),
+        attribute(_IFLA_BRPORT_GROUP_FWD_MASK, struct.pack("=H", _ALL_BUT_PAUSE)),
+    )
+    info = nested(_IFLA_LINKINFO, attribute(_IFLA_INFO_SLAVE_KIND, "bridge"), data)
+    return Message(_NEWLINK, 0, _ifinfo(index) + info)
 
 
 def _create(
@@ -457,12 +502,35 @@ def delete_fdb_entry(index: int, mac: str, vtep: IPAddress) -> Message:
     return Message(_DELNEIGH, 0, _fdb_entry(index, mac, vtep), accepted=NOT_FOUND)
 
 
+def put_bridge_entry(index: int, mac: str) -> Message:
+    """Pin a MAC address to a bridge's port."""
+    return Message(_NEWNEIGH, CREATE_OR_REPLACE, _bridge_entry(index, mac))
+
+
+def delete_bridge_entry(index: int, mac: str) -> Message:
+    not_a_port = {errno.EOPNOTSUPP}  # the entry went when the link left its bridge
+    return Message(_DELNEIGH, 0, _bridge_entry(index, mac), accepted=NOT_FOUND | not_a_port)
+
+
+def _bridge_entry(index: int, mac: str) -> bytes:
+    header = _NDMSG.pack(AF_BRIDGE, index, NUD_NOARP, NTF_MASTER | NTF_STICKY, 0)
+    return header + attribute(_NDA_LLADDR, _mac(mac))
+
+
 def _fdb_entry(index: int, mac: str, vtep: IPAddress) -> bytes:
     header = _NDMSG.pack(AF_BRIDGE, index, OWN_FDB_STATE, NTF_SELF, 0)
     return header + attribute(_NDA_DST, vtep) + attribute(_NDA_LLADDR, _mac(mac))
 
 
 # --- reading ---------------------------------------------------------------------------------
+
+
+class PortSettings(NamedTuple):
+    """The settings of a bridge's port, and the index of that bridge."""
+
+    master: int
+    isolated: bool
+    learns: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -472,7 +540,8 @@ class Link:
     Attributes:
         group: its interface group.
         peer: index of a veth's other end, in that end's namespace.
-        vni, port, local, source_ports: set for VXLAN devices.
+        vni, port, local, source_ports, learns: set for VXLAN devices.
+        bridge_port: set if it is in a bridge.
         ipv6: whether IPv6 is enabled on it, with a link-local address.
         counters: rx packets, tx packets, rx bytes, tx bytes; only from :meth:`RouteSocket.link`.
     """
@@ -490,6 +559,8 @@ class Link:
     port: int = 0
     local: IPAddress | None = None
     source_ports: tuple[int, int] = (0, 0)
+    learns: bool = False
+    bridge_port: PortSettings | None = None
     ipv6: bool = False
     counters: tuple[int, int, int, int] = (0, 0, 0, 0)
 
@@ -615,12 +686,23 @@ class RouteSocket(NetlinkSocket):
         request = Message(_GETNEIGH, 0, _NDMSG.pack(0, 0, 0, 0, 0))
         return [parse_neighbour(body) for body in self.dump(request)]
 
-    def fdb_entries(self, index: int) -> Iterator[tuple[str, IPAddress]]:
-        """Yield the forwarding entries of a VXLAN device: MAC address and tunnel endpoint."""
+    def fdb_entries(self, index: int, *, learned: bool = True) -> Iterator[tuple[str, IPAddress]]:
+        """Yield the forwarding entries of a VXLAN device: MAC address and tunnel endpoint.
+
+        Without ``learned``, the entries that expire are left out.
+        """
         request = Message(_GETNEIGH, 0, _IFINFO.pack(AF_BRIDGE, 0, index, 0, 0))
         for entry in map(parse_neighbour, self.dump(request)):
-            if entry.ifindex == index and entry.ip is not None:
+            is_wanted = learned or entry.state & (NUD_PERMANENT | NUD_NOARP)
+            if entry.ifindex == index and entry.ip is not None and is_wanted:
                 yield entry.mac, entry.ip
+
+    def bridge_entries(self) -> Iterator[tuple[int, str]]:
+        """Yield the static forwarding entries of all bridges: port index and MAC address."""
+        for body in self.dump(Message(_GETNEIGH, 0, _IFINFO.pack(AF_BRIDGE, 0, 0, 0, 0))):
+            _, index, state, flags, _ = _NDMSG.unpack_from(body)
+            if state == NUD_NOARP and not flags & NTF_SELF:
+                yield index, parse_neighbour(body).mac
 
 
 def link_name(body: bytes) -> str:
@@ -648,6 +730,14 @@ def parse_link(body: bytes) -> Link:
         and inet6.get(_IFLA_INET6_ADDR_GEN_MODE) != _NO_ADDRESSES
     )
     counters = _STATS.unpack_from(stats) if len(stats) >= _STATS.size else (0, 0, 0, 0)
+    bridge_port = None
+    if to_text(info.get(_IFLA_INFO_SLAVE_KIND)) == "bridge":
+        port = attributes(info.get(_IFLA_INFO_SLAVE_DATA, b""))
+        bridge_port = PortSettings(
+            master=to_int(attrs.get(_IFLA_MASTER)),
+            isolated=any(port.get(_IFLA_BRPORT_ISOLATED, b"")),
+            learns=any(port.get(_IFLA_BRPORT_LEARNING, b"")),
+        )
     return Link(
         index=index,
         name=to_text(attrs.get(_IFLA_IFNAME)),
@@ -662,6 +752,8 @@ def parse_link(body: bytes) -> Link:
         port=int.from_bytes(vxlan.get(_IFLA_VXLAN_PORT, b""), "big"),
         local=ipaddress.ip_address(local) if local else None,
         source_ports=_PORTS.unpack(vxlan.get(_IFLA_VXLAN_PORT_RANGE, bytes(4))),
+        learns=any(vxlan.get(_IFLA_VXLAN_LEARNING, b"")),
+        bridge_port=bridge_port,
         ipv6=has_ipv6,
         counters=counters,
     )

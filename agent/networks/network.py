@@ -25,14 +25,14 @@ from agent.networks.records import addresses_by_key, endpoint_records, member_of
 from agent.networks.routes import CLAIM_TABLE, Claim, Routes, decode_claim_untrusted
 from swarm.errors import InvalidArgumentError, UnimplementedError, WireError
 from swarm.model import Network
-from swarm.settings.network_options import Scope, parse_options
+from swarm.settings import bridging
+from swarm.settings.network_options import Scope, is_bridged, parse_options
 from swarm.util.ip import IPAddress, IPNetwork, parse_interface
 
 DRIVER: Final = "overlay"
 VNI_OPTION: Final = "com.docker.network.driver.overlay.vxlanid_list"
 MTU_OPTION: Final = "com.docker.network.driver.mtu"
 ENCRYPTED_OPTION: Final = "encrypted"
-L2_OPTION: Final = "overswarm.l2"
 
 OWN_CLAIMS: Final = "own_claims"
 """Name of the gossip cache table that stores this node's claims to floating addresses.
@@ -270,6 +270,7 @@ def overlay_network(network: Network, underlay_version: int = 4) -> OverlayNetwo
     except ValueError as error:
         raise InvalidArgumentError(f"network {name} is malformed: {error}") from error
     options = parse_options(state.options)
+    bridging.check_spec(network.spec)  # Docker's managers and those of 0.5 accept any combination
     return OverlayNetwork(
         id=network.id,
         name=name,
@@ -277,7 +278,7 @@ def overlay_network(network: Network, underlay_version: int = 4) -> OverlayNetwo
         mtu=max(mtu, 0),
         encrypted=encrypted,
         internal=network.spec.internal,
-        l2=state.options.get(L2_OPTION, "false").lower() in {"true", "1", "yes", ""},
+        l2=is_bridged(state.options),
         # The tasks of unrelated services share the ingress network.
         options=replace(options, scope=Scope.OFF) if network.spec.ingress else options,
     )

@@ -1,4 +1,4 @@
-"""Validates a network's options for multicast, floating addresses and gateways.
+"""Validates a network's options for bridging, multicast, floating addresses and gateways.
 
 It also reserves the floating addresses in the network's subnets.
 """
@@ -10,9 +10,11 @@ from dataclasses import replace
 from typing import Final
 
 from manager.store import parse_address, parse_subnet
+from swarm.contract import LAYER2_OPTION
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
 from swarm.model import IPAMConfig, NetworkSpec
+from swarm.settings.bridging import asks_for_bridge
 from swarm.settings.network_options import (
     FLOATING_OPTION,
     MULTICAST_OPTION,
@@ -41,6 +43,8 @@ def network_requirements(spec: NetworkSpec) -> Iterator[tuple[Feature, str]]:
     for key in spec.driver_config.options:
         if key in _FEATURES:
             yield _FEATURES[key], f"option {key}"
+    if asks_for_bridge(spec):
+        yield Feature.BRIDGED_NETWORKS, f"option {LAYER2_OPTION}"
 
 
 def options_of(spec: NetworkSpec) -> NetworkOptions:

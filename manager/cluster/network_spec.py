@@ -16,7 +16,6 @@ from manager.cluster.annotations import check_labels, check_name
 from manager.store import Subnet, parse_address, parse_subnet, vnis_of
 from swarm.contract import (
     ENCRYPTED_OPTION,
-    LAYER2_OPTION,
     MAX_SUBNETS,
     MTU_OPTION,
     PREDEFINED_LABEL,
@@ -29,7 +28,7 @@ from swarm.errors import (
     UnimplementedError,
 )
 from swarm.model import Driver, IPAMConfig, Network, NetworkSpec, Node
-from swarm.settings import policy
+from swarm.settings import bridging, policy
 from swarm.settings.labels import Place, check_values
 from swarm.settings.network_options import OPTIONS, parse_options
 
@@ -225,10 +224,7 @@ def _check_overlay_options(spec: NetworkSpec) -> None:
                 f"{MTU_OPTION}={text:.20} is not a valid underlay MTU: specify a number of bytes in"
                 f" {minimum}-{MAX_MTU}, or omit the option to detect it"
             )
-    if options.get(LAYER2_OPTION, "false").lower() not in NO:
-        raise UnimplementedError(
-            f"{LAYER2_OPTION}: bridged networks are not supported yet, all networks are routed"
-        )
+    bridging.check_spec(spec)
 
 
 def _check_unknown_options(options: Mapping[str, str]) -> None:

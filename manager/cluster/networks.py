@@ -32,7 +32,7 @@ from manager.store import (
     View,
     holds_addresses,
 )
-from swarm.contract import ENCRYPTED_OPTION, PREDEFINED_LABEL, VNI_OPTION
+from swarm.contract import ENCRYPTED_OPTION, LAYER2_OPTION, PREDEFINED_LABEL, VNI_OPTION
 from swarm.docker.predefined import HOST, PREDEFINED
 from swarm.errors import ConflictError, InvalidArgumentError, PreconditionError
 from swarm.model import (
@@ -44,6 +44,7 @@ from swarm.model import (
     ServiceSpec,
     TaskState,
 )
+from swarm.settings.network_options import is_bridged
 
 
 def create_network(tx: Transaction, spec: NetworkSpec, *, network_id: str) -> Network:
@@ -151,4 +152,8 @@ def _driver_options(spec: NetworkSpec) -> dict[str, str]:
     options = dict(spec.driver_config.options) if spec.driver_config else {}
     if options.get(ENCRYPTED_OPTION, "").lower() in NO:
         del options[ENCRYPTED_OPTION]
+    if is_bridged(options):
+        # Compatibility with 0.5 and earlier: these nodes refuse the network, but would take some
+        # spellings for false.
+        options[LAYER2_OPTION] = "true"
     return options

@@ -342,7 +342,7 @@ class Placer:
     def _check_features(self, node_id: str, template: _Template) -> None:
         node = self._tx.nodes.require(node_id)
         service = template.service
-        networks = (network for network, _ in template.attachments)
+        networks = [network for network, _ in template.attachments]
         reason = unsupported(node.description, service.spec)
         if not reason:
             reason = why_unfit(node.description, networks, service.spec)

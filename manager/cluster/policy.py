@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 
 from manager.cluster.endpoints import needs_ingress
 from manager.cluster.features import MAX_NAMED, lacks
 from manager.cluster.network_spec import MAX_LABEL_BYTES, MAX_LABELS, is_local
+from manager.cluster.nodes import runs_own_agent
 from manager.store import Transaction, holds_addresses, name_of
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.features import Feature
@@ -21,7 +22,7 @@ from swarm.model import (
     Task,
     TaskState,
 )
-from swarm.settings import policy
+from swarm.settings import bridging, policy
 from swarm.settings.labels import Place, check_values
 from swarm.settings.policy import Mode
 from swarm.specs import container_of
@@ -85,13 +86,20 @@ def escapes_limits(spec: ServiceSpec, task: Task) -> bool:
 
 def why_unfit(
     description: NodeDescription | None,
-    networks: Iterable[Network],
+    networks: Collection[Network],
     spec: ServiceSpec | None = None,
 ) -> str:
-    """Return why a node cannot enforce the policies of ``networks`` or the rules in ``spec``.
+    """Return why a node cannot carry ``networks`` with their policies, or the rules in ``spec``.
 
-    The result is an empty string if it can.
+    The result is an empty string if it can. Docker engines bridge every network anyway.
     """
+    for network in networks:
+        if bridging.asks_for_bridge(network.spec) and runs_own_agent(description):
+            reason = lacks(description, Feature.BRIDGED_NETWORKS)
+            if reason:
+                return (
+                    f"{reason}, which cannot join bridged network {network.spec.annotations.name}"
+                )
     settings = [
         f"the policy of network {network.spec.annotations.name}"
         for network in networks
@@ -133,7 +141,7 @@ def check_running_tasks(tx: Transaction, spec: ServiceSpec) -> None:
 
 
 def check_node_policy(network: Network, node: Node) -> None:
-    """Check that a node can enforce a network's policy for a standalone container."""
+    """Check that a node can carry a network and its policy for a standalone container."""
     if reason := why_unfit(node.description, [network]):
         raise PreconditionError(
             f"node {name_of(node) or node.id} {reason}: start the container on a node with the"
@@ -168,6 +176,7 @@ def set_policy(tx: Transaction, network_id: str, mode: str, targets: Mapping[str
             raise InvalidArgumentError(f"network {name} has no rules for {target!r:.80}")
     spec = replace(network.spec, annotations=replace(network.spec.annotations, labels=labels))
     check_values(labels, Place.NETWORK, network.spec.annotations.labels)
+    bridging.check_spec(spec)
     size = sum(len(key.encode()) + len(value.encode()) for key, value in labels.items())
     if len(labels) > MAX_LABELS or size > MAX_LABEL_BYTES:
         raise InvalidArgumentError(

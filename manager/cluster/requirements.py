@@ -75,6 +75,7 @@ _PER_TASK: Final = frozenset(
         Feature.POLICY,
         Feature.OUTBOUND_NAMES,
         Feature.BOOLEANS,
+        Feature.BRIDGED_NETWORKS,
     }
 )
 """Features that are required only on managers.

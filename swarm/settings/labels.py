@@ -270,7 +270,14 @@ LABELS: Final = (
         "addresses that move between containers",
     ),
     _option(network_options.ROUTES_OPTION, "`PREFIX via NAME, ...`", "prefixes behind a container"),
-    _option(contract.LAYER2_OPTION, "`false`", "reserved for bridged networks"),
+    Label(
+        key=contract.LAYER2_OPTION,
+        places=(Place.NETWORK_OPTION,),
+        parse=network_options.check_bridged,
+        change=Change.FIXED,
+        values="boolean",
+        meaning="makes the network bridged: one Ethernet segment across all nodes",
+    ),
     Label(
         key=contract.ENCRYPT_NETWORKS_LABEL,
         places=(Place.CLUSTER,),

@@ -1,5 +1,6 @@
-"""Driver options for multicast, floating addresses and gateways.
+"""Driver options for bridging, multicast, floating addresses and gateways.
 
+- ``overswarm.l2``: makes the network one Ethernet segment, instead of routing between containers.
 - ``overswarm.multicast``: the reach of multicast and broadcast: ``local``, ``swarm`` or ``off``.
 - ``overswarm.multicast.rate``: how many such packets one container may send per second.
 - ``overswarm.floating``: addresses that move between containers: ``ADDRESS [on NAME], ...``.
@@ -15,7 +16,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+from swarm.contract import LAYER2_OPTION
 from swarm.errors import InvalidArgumentError
+from swarm.settings.label_values import boolean_of
 from swarm.util.ip import IPAddress, IPNetwork
 
 MULTICAST_OPTION: Final = "overswarm.multicast"
@@ -28,6 +31,13 @@ DEFAULT_RATE: Final = 10_000
 MAX_RATE: Final = 1_000_000
 MAX_ITEMS: Final = 256
 """Maximum number of floating addresses, and of routes, on one network."""
+
+_ROUTER_OPTIONS: Final = {
+    MULTICAST_OPTION: "multicast and broadcast always reach all nodes",
+    FLOATING_OPTION: "containers can take any free address",
+    ROUTES_OPTION: "containers choose their gateways with 'ip route'",
+}
+"""The options of routed networks, each with the reason why a bridged network does not need it."""
 
 _NAME = re.compile(r"(?![0-9.]+$)[a-z0-9][a-z0-9_.-]{0,252}")
 _UNROUTABLE: Final = tuple(
@@ -90,12 +100,29 @@ class NetworkOptions:
         return next((entry for entry in self.floating if entry.address == address), None)
 
 
+def is_bridged(options: Mapping[str, str]) -> bool:
+    """Return whether a network's driver options make it bridged. An empty value means true."""
+    return options.get(LAYER2_OPTION) == "" or boolean_of(options, LAYER2_OPTION) is True
+
+
+def check_bridged(key: str, value: str) -> None:
+    """Raise InvalidArgumentError unless ``value`` is valid for the option that selects bridging."""
+    if value and boolean_of({key: value}, key) is None:
+        raise InvalidArgumentError(f"{key} must be true or false, not {value[:40]!r}")
+
+
 def parse_options(options: Mapping[str, str]) -> NetworkOptions:
     """Parse Overswarm's own driver options of a network, ignoring all others.
 
     Raises:
-        InvalidArgumentError: a value is invalid.
+        InvalidArgumentError: a value is invalid, or the options conflict.
     """
+    for key, reason in _ROUTER_OPTIONS.items():
+        if key in options and is_bridged(options):
+            raise InvalidArgumentError(
+                f"{key} is only for routed networks: remove it, because with {LAYER2_OPTION}"
+                f" {reason}"
+            )
     floating = tuple(map(_floating, _items(options, FLOATING_OPTION)))
     routes = tuple(map(_route, _items(options, ROUTES_OPTION)))
     _check_unique(FLOATING_OPTION, [entry.address for entry in floating])

@@ -114,7 +114,7 @@ def test_what_the_agent_refuses_is_an_error_only_if_it_runs_here(engine, tmp_pat
     blue = swarm.network("blue", attachable=True)
     swarm.service("fine", blue)
     swarm.service("on-tiny", swarm.network("tiny", {MTU: "500"}))
-    swarm.service("on-bridged", swarm.network("bridged", {"overswarm.l2": "true"}), node="w1")
+    swarm.service("on-bridged", swarm.network("bridged", {"overswarm.l2": "true"}))
     lan = swarm.network("lan")
     lan.ipam.configs[0].CopyFrom(types_pb2.IPAMConfig(family=4, subnet="192.0.2.0/25"))
     del swarm.m1.attachments[-1]
@@ -129,7 +129,6 @@ def test_what_the_agent_refuses_is_an_error_only_if_it_runs_here(engine, tmp_pat
     findings = rehearse(engine, NodeWorkload.FromString(workload))
     expected = {
         "tiny": ("error", "MTU 450"),
-        "bridged": ("warning", "layer 2"),
         "lan": ("warning", "cannot reach outside addresses in 192.0.2.0/25"),
         "device": ("error", "/dev/null"),
         "windows": ("warning", "Windows"),

@@ -10,9 +10,16 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from agent.dataplane.drivers import container, firewalld, forwarding, ipsec, iptables
+from agent.dataplane.drivers import announcements, container, firewalld, forwarding, ipsec, iptables
 from agent.dataplane.model import DataplaneSettings
-from agent.dataplane.names import BROADCAST_MAC, DEVICE_GROUP, MESH_PEER, OUTBOUND_PREFIX
+from agent.dataplane.names import (
+    BRIDGE,
+    DEVICE_GROUP,
+    MESH_PEER,
+    OUTBOUND_PREFIX,
+    RESPONDER_PORT,
+    RESPONDER_VNI,
+)
 from agent.dataplane.plan import firewall, objects
 from agent.dataplane.plan.objects import Operation, Put
 from agent.linux import ethtool, rtnetlink
@@ -30,6 +37,8 @@ _BATCHES: Final = {
     objects.SecurityAssociation: "ipsec",
     objects.Address: "netlink",
     objects.Neighbour: "netlink",
+    objects.ProxyNeighbour: "netlink",
+    objects.BridgeEntry: "netlink",
     objects.FdbEntry: "netlink",
     objects.FloodEntry: "netlink",
     objects.Route: "netlink",
@@ -87,6 +96,8 @@ def execute(
                 ipsec.apply(settings, batch)
             elif kind == "netlink":
                 _request(netlink, batch)
+                puts = (operation.object for operation in batch if isinstance(operation, Put))
+                announcements.send([put for put in puts if isinstance(put, objects.ProxyNeighbour)])
             else:
                 for operation in batch:
                     _execute(operation, netlink, sysctls, host)
@@ -94,23 +105,17 @@ def execute(
 
 def _execute(operation: Operation, netlink: RouteSocket, sysctls: IpSysctls, host: int) -> None:
     item = operation.object
-    if isinstance(item, objects.VxlanDevice | objects.VethPort | objects.MeshLink):
+    if isinstance(item, objects.Device | objects.MeshLink):
         if not isinstance(operation, Put):
             delete_links(
                 rtnetlink.delete_link(item.ifname), lambda: not netlink.find_index(item.ifname)
             )
             return
         if not netlink.find_index(item.ifname):
-            if isinstance(item, objects.VxlanDevice):
-                create_vxlan(item, host)
-            elif isinstance(item, objects.VethPort):
-                _create_port(item, netlink, host)
-                if item.ifname.startswith(OUTBOUND_PREFIX):
-                    # Only once: udev may apply the host's value, and nftables checks sources too.
-                    sysctls.write(f"net/ipv4/conf/{item.ifname}/rp_filter", "1")
-            elif item.netns:
-                _create_mesh_link(item, netlink)
+            create_link(item, netlink, sysctls, host)
         set_up(item, netlink)
+    elif isinstance(item, objects.BridgePort):
+        _change_bridge_port(item, netlink, put=isinstance(operation, Put))
     elif isinstance(item, objects.HostForwarding):
         forwarding.enable(item.version, on=isinstance(operation, Put))
     elif isinstance(item, objects.AcceptRule):
@@ -130,12 +135,39 @@ def _execute(operation: Operation, netlink: RouteSocket, sysctls: IpSysctls, hos
 # --- links -----------------------------------------------------------------------------------
 
 
-def set_up(
-    link: objects.VxlanDevice | objects.VethPort | objects.MeshLink, netlink: RouteSocket
+def create_link(
+    link: objects.Device | objects.MeshLink, netlink: RouteSocket, sysctls: IpSysctls, host: int
 ) -> None:
+    """Create a link in the calling thread's namespace. ``host`` is the host's namespace."""
+    match link:
+        case objects.VxlanDevice():
+            create_vxlan(link, host)
+        case objects.VethPort():
+            _create_port(link, netlink, host)
+            if link.ifname.startswith(OUTBOUND_PREFIX):
+                # Only once: udev may apply the host's value, and nftables checks sources too.
+                sysctls.write(f"net/ipv4/conf/{link.ifname}/rp_filter", "1")
+        case objects.Bridge():
+            netlink.request(rtnetlink.create_bridge(link.ifname, mac=link.mac, group=DEVICE_GROUP))
+        case objects.Responder():
+            request = rtnetlink.create_proxy_vxlan(
+                link.ifname,
+                vni=RESPONDER_VNI,
+                port=RESPONDER_PORT,
+                mtu=link.mtu,
+                group=DEVICE_GROUP,
+            )
+            netlink.request(request)
+        case objects.MeshLink() if link.netns:
+            _create_mesh_link(link, netlink)
+
+
+def set_up(link: objects.Device | objects.MeshLink, netlink: RouteSocket) -> None:
     """Bring a link up. VXLAN devices can only share a port if they have the same extensions."""
+    index = netlink.index(link.ifname)
+    mac = link.mac if isinstance(link, objects.Bridge) else None
     try:
-        netlink.request(rtnetlink.set_link(netlink.index(link.ifname), up=True, mtu=link.mtu))
+        netlink.request(rtnetlink.set_link(index, up=True, mtu=link.mtu, mac=mac))
     except NetlinkError as error:
         if error.number == errno.EADDRINUSE and isinstance(link, objects.VxlanDevice):
             raise ConflictError(
@@ -164,6 +196,7 @@ def create_vxlan(device: objects.VxlanDevice, host: int, *, dont_fragment: bool 
                     group=DEVICE_GROUP,
                     dont_fragment=dont_fragment,
                     checksum=device.checksum,
+                    learns=device.learns,
                 )
             )
     except NetlinkError as error:
@@ -225,6 +258,17 @@ def _create_mesh_link(link: objects.MeshLink, netlink: RouteSocket) -> None:
         )
     finally:
         os.close(netns)
+
+
+def _change_bridge_port(port: objects.BridgePort, netlink: RouteSocket, *, put: bool) -> None:
+    if put:
+        index = netlink.index(port.ifname)
+        netlink.request(
+            rtnetlink.set_master(index, netlink.index(BRIDGE)),
+            rtnetlink.set_bridge_port(index, isolated=port.isolated, learns=port.learns),
+        )
+    elif index := netlink.find_index(port.ifname):
+        netlink.request(rtnetlink.set_master(index, 0))
 
 
 def delete_links(request: Message, is_gone: Callable[[], bool]) -> None:
@@ -292,9 +336,12 @@ def _message(operation: Operation, index: int) -> Message:
         case objects.FdbEntry(mac=mac, vtep=vtep):
             make = rtnetlink.put_fdb_entry if put else rtnetlink.delete_fdb_entry
             return make(index, mac, vtep)
-        case objects.FloodEntry(vtep=vtep):
+        case objects.FloodEntry(mac=mac, vtep=vtep):
             make = rtnetlink.append_fdb_entry if put else rtnetlink.delete_fdb_entry
-            return make(index, BROADCAST_MAC, vtep)
+            return make(index, mac, vtep)
+        case objects.BridgeEntry(mac=mac):
+            change = rtnetlink.put_bridge_entry if put else rtnetlink.delete_bridge_entry
+            return change(index, mac)
         case objects.Route() as route:
             return _route_message(route, index, put=put)
         case objects.RoutingRule(rule=rule):

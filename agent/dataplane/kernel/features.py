@@ -15,7 +15,7 @@ from agent.dataplane import names
 from agent.dataplane.drivers import ipsec
 from agent.dataplane.kernel import executor
 from agent.dataplane.model import DataplaneSettings
-from agent.dataplane.plan import firewall, multicast, timeouts, tunnel_rules
+from agent.dataplane.plan import bridge_rules, firewall, multicast, timeouts, tunnel_rules
 from agent.dataplane.plan.objects import PlannedTable, VxlanDevice
 from agent.linux import conntrack, privileges, rtnetlink
 from agent.nft.table import replace_commands
@@ -153,6 +153,14 @@ def can_copy_packets() -> bool:
     return not _try(lambda: _run(multicast.PROBE))
 
 
+@functools.cache
+def require_bridges() -> None:
+    """Raise HostError unless the kernel has bridges, and nftables can filter their frames."""
+    feature = _feature("bridges", "bridged networks", bridge_rules.KERNEL_OPTIONS, _bridge)
+    if feature.error:
+        raise HostError(f"this kernel cannot carry bridged networks: {feature.error}")
+
+
 def _feature(name: str, purpose: str, options: str, probe: Callable[[], object]) -> Feature:
     """Try a feature that needs the given kernel options, and explain any failure."""
     error = _try(probe)
@@ -208,6 +216,13 @@ def _veth() -> None:
             netlink.request(rtnetlink.create_veth("a", peer="b", peer_netns=netns, mtu=1500))
     finally:
         os.close(netns)
+
+
+def _bridge() -> None:
+    mac = names.router_mac("probe")
+    with rtnetlink.RouteSocket() as netlink:
+        netlink.request(rtnetlink.create_bridge(names.BRIDGE, mac=mac, group=0))
+    _create(*bridge_rules.tables(mac, rate=1))
 
 
 def try_vxlan(settings: DataplaneSettings = _SETTINGS) -> None:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Final, TypeVar
 
 from agent.dataplane.drivers import (
+    bridge_filter,
     esp_socket,
     firewalld,
     foreign_tunnels,
@@ -36,7 +37,7 @@ from agent.dataplane.names import (
     TABLE,
     outbound_name,
 )
-from agent.dataplane.plan import multicast
+from agent.dataplane.plan import bridge_rules, multicast
 from agent.dataplane.plan.objects import (
     ChecksumOffload,
     KernelObject,
@@ -76,12 +77,14 @@ def _multicast_dropped(nft: Nftables) -> int:
 
     Only the chains with counters are listed, because the sets of receivers can be large.
     """
-    dropped = 0
+    tables: dict[str, tuple[str, ...]] = {f"bridge {TABLE}": bridge_rules.COUNTING_CHAINS}
     for family in multicast.FAMILIES.values():
+        tables[f"{family} {MULTICAST_TABLE}"] = multicast.COUNTING_CHAINS
+    dropped = 0
+    for table, chains in tables.items():
         with contextlib.suppress(NftablesError):  # the network has no such table
-            for chain in multicast.COUNTING_CHAINS:
-                listing = nft.query(f"list chain {family} {MULTICAST_TABLE} {chain}")
-                dropped += multicast.dropped_packets(listing)
+            for chain in chains:
+                dropped += multicast.dropped_packets(nft.query(f"list chain {table} {chain}"))
     return dropped
 
 
@@ -101,7 +104,7 @@ def find_underlay(address: IPAddress) -> Link | None:
 class Kernel:
     """Creates and removes routers, and reads and changes the kernel objects of each scope.
 
-    Routers of unencrypted networks use the fast path (:mod:`agent.fastpath`). Its cache is flushed
+    Routed, unencrypted networks use the fast path (:mod:`agent.fastpath`). Its cache is flushed
     after every operation in a namespace, even a read. This costs each connection two packets on the
     ordinary path, but no other code has to deal with the cache.
     """
@@ -379,6 +382,12 @@ class Kernel:
         """Return whether nftables can copy packets, which multicast and broadcast need."""
         return features.can_copy_packets()
 
+    def require_bridges(self) -> None:
+        """Prepare the kernel for bridged networks, or raise HostError if it cannot carry them."""
+        features.require_bridges()
+        with self._inside(HOST_SCOPE):
+            bridge_filter.load()
+
     def container_exists(self, netns: str) -> bool:
         """Return whether a container's network namespace exists."""
         return netns_exists(netns)
@@ -439,7 +448,9 @@ class Kernel:
         with contextlib.suppress(SwarmError), self._inside(router), RouteSocket() as netlink:
             links = netlink.links() if self._settings.fast_path else []
             devices = [link for link in links if link.kind == "vxlan"]
-            if any(link.source_ports[0] != PLAIN_SOURCE_PORTS[0] for link in devices):
+            if any(
+                link.learns or link.source_ports[0] != PLAIN_SOURCE_PORTS[0] for link in devices
+            ):
                 devices = []
             offloaded = all(ethtool.checksum_offload(link.name) for link in devices)
             self._fast.put_router(

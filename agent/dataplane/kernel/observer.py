@@ -6,7 +6,9 @@ from collections.abc import Iterator, Mapping
 
 from agent.dataplane.drivers import container, firewalld, forwarding, ipsec, iptables
 from agent.dataplane.names import (
+    BRIDGE,
     BROADCAST_MAC,
+    DEFAULT_MAC,
     DEVICE_GROUP,
     FORWARD_TABLE,
     IPSEC_TABLE,
@@ -17,6 +19,7 @@ from agent.dataplane.names import (
     MULTICAST_TABLE,
     OUTBOUND_PREFIX,
     PORT_PREFIX,
+    RESPONDER,
     ROUTE_PROTOCOL,
     TABLE,
     TUNNEL_TABLE,
@@ -64,6 +67,8 @@ _ROUTER_TABLES = (
     ("ip", MULTICAST_TABLE),
     ("ip6", MULTICAST_TABLE),
 )
+_BRIDGE_TABLE = ("bridge", TABLE)
+_ROUTER_LINKS = (VXLAN_PREFIX, PORT_PREFIX, "lo", BRIDGE, RESPONDER)
 
 
 def observe(
@@ -78,7 +83,10 @@ def observe(
         with RouteSocket() as netlink:
             return keyed((*_mesh_objects(netlink, wanted, scope == MESH), *_settings(wanted)))
     observed: list[KernelObject] = []
-    for family, table in _TABLES.get(scope, _ROUTER_TABLES):
+    tables = _TABLES.get(scope, _ROUTER_TABLES)
+    if (objects.PlannedTable, *_BRIDGE_TABLE) in wanted:  # other kernels may lack that family
+        tables = (*tables, _BRIDGE_TABLE)
+    for family, table in tables:
         listing = nft.list_table(family, table)
         if listing is not None:
             observed += _table_objects(family, table, listing, wanted)
@@ -91,7 +99,7 @@ def observe(
             observed += iptables.observe(program)
         observed += firewalld.observe(nft)
     elif scope != TUNNEL:
-        prefixes = (OUTBOUND_PREFIX,) if scope == OUTBOUND else (VXLAN_PREFIX, PORT_PREFIX, "lo")
+        prefixes = (OUTBOUND_PREFIX,) if scope == OUTBOUND else _ROUTER_LINKS
         with RouteSocket() as netlink:
             links = [link for link in netlink.links() if link.name.startswith(prefixes)]
             if scope == OUTBOUND:  # the host's own interfaces may have similar names
@@ -179,27 +187,49 @@ def _netlink_objects(netlink: RouteSocket, links: list[Link]) -> Iterator[Kernel
     for link in links:
         yield from _link_objects(link)
         if link.kind == "vxlan":
-            for mac, vtep in netlink.fdb_entries(link.index):
-                if mac == BROADCAST_MAC:
-                    yield objects.FloodEntry(ifname=link.name, vtep=vtep)
+            for mac, vtep in netlink.fdb_entries(link.index, learned=not link.learns):
+                if mac in {BROADCAST_MAC, DEFAULT_MAC}:
+                    yield objects.FloodEntry(ifname=link.name, mac=mac, vtep=vtep)
                 else:
                     yield objects.FdbEntry(ifname=link.name, mac=mac, vtep=vtep)
+        elif link.kind == "bridge":
+            yield from _bridge_objects(netlink, link, links)
     for index, address in netlink.addresses():
         if index in names and not address.ip.is_loopback:
             yield objects.Address(ifname=names[index], address=address)
     for entry in netlink.neighbours():
         if entry.state & NUD_PERMANENT and entry.ip is not None and entry.ifindex in names:
-            yield objects.Neighbour(ifname=names[entry.ifindex], ip=entry.ip, mac=entry.mac)
+            ifname = names[entry.ifindex]
+            kind = objects.ProxyNeighbour if ifname == RESPONDER else objects.Neighbour
+            yield kind(ifname=ifname, ip=entry.ip, mac=entry.mac)
     for version in (4, 6):
         for route in netlink.routes(version):
             if route.protocol == ROUTE_PROTOCOL:
                 yield from _route_objects(route, names)
 
 
+def _bridge_objects(
+    netlink: RouteSocket, bridge: Link, links: list[Link]
+) -> Iterator[KernelObject]:
+    ports = {}
+    for link in links:
+        port = link.bridge_port
+        if port is not None and port.master == bridge.index:
+            ports[link.index] = link.name
+            yield objects.BridgePort(ifname=link.name, isolated=port.isolated, learns=port.learns)
+    for index, mac in netlink.bridge_entries():
+        if index in ports:
+            yield objects.BridgeEntry(ifname=ports[index], mac=mac)
+
+
 def _link_objects(link: Link) -> Iterator[KernelObject]:
     # Report MTU 0 for a link that is down. The resulting Put sets the MTU and brings it up.
     mtu = link.mtu if link.up else 0
-    if link.kind == "vxlan" and link.local is not None:
+    if link.kind == "bridge":
+        yield objects.Bridge(ifname=link.name, mac=link.mac, mtu=mtu)
+    elif link.name == RESPONDER:
+        yield objects.Responder(ifname=link.name, mtu=mtu)
+    elif link.kind == "vxlan" and link.local is not None:
         yield objects.VxlanDevice(
             ifname=link.name,
             vni=link.vni,
@@ -208,6 +238,7 @@ def _link_objects(link: Link) -> Iterator[KernelObject]:
             mac=link.mac,
             mtu=mtu,
             source_ports=link.source_ports,
+            learns=link.learns,
         )
     elif link.kind == "veth":
         yield objects.VethPort(ifname=link.name, endpoint_id=link.alias, mac=link.mac, mtu=mtu)

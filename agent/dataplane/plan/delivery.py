@@ -32,8 +32,8 @@ def delivery_facts(network: WantedNetwork, endpoint_id: str, ip: IPAddress) -> D
         return DeliveryFacts(
             kind="multicast" if ip.is_multicast else "broadcast",
             routed=directed or ip.version == 6 or options.explicit,
-            scope=network.multicast.scope,
-            receivers=max(network.multicast.receivers(ip.version) - 1, 0),
+            scope=network.fabric.scope,
+            receivers=max(network.fabric.receivers(ip.version) - 1, 0),
             nodes=len(network.vteps),
             rate=options.rate,
         )

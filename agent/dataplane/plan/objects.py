@@ -89,6 +89,7 @@ class VxlanDevice(KernelObject):
     Attributes:
         source_ports: first and last UDP source port; IPsec recognises encrypted networks by it.
         checksum: whether packets have a UDP checksum. NAT cannot correct one that is encrypted.
+        learns: whether it learns forwarding entries from the packets that it receives.
     """
 
     ifname: str
@@ -99,11 +100,18 @@ class VxlanDevice(KernelObject):
     mtu: int
     source_ports: tuple[int, int]
     checksum: bool = field(default=True, compare=False)  # changes only with `local` or `mac`
+    learns: bool = False
     order: ClassVar[int] = 2
 
     @classmethod
     def create(
-        cls, settings: DataplaneSettings, vni: int, mtu: int, *, encrypted: bool = False
+        cls,
+        settings: DataplaneSettings,
+        vni: int,
+        mtu: int,
+        *,
+        encrypted: bool = False,
+        learns: bool = False,
     ) -> VxlanDevice:
         """Return this node's VXLAN device for a VNI."""
         return cls(
@@ -115,12 +123,13 @@ class VxlanDevice(KernelObject):
             mtu=mtu,
             source_ports=names.source_ports(encrypted=encrypted),
             checksum=not (encrypted and settings.behind_nat),
+            learns=learns,
         )
 
     @property
     def fixed(self) -> tuple[object, ...]:
         """The attributes that cannot change without recreating the device."""
-        return (self.vni, self.port, self.local, self.mac, self.source_ports[0])
+        return (self.vni, self.port, self.local, self.mac, self.source_ports[0], self.learns)
 
     def matches(self, observed: KernelObject) -> bool:
         """Return whether an observed device has the wanted fixed attributes and MTU.
@@ -158,6 +167,59 @@ class VethPort(KernelObject):
     def fixed(self) -> tuple[object, ...]:
         """The attributes that cannot change without recreating the port."""
         return (self.endpoint_id, self.mac)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Bridge(KernelObject):
+    """A bridge without spanning tree and multicast snooping."""
+
+    ifname: str
+    mac: str
+    mtu: int
+    fixed: ClassVar[tuple[object, ...]] = ()
+    order: ClassVar[int] = 2
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Responder(KernelObject):
+    """A VXLAN device without peers, which answers requests for its :class:`ProxyNeighbour` entries.
+
+    A bridge's own ARP suppression would swallow the announcements of addresses that move.
+    """
+
+    ifname: str
+    mtu: int
+    fixed: ClassVar[tuple[object, ...]] = ()
+    order: ClassVar[int] = 2
+
+
+Device = VxlanDevice | VethPort | Bridge | Responder
+"""The links whose other objects disappear with them."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BridgePort(KernelObject):
+    """A link's membership in its router's bridge.
+
+    Attributes:
+        isolated: no frames pass between this port and other isolated ones.
+        learns: whether the bridge learns the MAC addresses behind it.
+    """
+
+    ifname: str
+    isolated: bool = False
+    learns: bool = True
+    order: ClassVar[int] = 7  # after the announcement of its container's addresses
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BridgeEntry(KernelObject):
+    """A bridge's forwarding entry that neither expires nor moves to another port."""
+
+    identifiers: ClassVar = ("mac",)
+    ifname: str
+    mac: str
+    order: ClassVar[int] = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -264,6 +326,11 @@ class Neighbour(KernelObject):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ProxyNeighbour(Neighbour):
+    """An address that a :class:`Responder` answers for. Creating it announces it on the bridge."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class FdbEntry(KernelObject):
     """A forwarding entry of a VXLAN device: the tunnel endpoint that a MAC address is behind."""
 
@@ -276,11 +343,12 @@ class FdbEntry(KernelObject):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FloodEntry(KernelObject):
-    """One of the tunnel endpoints to which a VXLAN device sends each broadcast frame."""
+    """One of the tunnel endpoints to which a VXLAN device sends each frame for ``mac``."""
 
-    identifiers: ClassVar = ("ifname", "vtep")
+    identifiers: ClassVar = ("ifname", "mac", "vtep")
     ifname: str
     vtep: IPAddress
+    mac: str = names.BROADCAST_MAC
     order: ClassVar[int] = 7
 
 

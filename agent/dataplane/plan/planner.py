@@ -5,14 +5,13 @@ from __future__ import annotations
 from agent.dataplane.plan.objects import (
     Address,
     Delete,
+    Device,
     KernelObject,
     Operation,
     PlannedTable,
     Put,
     ScopeState,
     SetElement,
-    VethPort,
-    VxlanDevice,
 )
 
 
@@ -33,7 +32,7 @@ def plan(
     lost_links = {
         old.ifname
         for key, old in observed.items()
-        if isinstance(old, VxlanDevice | VethPort) and not _is_same_device(old, wanted.get(key))
+        if isinstance(old, Device) and not _is_same_device(old, wanted.get(key))
     }
     new_tables = {
         (new.family, new.name)
@@ -53,7 +52,7 @@ def plan(
         if isinstance(old, PlannedTable) and (old.family, old.name) in new_tables:
             continue
         if old.ifname in lost_links:
-            if isinstance(old, VxlanDevice | VethPort):
+            if isinstance(old, Device):
                 deletes.append(Delete(old))
         elif key in wanted:
             kept[key] = old
@@ -74,5 +73,5 @@ def plan(
     return (*first, *puts, *last)
 
 
-def _is_same_device(old: VxlanDevice | VethPort, new: KernelObject | None) -> bool:
+def _is_same_device(old: Device, new: KernelObject | None) -> bool:
     return isinstance(new, type(old)) and new.fixed == old.fixed

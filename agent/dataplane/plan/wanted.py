@@ -19,8 +19,9 @@ from agent.dataplane.model import (
     ReconcileFailure,
     RemoteEndpoint,
 )
-from agent.dataplane.plan import firewall, gateways
-from agent.dataplane.plan.multicast import Multicast
+from agent.dataplane.plan import gateways
+from agent.dataplane.plan.bridged import BridgedFabric
+from agent.dataplane.plan.fabric import Fabric
 from agent.dataplane.plan.objects import (
     Address,
     ChecksumOffload,
@@ -38,6 +39,7 @@ from agent.dataplane.plan.objects import (
     host_network,
     keyed,
 )
+from agent.dataplane.plan.routed import RoutedFabric
 from agent.dataplane.plan.timeouts import TCP_SYSCTLS, UDP_SYSCTLS
 from swarm.errors import ConflictError, InvalidArgumentError, NotFoundError
 from swarm.util.ip import IPAddress, IPNetwork
@@ -68,11 +70,6 @@ _SYSCTLS_IPV6: Final = (
     ("net/ipv6/conf/default/accept_ra", "0"),
 )
 _SYSCTLS_WITHOUT_IPV6: Final = (("net/ipv6/conf/default/disable_ipv6", "1"),)
-_PORT_SYSCTLS: Final = {
-    "ipv4/conf/{}/proxy_arp": "1",
-    "ipv4/conf/{}/rp_filter": "1",  # against forged source addresses
-    "ipv4/neigh/{}/proxy_delay": "0",  # 0.8 s by default
-}
 
 
 @dataclass(slots=True)
@@ -85,7 +82,8 @@ class WantedNetwork:
         settings: the node's settings.
         checksum_offload: whether the hardware may compute checksums. None leaves the devices
             unchanged until a path has been probed.
-        can_copy: whether the kernel can copy packets, for ``multicast``.
+        can_copy: whether the kernel can copy packets, for multicast on a routed network.
+        fabric: derives the objects in which routed and bridged networks differ.
         endpoints: the local endpoints, by id.
         owners: id of the local endpoint that has an address, a MAC or a port's name.
         remote: remote endpoints by address; those with the address of a local one are not used.
@@ -99,7 +97,7 @@ class WantedNetwork:
     settings: DataplaneSettings
     checksum_offload: bool | None = None
     can_copy: bool = True
-    multicast: Multicast = field(init=False)
+    fabric: Fabric = field(init=False)
     endpoints: dict[str, LocalEndpoint] = field(default_factory=dict)
     owners: dict[IPAddress | str, str] = field(default_factory=dict)
     remote: dict[IPAddress, RemoteEndpoint] = field(default_factory=dict)
@@ -111,7 +109,10 @@ class WantedNetwork:
     """The device and MAC of each remote address."""
 
     def __post_init__(self) -> None:
-        self.multicast = Multicast(self.requested, supported=self.can_copy)
+        if self.requested.l2:
+            self.fabric = BridgedFabric(self.requested, self.settings, self.mtu)
+        else:
+            self.fabric = RoutedFabric(self.requested, can_copy=self.can_copy)
 
     # --- local endpoints ---------------------------------------------------------------------
 
@@ -150,7 +151,9 @@ class WantedNetwork:
         Raises:
             InvalidArgumentError: an address does not belong to this network.
             ConflictError: another container has the same address, MAC or id prefix.
+            ExhaustedError: the network has no room for it on this node.
         """
+        self.fabric.check_capacity()
         for address in endpoint.addresses:
             self.requested.check_address(address.ip, address.network.prefixlen)
         for value in _unique_values(endpoint):
@@ -163,13 +166,13 @@ class WantedNetwork:
     def add_endpoint(self, endpoint: LocalEndpoint) -> None:
         self.endpoints[endpoint.id] = endpoint
         self.owners.update(dict.fromkeys(_unique_values(endpoint), endpoint.id))
-        self.multicast.add(endpoint)
+        self.fabric.add(endpoint)
 
     def remove_endpoint(self, endpoint_id: str) -> None:
         endpoint = self.endpoints.pop(endpoint_id)
         for value in _unique_values(endpoint):
             del self.owners[value]
-        self.multicast.remove(endpoint)
+        self.fabric.remove(endpoint)
 
     def add_with_objects(self, endpoint: LocalEndpoint) -> tuple[ScopeState, ScopeState]:
         """Add an endpoint; return the affected part of the router's state before and after that.
@@ -178,10 +181,10 @@ class WantedNetwork:
         precedence.
         """
         ips = self.affected(address.ip for address in endpoint.addresses)
-        before = keyed((*self.remote_objects(ips), *self.multicast.links_around(endpoint)))
+        before = keyed((*self.remote_objects(ips), *self.fabric.shared_objects(endpoint)))
         before |= keyed(self.route_objects(ips))
         self.add_endpoint(endpoint)
-        after = keyed((*self.remote_objects(ips), *self.multicast.links_around(endpoint)))
+        after = keyed((*self.remote_objects(ips), *self.fabric.shared_objects(endpoint)))
         return before, after | keyed((*self.route_objects(ips), *self.endpoint_objects(endpoint)))
 
     # --- remote endpoints --------------------------------------------------------------------
@@ -232,7 +235,7 @@ class WantedNetwork:
         """Return whether the router uses the IP address, MAC or interface name ``subject``."""
         if subject in self.owners or subject in self.remote or subject in self.vips:
             return True
-        if self.multicast.needs(subject):
+        if self.fabric.needs(subject):
             return True
         targets = gateways.targets(self.requested.options)
         if any(subject == target.network_address for target in targets):
@@ -248,9 +251,9 @@ class WantedNetwork:
         wanted = [
             *self._router_objects(),
             *self.remote_objects(self.remote),
-            *vip_routes(self.vips),
+            *self.service_objects(self.vips),
         ]
-        wanted += (*self.route_objects(), *self._flood_entries())
+        wanted += (*self.route_objects(), *self.fabric.node_objects(self.remote.values()))
         for endpoint in self.endpoints.values():
             wanted += self.endpoint_objects(endpoint)
         return keyed(wanted)
@@ -261,17 +264,15 @@ class WantedNetwork:
             yield Sysctl(path=path, value=value)
         for subnet in self.requested.subnets:
             yield Address(ifname="lo", address=ipaddress.ip_interface(subnet.gateway))
-            yield firewall.local_address(subnet.gateway)
-            # Packets to unknown addresses fail at once.
-            yield Route(target=subnet.cidr, kind="unreachable")
         for vni in self.requested.vnis:
             yield from self._vxlan_objects(vni)
-        yield from firewall.router_tables([names.vxlan_name(vni) for vni in self.requested.vnis])
-        yield from self.multicast.router_objects()
+        yield from self.fabric.router_objects()
 
     def _vxlan_objects(self, vni: int) -> Iterator[KernelObject]:
         name = names.vxlan_name(vni)
-        yield VxlanDevice.create(self.settings, vni, self.mtu, encrypted=self.requested.encrypted)
+        encrypted = self.requested.encrypted
+        learns = self.fabric.learns
+        yield VxlanDevice.create(self.settings, vni, self.mtu, encrypted=encrypted, learns=learns)
         # Docker's engines route between the subnets of a network before they send, so a frame of
         # one subnet may have a source address of another. A strict reverse path filter would drop
         # it.
@@ -292,20 +293,15 @@ class WantedNetwork:
             mac=endpoint.mac,
             mtu=self.mtu,
             addresses=frozenset(endpoint.addresses),
-            routes=frozenset(self._container_routes(endpoint)),
+            routes=frozenset(self.fabric.container_routes(endpoint)),
             option_routes=frozenset(gateways.container_routes(self.requested, endpoint)),
             ipv6=any(address.version == 6 for address in endpoint.addresses),
             reply_routes=frozenset(self._reply_routes(endpoint) if endpoint.mesh_protocols else ()),
             udp_replies="udp" in endpoint.mesh_protocols,
             gateway_mac=names.router_mac(self.requested.id),
         )
-        yield from container_link(interface, endpoint.id, _PORT_SYSCTLS)
-        if interface.ipv6:
-            yield Address(ifname=name, address=names.ROUTER_LINK_LOCAL)
-        yield firewall.accepted_mac(endpoint.mac)
-        for address in endpoint.addresses:
-            yield firewall.local_address(address.ip)
-        yield from self.multicast.endpoint_objects(endpoint)
+        yield from container_link(interface, endpoint.id, self.fabric.port_sysctls)
+        yield from self.fabric.endpoint_objects(endpoint)
 
     def _reply_routes(self, endpoint: LocalEndpoint) -> Iterator[tuple[IPAddress, IPAddress]]:
         for address in endpoint.addresses:
@@ -313,21 +309,6 @@ class WantedNetwork:
                 yield address.ip, self._subnet(address.ip).gateway
             else:
                 yield address.ip, names.ROUTER_LINK_LOCAL.ip
-
-    def _container_routes(self, endpoint: LocalEndpoint) -> Iterator[tuple[IPNetwork, IPAddress]]:
-        """Yield the routes of a container to the network's subnets.
-
-        In IPv4 its own subnet is on the link, where the router answers ARP requests, and the others
-        are behind the gateway. In IPv6 all are behind the router's link-local address.
-        """
-        addresses = (address.ip for address in endpoint.addresses)
-        own = {subnet.cidr: subnet for subnet in map(self._subnet, addresses)}
-        hops = {cidr.version: subnet.gateway for cidr, subnet in own.items()}
-        for cidr in (subnet.cidr for subnet in self.requested.subnets):
-            if cidr.version == 6 and 6 in hops:
-                yield cidr, names.ROUTER_LINK_LOCAL.ip
-            elif cidr.version == 4 and 4 in hops and cidr not in own:
-                yield cidr, hops[4]
 
     def remote_objects(self, ips: Collection[IPAddress]) -> Iterator[KernelObject]:
         """Yield the kernel objects for the remote endpoints at ``ips``, skipping unknown ones."""
@@ -343,14 +324,21 @@ class WantedNetwork:
             yield Neighbour(ifname=device, ip=ip, mac=mac)
             yield FdbEntry(ifname=device, mac=mac, vtep=self.remote[last].vtep)
             yield Route(target=host_network(ip), kind="unicast", ifname=device)
+            yield from self.fabric.remote_objects(endpoint, device)
 
     def remote_state(self, ips: Collection[IPAddress]) -> ScopeState:
         """Return the kernel objects that a change to the remote endpoints ``ips`` can affect."""
-        return keyed((*self.remote_objects(ips), *self.route_objects(ips), *self._flood_entries()))
+        of_nodes = self.fabric.node_objects(self.remote.values())
+        return keyed((*self.remote_objects(ips), *self.route_objects(ips), *of_nodes))
 
-    def _flood_entries(self) -> Iterator[KernelObject]:
-        """Yield the forwarding entries that flood multicast and broadcast to other nodes."""
-        return self.multicast.flood_entries(endpoint.vtep for endpoint in self.remote.values())
+    def service_objects(self, ips: Iterable[IPAddress]) -> Iterator[KernelObject]:
+        """Yield the objects that make the router accept packets for the virtual addresses ``ips``.
+
+        Addresses that are not in ``vips`` are skipped.
+        """
+        vips = self.vips.intersection(ips)
+        yield from (Route(target=host_network(ip), kind="local") for ip in vips)
+        yield from self.fabric.service_objects(vips, has_any=bool(self.vips))
 
     def route_objects(self, holders: Collection[IPAddress] | None = None) -> Iterator[Route]:
         """Yield the routes to floating addresses and to prefixes behind gateways.
@@ -368,12 +356,6 @@ class WantedNetwork:
                 yield Route(target=target, kind="unicast", ifname=self._device(via), via=via)
             else:
                 yield Route(target=target, kind="unreachable")
-
-
-def vip_routes(vips: Iterable[IPAddress]) -> Iterator[Route]:
-    """Yield the local routes that make a router accept packets for service addresses."""
-    for ip in vips:
-        yield Route(target=host_network(ip), kind="local")
 
 
 def _unique_values(endpoint: LocalEndpoint) -> list[IPAddress | str]:

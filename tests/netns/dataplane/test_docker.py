@@ -11,6 +11,7 @@ import pytest
 from support.namespaces import packets
 from support.namespaces.overlay import Overlay
 from support.namespaces.peers import put_peer, remove_peer
+from support.namespaces.segments import BROADCAST, counts, taps
 
 pytestmark = pytest.mark.netns
 
@@ -129,3 +130,22 @@ def test_a_remote_endpoint_is_removed_and_added_many_times(world: Overlay, netwo
     c.call(packets.ping_stop)
     assert ours.plane.check().drift == 0
     assert a.ping("10.0.1.4", count=10) == 10
+
+
+def test_an_engine_is_a_peer_on_a_bridged_network(world: Overlay, network: Any) -> None:
+    """It cannot answer ARP across the tunnel, but receives broadcast and can use a gateway."""
+    net = network(1, "10.0.1.0/24", "10.0.2.0/24", l2=True)
+    ours, engine = with_engine(world, net)
+    a = world.attach(ours, net, "10.0.1.2/24")
+    theirs = {ip: engine.container(f"{ip}/24") for ip in ("10.0.1.4", "10.0.2.4")}
+    introduce(world, ours, engine)
+    for ip, box in theirs.items():
+        assert a.call(packets.ping_until, ip, 10)
+        assert box.ping("10.0.1.2", size=1450) == 1
+    with taps(a, *theirs.values()) as (sender, *receivers):
+        sender.send(BROADCAST)
+        assert counts(receivers, 1, 1) == (1, 1)
+    a.sh("ip addr add 198.18.0.1/32 dev lo")
+    theirs["10.0.1.4"].sh("ip route add 198.18.0.0/24 via 10.0.1.2")
+    assert theirs["10.0.1.4"].ping("198.18.0.1") == 1
+    assert ours.plane.check().drift == 0

@@ -21,7 +21,6 @@ from swarm.errors import (
     InvalidArgumentError,
     NotFoundError,
     PreconditionError,
-    UnimplementedError,
 )
 
 pytestmark = pytest.mark.netns
@@ -129,8 +128,6 @@ def test_a_refused_network_leaves_nothing(world: Overlay, network: Any) -> None:
     one, _ = world.pair(planes=1)
     with pytest.raises(HostError, match="encrypted"):
         one.plane.put_network(network(1, encrypted=True))
-    with pytest.raises(UnimplementedError):
-        one.plane.put_network(network(1, l2=True))
     one.sh("ip link add dockers type vxlan id 4112 dstport 4789")
     with pytest.raises(ConflictError, match="4112"):
         one.plane.put_network(network(1))

@@ -65,7 +65,7 @@ SERVICE_FLAGS = (
     "--constraint=node.platform.os==linux",
 )
 
-OBSTACLES = ("device", "tiny MTU", "layer 2", "paused node")
+OBSTACLES = ("device", "tiny MTU", "conflicting options", "paused node")
 """Things that work on Docker, but that our agent refuses."""
 
 
@@ -168,5 +168,5 @@ def _add_obstacle(design: Design, obstacle: str) -> None:
             design.services.append(Service(name="device", networks=[network], tasks=1, flags=flags))
         case "tiny MTU":
             network.flags = ["--opt=com.docker.network.driver.mtu=500"]
-        case "layer 2":
-            network.flags.append("--opt=overswarm.l2=true")
+        case "conflicting options":
+            network.flags += ["--opt=overswarm.l2=true", "--opt=overswarm.multicast=off"]

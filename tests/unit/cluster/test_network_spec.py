@@ -187,8 +187,6 @@ BAD: list[tuple[NetworkSpec, type[SwarmError], str]] = [
     (opt(MTU, "1355", ipv6_enabled=True), InvalidArgumentError, "1356-65535"),
     (opt(MTU, "65536"), InvalidArgumentError, "not a valid underlay MTU"),
     (opt(MTU, "1" * 5000), InvalidArgumentError, "not a valid underlay MTU"),
-    (opt("overswarm.l2", "true"), UnimplementedError, "bridge"),
-    (opt("overswarm.l2", ""), UnimplementedError, "bridge"),
     (sub("10.1.0.0"), InvalidArgumentError, "invalid CIDR"),
     (sub("10.1.0.0/33"), InvalidArgumentError, "invalid CIDR"),
     (sub("10.1.0.1/24"), InvalidArgumentError, "host bits"),

@@ -37,7 +37,6 @@ from swarm.errors import (
     InvalidArgumentError,
     PreconditionError,
     SwarmError,
-    UnimplementedError,
 )
 from swarm.settings.network_options import parse_options
 from swarm.settings.routes import HostRoute
@@ -402,7 +401,7 @@ def test_an_underlay_with_a_small_mtu(make: Any, settings: DataplaneSettings, ke
 def test_networks_that_this_node_cannot_carry_are_rejected(
     make: Any, settings: DataplaneSettings, kernel: Any
 ) -> None:
-    """The same VNI, an id that begins like another one, or layer 2."""
+    """The same VNI, or an id that begins like another one."""
     reconciler = Reconciler(settings, kernel)
     one = make.network(1)
     reconciler.put_network(one)
@@ -410,8 +409,6 @@ def test_networks_that_this_node_cannot_carry_are_rejected(
         reconciler.put_network(replace(make.network(2), subnets=one.subnets))
     with pytest.raises(ConflictError):
         reconciler.put_network(replace(make.network(2), id=one.id[:12] + "yyy"))
-    with pytest.raises(UnimplementedError):
-        reconciler.put_network(replace(make.network(2), l2=True))
     assert set(kernel.held) == {one.id[:12]}
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+from dataclasses import replace
 
 import pytest
 
@@ -39,6 +40,16 @@ def test_an_ordinary_network() -> None:
     assert found.subnets[0].vni == 4097
     assert found.subnets[0].gateway == ipaddress.ip_address("10.0.1.1")
     assert (found.mtu, found.encrypted, found.internal, found.l2) == (0, False, False, False)
+
+
+def test_a_bridged_network_with_a_policy_from_an_older_leader_is_refused() -> None:
+    options = {VNI: "4097", "overswarm.l2": "true"}
+    network = _network(options, V4)
+    assert overlay_network(network).l2
+    annotations = Annotations(name="lan", labels={"overswarm.policy": "enforce"})
+    spec = NetworkSpec(annotations=annotations, driver_config=Driver(options=options))
+    with pytest.raises(InvalidArgumentError, match="cannot have a policy"):
+        overlay_network(replace(network, spec=spec))
 
 
 def test_vnis_belong_to_ipv4_subnets_in_order() -> None:

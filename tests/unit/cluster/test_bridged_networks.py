@@ -1,0 +1,121 @@
+"""What managers accept on a bridged network, and which nodes get its containers."""
+
+from dataclasses import replace
+
+import pytest
+from support.managers.scheduling.queries import deploy, load
+from support.managers.scheduling.simulated_swarm import running_world
+
+from manager.cluster.networks import create_network
+from manager.cluster.policy import set_policy, why_unfit
+from manager.cluster.tasks import attach_container
+from swarm.contract import AGENT_VERSION_LABEL
+from swarm.contract import LAYER2_OPTION as L2
+from swarm.errors import InvalidArgumentError, PreconditionError
+from swarm.features import FEATURES_LABEL, SUPPORTED, Feature
+from swarm.model import (
+    Annotations,
+    Driver,
+    EngineDescription,
+    NetworkAttachmentConfig,
+    NetworkSpec,
+    Node,
+    NodeDescription,
+    NodeRole,
+    PluginDescription,
+)
+
+CURRENT = {AGENT_VERSION_LABEL: "0.6.0", FEATURES_LABEL: SUPPORTED}
+OLD = {
+    AGENT_VERSION_LABEL: "0.5.0",
+    FEATURES_LABEL: SUPPORTED.replace(Feature.BRIDGED_NETWORKS, ""),
+}
+PLUGINS = (
+    PluginDescription(type="Network", name="overlay"),
+    PluginDescription(type="Runtime", name="container"),
+)
+
+
+def create(tx, options=(), labels=(), **more):
+    spec = NetworkSpec(
+        annotations=Annotations(name="lan", labels=dict(labels)),
+        driver_config=Driver(name="overlay", options={L2: "true", **dict(options)}),
+        **more,
+    )
+    return create_network(tx, spec, network_id="lanid")
+
+
+def add_node(replicas, labels, role):
+    engine = EngineDescription(labels=labels, plugins=PLUGINS)
+    node = Node(id="n", role=role, description=NodeDescription(hostname="n", engine=engine))
+    replicas.transact(lambda tx: tx.create(node))
+
+
+def stored(replicas, **settings):
+    created = []
+    replicas.transact(lambda tx: created.append(create(tx, **settings)))
+    return created[-1]
+
+
+@pytest.mark.parametrize("value", ["", "true", "On", "y", "1"])
+def test_nodes_get_the_spelling_that_older_ones_refuse(replicas, value):
+    network = stored(replicas, options={L2: value, "overswarm.multicast.rate": "5"})
+    assert network.driver_state.options[L2] == "true"
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"options": {L2: "maybe"}}, "must be true or false"),
+        ({"options": {"overswarm.multicast": "swarm"}}, "multicast is only for routed networks"),
+        ({"options": {"overswarm.floating": "10.5.0.9"}}, "can take any free address"),
+        ({"options": {"overswarm.routes": "::/0 via a"}}, "with 'ip route'"),
+        ({"labels": {"overswarm.policy": "audit"}}, "cannot have a policy"),
+        ({"labels": {"overswarm.allow.db": "80 from any"}}, "cannot have a policy"),
+        ({"ingress": True}, "ingress network cannot be bridged"),
+    ],
+)
+def test_what_needs_a_router_is_refused(replicas, settings, message):
+    with pytest.raises(InvalidArgumentError, match=message):
+        stored(replicas, **settings)
+
+
+@pytest.mark.parametrize(("mode", "targets"), [("enforce", {}), ("", {"db": "80 from any"})])
+def test_a_policy_cannot_be_added_later(replicas, mode, targets):
+    stored(replicas)
+    with pytest.raises(InvalidArgumentError, match="cannot have a policy"):
+        replicas.transact(lambda tx: set_policy(tx, "lanid", mode, targets))
+
+
+def test_all_managers_must_know_the_option(replicas):
+    add_node(replicas, OLD, NodeRole.MANAGER)
+    with pytest.raises(PreconditionError, match=r"overswarm.l2 .*\(n runs Overswarm 0.5.0\)"):
+        stored(replicas)
+    network = stored(replicas, options={L2: "false"})
+    assert not why_unfit(NodeDescription(engine=EngineDescription(labels=OLD)), [network])
+
+
+def test_an_older_worker_gets_no_standalone_container(replicas):
+    add_node(replicas, OLD, NodeRole.WORKER)
+    stored(replicas, attachable=True)
+    config = NetworkAttachmentConfig(target="lan")
+    with pytest.raises(PreconditionError, match=r"0\.5\.0, which cannot join bridged network lan"):
+        replicas.transact(
+            lambda tx: attach_container(tx, config, node_id="n", container_id="c", task_id="t")
+        )
+
+
+def test_tasks_go_to_current_nodes_and_docker_engines():
+    with running_world() as world:
+        for node_id, labels in {"n1": CURRENT, "n2": OLD, "n3": {}}.items():
+            engine = EngineDescription(labels=labels, plugins=PLUGINS)
+            world.edit_node(
+                node_id,
+                lambda n, e=engine: replace(n, description=replace(n.description, engine=e)),
+            )
+        world.write(create)
+        world.run(2)
+        spec = world.spec("web", replicas=4)
+        task = replace(spec.task, networks=(NetworkAttachmentConfig(target="lanid"),))
+        deploy(world, replace(spec, task=task))
+        assert load(world) == {"n1": 2, "n3": 2}
