@@ -93,6 +93,11 @@ class GossipNode:
         events = self.db.work()
         return messages or events
 
+    @property
+    def has_work(self) -> bool:
+        """Whether :meth:`work` has anything to do."""
+        return self.swim.has_work or self.db.has_work
+
     def next_deadline(self) -> float | None:
         """Return when :meth:`tick` is due, on the caller's clock."""
         return self.timers.next_deadline()

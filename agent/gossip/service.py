@@ -1,7 +1,8 @@
 """Runs a :class:`~agent.gossip.node.GossipNode` on real sockets and the event loop's clock.
 
-One task drives the node. Datagrams are passed to it as they arrive, so that probes are answered at
-once. Each stream has a task of its own.
+The node is driven in short steps, between which the event loop serves heartbeats and other work.
+Each step first reads the waiting datagrams, so that probes are answered at once and no timer
+expires while its answer is unread. Each stream has a task of its own.
 """
 
 from __future__ import annotations
@@ -30,16 +31,20 @@ from agent.gossip.streams import GossipStreams
 from agent.gossip.swim import security
 from agent.gossip.swim.security import GossipKey
 from agent.gossip.swim.transport import Packet, StreamRequest
-from agent.watched import Wakeup
 from swarm.errors import HostError, InvariantError, WireError
 
 RECEIVE_BUFFER: Final = 4 << 20
+SEND_BUFFER: Final = 4 << 20  # Datagrams for an unreachable neighbour occupy it for seconds.
+MAX_DATAGRAM: Final = 1 << 16
+MAX_READS: Final = 256  # Maximum number of datagrams read in one step.
+_SO_SNDBUFFORCE: Final = 32
+_SO_RCVBUFFORCE: Final = 33
 REPORT_INTERVAL: Final = 60.0
 LINGER: Final = 1.0  # Seconds for which a node keeps responding after it has left.
 _ROUNDING: Final = 0.00049
 """Margin added to timer deadlines, in seconds, because uvloop rounds them to milliseconds.
 
-If a timer fired early, the main loop would spin until the deadline.
+If a timer fired early, the event loop would spin until the deadline.
 """
 
 HARMLESS: Final = {
@@ -95,10 +100,13 @@ class Gossip:
         self.intercept: Callable[[bytes], bool] = lambda _: False
         self.members_changed = asyncio.Event()
         self._ready = asyncio.Event()
-        self._wake = Wakeup()
+        self._member_changes = 0
+        self._failure: asyncio.Future[None] | None = None  # None unless the node is being driven
+        self._next_step: asyncio.Handle | None = None
         self._timer: asyncio.Handle | None = None
+        self._timer_due = 0.0
         self._group: asyncio.TaskGroup | None = None
-        self._datagrams: asyncio.DatagramTransport | None = None
+        self._datagrams: socket.socket | None = None
         self._traffic: Counter[str] = Counter()
         self._streams = GossipStreams(
             self._node, traffic=self._traffic, spawn=self._spawn, node_changed=self._node_changed
@@ -125,9 +133,6 @@ class Gossip:
         try:
             async with asyncio.TaskGroup() as group:
                 self._group = group
-                self._datagrams, _ = await loop.create_datagram_endpoint(
-                    lambda: _DatagramProtocol(self._receive), sock=datagram_socket
-                )
                 server = await asyncio.start_server(self._streams.accept, sock=stream_socket)
                 try:
                     self._node.start(loop.time())
@@ -138,14 +143,11 @@ class Gossip:
                     )
                     group.create_task(self._report_problems())
                     self._ready.set()
-                    await self._drive()
+                    await self._drive(datagram_socket)
                 finally:
                     server.close()
-                    self._datagrams.close()
         finally:
-            self._group = self._datagrams = None
-            if self._timer is not None:
-                self._timer.cancel()
+            self._group = None
             self._ready.clear()
             stream_socket.close()
             datagram_socket.close()
@@ -213,6 +215,11 @@ class Gossip:
         """Return the addresses of all living members."""
         return {ip_address(member.addr) for member in self._node.swim.members.living()}
 
+    @property
+    def member_changes(self) -> int:
+        """The number of times that a member has joined or departed."""
+        return self._node.swim.changes
+
     def knows(self, name: str) -> bool:
         """Return whether gossip has a record of a member, whether it is alive, failed or left."""
         return self._node.db.state.nodes.get(name) is not None
@@ -243,60 +250,98 @@ class Gossip:
         return asyncio.get_running_loop().time()
 
     def _act(self, action: Callable[[], None]) -> None:
-        """Run an action on the gossip state machine, then wake the main loop."""
-        if self._group is not None:
+        """Run an action on the gossip state machine, and schedule the work that it causes."""
+        if self._failure is not None:
             self._node.timers.advance(self._now())
         action()
-        self._wake.set()
-
-    def _receive(self, data: bytes, host: str, port: int) -> None:
-        self._traffic["datagrams_received"] += 1
-        self._traffic["datagram_bytes_received"] += len(data)
-        if self.intercept(data):
-            return
-        self._node.receive_packet(data, host, port, self._now())
-        self._send_outputs()
-        if self._node.swim.has_work:
-            self._wake.set()
-        else:  # a probe or an ack, which changes only deadlines
-            self._set_timer()
+        self._step_soon()
 
     def _node_changed(self) -> None:
-        """Send pending replies immediately, and wake the main loop for the remaining work."""
+        """Send pending replies immediately, and schedule the remaining work."""
         self._send_outputs()
-        self._wake.set()
+        self._step_soon()
 
-    async def _drive(self) -> None:
-        swim = self._node.swim
-        changes = 0
-        while True:
+    async def _drive(self, datagrams: socket.socket) -> None:
+        """Run steps until cancelled, or until one raises an exception."""
+        loop = asyncio.get_running_loop()
+        self._datagrams = datagrams
+        self._failure = loop.create_future()
+        loop.add_reader(datagrams.fileno(), self._step)
+        self._step_soon()
+        try:
+            await self._failure
+        finally:
+            loop.remove_reader(datagrams.fileno())
+            for handle in (self._next_step, self._timer):
+                if handle is not None:
+                    handle.cancel()
+            self._datagrams = self._failure = self._next_step = self._timer = None
+
+    def _step_soon(self) -> None:
+        if self._failure is not None and self._next_step is None:
+            self._next_step = asyncio.get_running_loop().call_soon(self._step)
+
+    def _step(self) -> None:
+        if self._failure is None or self._failure.done():
+            return
+        if self._next_step is not None:
+            self._next_step.cancel()
+            self._next_step = None
+        try:
+            self._read_datagrams()
             now = self._now()
+            self._node.work(now)
             self._node.tick(now)
-            busy = self._node.work(now)
             self._send_outputs()
-            for change in self._node.take_changes():
-                self._on_change(change)
-            for body in self._node.take_direct():
-                try:
-                    self.on_direct(body)
-                except WireError:
-                    self._node.rejects[GossipReject.MALFORMED] += 1
-            if swim.changes != changes:
-                changes = swim.changes
-                self.members_changed.set()
-            if busy:
-                await asyncio.sleep(0)
-                continue
+            self._report_changes()
+        except Exception as error:  # noqa: BLE001  # run() raises it
+            self._failure.set_exception(error)
+            return
+        if self._node.has_work:
+            self._step_soon()
+        else:
             self._set_timer()
-            await self._wake.take()
+
+    def _read_datagrams(self) -> None:
+        assert self._datagrams is not None  # noqa: S101  # set while the node is driven
+        for _ in range(MAX_READS):
+            try:
+                data, sender = self._datagrams.recvfrom(MAX_DATAGRAM)
+            except BlockingIOError:
+                return
+            self._traffic["datagrams_received"] += 1
+            self._traffic["datagram_bytes_received"] += len(data)
+            if not self.intercept(data):
+                self._node.receive_packet(data, sender[0], sender[1], self._now())
+                self._send_outputs()
+
+    def _report_changes(self) -> None:
+        for change in self._node.take_changes():
+            self._on_change(change)
+        for body in self._node.take_direct():
+            try:
+                self.on_direct(body)
+            except WireError:
+                self._node.rejects[GossipReject.MALFORMED] += 1
+        if self._node.swim.changes != self._member_changes:
+            self._member_changes = self._node.swim.changes
+            self.members_changed.set()
 
     def _set_timer(self) -> None:
-        """Schedule a wakeup of the main loop at the gossip node's next deadline."""
-        if self._timer is not None:
-            self._timer.cancel()
+        """Schedule a step at the gossip node's next deadline."""
         deadline = self._node.next_deadline()
+        if self._timer is not None:
+            if deadline is not None and abs(deadline - self._timer_due) < _ROUNDING:
+                return
+            self._timer.cancel()
+            self._timer = None
         if deadline is not None:
-            self._timer = asyncio.get_running_loop().call_at(deadline + _ROUNDING, self._wake.set)
+            self._timer_due = deadline
+            self._timer = asyncio.get_running_loop().call_at(deadline + _ROUNDING, self._timed_step)
+
+    def _timed_step(self) -> None:
+        self._timer = None
+        self._step()
 
     def _send_outputs(self) -> None:
         if self._datagrams is None:
@@ -310,12 +355,12 @@ class Gossip:
                 case _:
                     getattr(self._log, output.level)(output.event, **output.data)
 
-    def _send_packet(self, packet: Packet, datagrams: asyncio.DatagramTransport) -> None:
+    def _send_packet(self, packet: Packet, datagrams: socket.socket) -> None:
         self._traffic["datagrams_sent"] += 1
         self._traffic["datagram_bytes_sent"] += len(packet.data)
         try:
             datagrams.sendto(packet.data, (packet.host, packet.port))
-        except ValueError as error:  # uvloop raises this for an address of the wrong IP version
+        except OSError as error:  # to the protocol, this is a lost datagram like any other
             self._log.debug("gossip.datagram.unsendable", reason=str(error))
 
     async def _wait(self, done: Callable[[], bool], deadline: float) -> None:
@@ -349,23 +394,18 @@ class Gossip:
         return None
 
 
-class _DatagramProtocol(asyncio.DatagramProtocol):
-    """Passes received datagrams to a callback, ignoring errors such as an unreachable port."""
-
-    def __init__(self, receive: Callable[[bytes, str, int], None]) -> None:
-        self._receive = receive
-
-    def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        self._receive(data, addr[0], addr[1])
-
-
 def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
     """Return a stream socket and a datagram socket bound to the same address."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     streams = socket.socket(family, socket.SOCK_STREAM)
     datagrams = socket.socket(family, socket.SOCK_DGRAM)
     streams.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    datagrams.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER)
+    try:  # Only root may exceed the host's limit, which holds about a hundred datagrams.
+        datagrams.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, RECEIVE_BUFFER)
+        datagrams.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, SEND_BUFFER)
+    except PermissionError:
+        datagrams.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER)
+        datagrams.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
     try:
         for sock in (streams, datagrams):
             sock.setblocking(False)

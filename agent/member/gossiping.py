@@ -127,7 +127,7 @@ class Gossiping:
                 timing=LOCAL if self._settings.gossip_timing == "local" else LAN,
             ),
             keys=self.keys(),
-            rng=random.SystemRandom(),
+            rng=random.Random(),  # noqa: S311  # it only chooses peers and delays
             on_change=networks.exchange.entry_changed,
         )
         gossip.intercept = self._intercept
@@ -174,11 +174,15 @@ class Gossiping:
         up to a minute, until another node contacts it.
         """
         saved = self._last_members
+        changes = 0
         while True:
             await next_poll(SAVE_INTERVAL)
+            if gossip.member_changes == changes:
+                continue
             members = tuple(_others(gossip).values())[:SAVED_MEMBERS]
             if not members:
                 continue
+            changes = gossip.member_changes
             if self._last_members:
                 self._last_members = ()
                 self._update_seeds()

@@ -18,13 +18,15 @@ from agent.gossip.networkdb.state import NetworkDBState, ThisNodeNetwork
 from agent.gossip.networkdb.tables import TableKey
 from agent.gossip.networkdb.wire import MAX_TIME, BulkSync, compound, encode
 from agent.gossip.rejects import GossipReject
+from agent.gossip.timers import MergedAction
 
 # Maximum bytes of events in one message. Docker engines reject streams above 20 MiB.
 MAX_PAYLOAD: Final = 1 << 20
 MAX_PENDING: Final = 4096
 MAX_REPLIES: Final = 32  # Maximum number of concurrent replies to one peer.
 JOIN_PEERS: Final = 8  # peers to sync with after joining a network
-DISCOVERED_PEERS: Final = 3  # peers to sync with when a push/pull reveals new ones on a network
+DISCOVERED_PEERS: Final = 3  # Maximum number of new or returned peers to sync with at once.
+DISCOVERERS: Final = 8  # The average number of nodes that sync with each such peer.
 DISCOVERY_DELAY: Final = 0.1
 COMPARE_DELAY: Final = 1.0  # Seconds to wait for the remaining messages of a reply.
 SMALL_JOB: Final = 200  # Jobs with up to this many events are not queued.
@@ -105,6 +107,8 @@ class BulkSyncs:
         self._publisher = publisher
         self._work_queue = work_queue
         self._discovered: dict[str, set[str]] = {}
+        self._returned: set[str] = set()
+        self._discovery = MergedAction(state.timers, self._sync_discovered, delay=DISCOVERY_DELAY)
         self._replies: Counter[str] = Counter()
 
     def start(self) -> None:
@@ -144,21 +148,37 @@ class BulkSyncs:
 
     def node_discovered(self, network: str, node: str) -> None:
         """Schedule bulk syncs with some of the nodes newly discovered on a network."""
-        if not self._discovered:
-            self._state.timers.after(DISCOVERY_DELAY, self._sync_discovered)
         self._discovered.setdefault(network, set()).add(node)
+        self._discovery.request()
+
+    def node_returned(self, node: NodeRecord) -> None:
+        """Schedule bulk syncs with some of the nodes that are back after a failure."""
+        self._returned.add(node.name)
+        for network in self._shared(node):
+            self._discovered.setdefault(network, set()).add(node.name)
+        self._discovery.request()
 
     def _sync_discovered(self) -> None:
-        discovered = self._discovered
-        self._discovered = {}
+        """Sync with so few nodes that neither side is flooded, whatever the size of the cluster.
+
+        What one node learns in a bulk sync, it gossips to the others.
+        """
+        state = self._state
+        discovered, returned = self._discovered, self._returned
+        self._discovered, self._returned = {}, set()
         by_node: dict[NodeRecord, list[str]] = {}
         for network, names in discovered.items():
-            if self._state.joined(network) is not None:
-                nodes = [n for n in self._state.nodes.active_on(network) if n.name in names]
-                for node in sample(self._state.rng, nodes, DISCOVERED_PEERS):
+            peers = state.nodes.active_on(network)
+            if peers and state.joined(network) is not None:
+                nodes = [node for node in peers if node.name in names]
+                share = int(DISCOVERERS * len(nodes) / len(peers) + state.rng.random())
+                for node in sample(state.rng, nodes, min(share, DISCOVERED_PEERS)):
                     by_node.setdefault(node, []).append(network)
         for node, networks in by_node.items():
             self.request(node, networks)
+        # Docker engines forget the networks of a node that they have lost.
+        if state.rng.random() * state.nodes.active_count < DISCOVERERS * len(returned):
+            self._publisher.announce_soon(entries=False)
 
     def request_shared(self, node: NodeRecord) -> None:
         self.request(node, self._shared(node))

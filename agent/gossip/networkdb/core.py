@@ -61,6 +61,10 @@ LEAVE_GRACE: Final = 60.0
 # MAX_RETRY with the size of the cluster, because every node makes such attempts.
 MIN_RETRY: Final = 3.0
 MAX_RETRY: Final = 30.0
+# An attempt exchanges the whole member list. So only this many nodes contact a failed one in each
+# round, and the rounds become longer in clusters above RECONNECT_SIZE nodes.
+RECONNECTORS: Final = 4
+RECONNECT_SIZE: Final = 100
 
 
 class NetworkDB:
@@ -86,6 +90,7 @@ class NetworkDB:
         self.deferred = DeferredEvents()
         self.trimmed = 0
         self.direct_messages: list[bytes] = []
+        self._is_reconnecting = False
         self._work_queue = WorkQueue(rejects)
         self.bulk_syncs = BulkSyncs(self.state, self.publisher, self._work_queue)
         swim.delegate = self
@@ -96,9 +101,10 @@ class NetworkDB:
         self._broadcaster.start()
         self.bulk_syncs.start()
         state.timers.after(state.rng.random() * state.timing.reap_interval, self._reap_tick)
-        state.timers.after(
-            state.rng.random() * state.timing.reconnect_interval, self._reconnect_tick
-        )
+
+    @property
+    def has_work(self) -> bool:
+        return bool(self._work_queue)
 
     def work(self) -> bool:
         """Process one slice of the queued large messages, and return whether work remains."""
@@ -418,13 +424,14 @@ class NetworkDB:
             if entry.visible:
                 self.state.tables.hide(network, key, entry, now + timing.tombstone_age)
         self.publisher.take_over_from(node)
+        if not self._is_reconnecting:
+            self._schedule_reconnection(self.state.rng.random())
 
     def _node_returned(self, node: NodeRecord) -> None:
         for network, key, entry in self.state.tables.owned_by(node.name):
             if entry.hidden:
                 self.state.tables.unhide(network, key, entry)
-        self.bulk_syncs.request_shared(node)
-        self.publisher.announce_soon(entries=False)
+        self.bulk_syncs.node_returned(node)
 
     def _node_left(self, node: NodeRecord) -> None:
         self.state.nodes.set_state(node, NodeRecordState.LEFT, self.state.timers.now)
@@ -476,17 +483,29 @@ class NetworkDB:
             self.state.nodes.set_state(node, NodeRecordState.ACTIVE, now)
             self.publisher.announce_soon(entries=False)
 
+    def _schedule_reconnection(self, rounds: float) -> None:
+        state = self.state
+        self._is_reconnecting = True
+        size = state.nodes.active_count + len(self._failed_nodes())
+        interval = state.timing.reconnect_interval * max(1.0, size / RECONNECT_SIZE)
+        state.timers.after(rounds * interval, self._reconnect_tick)
+
+    def _failed_nodes(self) -> list[NodeRecord]:
+        inactive = self.state.nodes.inactive.values()
+        return [node for node in inactive if node.state is NodeRecordState.FAILED]
+
     def _reconnect_tick(self) -> None:
         """Try to reconnect to one failed node, with exponential backoff for each node."""
         state = self.state
-        state.timers.after(state.timing.reconnect_interval, self._reconnect_tick)
+        failed = self._failed_nodes()
+        if not failed:
+            self._is_reconnecting = False
+            return
+        self._schedule_reconnection(1.0)
+        if state.rng.random() * state.nodes.active_count > RECONNECTORS * len(failed):
+            return
         now = state.timers.now
-        failed = [
-            node
-            for node in state.nodes.inactive.values()
-            if node.state is NodeRecordState.FAILED and node.retry_at <= now
-        ]
-        for node in sample(state.rng, failed, 1):
+        for node in sample(state.rng, [node for node in failed if node.retry_at <= now], 1):
             node.retry_at = now + node.retry_pause * (0.75 + state.rng.random() / 2)
             longest = min(MAX_RETRY, max(MIN_RETRY, state.nodes.active_count / 8))
             node.retry_pause = min(node.retry_pause * 1.5, longest)

@@ -26,7 +26,7 @@ from agent.gossip.networkdb.wire import (
 )
 from agent.gossip.records import is_draining
 from agent.gossip.swim.queue import TransmitLimitedQueue
-from agent.gossip.timers import Timer
+from agent.gossip.timers import MergedAction
 from swarm.errors import InvalidArgumentError, PreconditionError
 
 # Minimum interval between republications of a conflicting entry, in seconds.
@@ -48,7 +48,9 @@ class Publisher:
         self._state = state
         self._broadcaster = broadcaster
         self._node_event = f"node/{state.name}"
-        self._announce_timer: Timer | None = None
+        self._announcement = MergedAction(
+            state.timers, self._announce_all, delay=state.timing.reannounce_delay
+        )
         self._announce_entries = False
 
     # -- node and network events -----------------------------------------------------------
@@ -115,13 +117,9 @@ class Publisher:
     def announce_soon(self, *, entries: bool) -> None:
         """Schedule a new announcement of all joined networks, and optionally of all entries."""
         self._announce_entries = self._announce_entries or entries
-        if self._announce_timer is None:
-            self._announce_timer = self._state.timers.after(
-                self._state.timing.reannounce_delay, self._announce_all
-            )
+        self._announcement.request()
 
     def _announce_all(self) -> None:
-        self._announce_timer = None
         entries = self._announce_entries
         self._announce_entries = False
         for network in self._state.joined_networks():

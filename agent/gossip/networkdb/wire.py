@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
+from functools import lru_cache
 from typing import Final
 
 from google.protobuf.message import Message
@@ -24,6 +25,7 @@ MAX_NETWORK_EVENTS: Final = 1 << 18  # Maximum number of network events in one p
 COMPOUND_HEADER: Final = 5  # Overhead of a compound message below 16 KiB, in bytes.
 COMPOUND_PART: Final = 6  # Overhead of each event in a compound message, in bytes.
 
+_MAX_CACHED: Final = 1024  # bytes
 _COMPOUND_START = b"\x08\x05"  # the type field, which every writer puts first
 
 
@@ -195,6 +197,16 @@ def decode_untrusted(data: bytes) -> GossipMessage:
     Raises:
         WireError: the type is unknown, the message malformed, or a limit exceeded.
     """
+    return _decode_recent(data) if len(data) <= _MAX_CACHED else _decode(data)
+
+
+@lru_cache(maxsize=256)
+def _decode_recent(data: bytes) -> GossipMessage:
+    """Decode an event, which usually arrives a dozen times."""
+    return _decode(data)
+
+
+def _decode(data: bytes) -> GossipMessage:
     outer = parse_untrusted(pb.GossipMessage, data)
     match outer.type:
         case pb.MESSAGE_TYPE_TABLE_EVENT:

@@ -5,6 +5,9 @@ and tries a stream. A member that stays silent is suspected; unless it refutes w
 incarnation, it is declared dead when the suspicion timeout ends. Messages about members are
 gossiped, and push/pulls over streams compare the whole member list now and then.
 
+Unlike memberlist, a node does not take another's word for a death: it asks the member itself first
+(see :mod:`agent.gossip.swim.suspicions`).
+
 Sources: Das, Gupta, Motivala, "SWIM"; Dadgar, Phillips, Currey, "Lifeguard"; memberlist 0.2 to 0.6
 for all details.
 """
@@ -34,15 +37,18 @@ from agent.gossip.swim.members import (
     valid_address,
 )
 from agent.gossip.swim.queue import TransmitLimitedQueue, retransmit_limit
+from agent.gossip.swim.suspicions import Suspicions
 from agent.gossip.swim.transport import Frame, GossipTransport
 from agent.gossip.swim.wire import MemberState
 from agent.gossip.timers import Timer, Timers
 from swarm.errors import WireError
 
-MAX_INBOX: Final = 4096  # Maximum number of messages waiting to be processed.
+MAX_INBOX: Final = 4096  # Maximum number of waiting messages about members, and of other ones.
+MAX_DOUBTS: Final = 4  # Maximum number of doubted members that are probed in one gossip round.
 MAX_RELAYS: Final = 1024  # Maximum number of concurrent pings on behalf of other members.
 MAX_INCARNATION: Final = 0xFFFFFFFF
 _PROBE_KINDS: Final = {wire.Kind.PING, wire.Kind.INDIRECT_PING, wire.Kind.ACK, wire.Kind.NACK}
+_ACCUSATION_KINDS: Final = {wire.Kind.SUSPECT, wire.Kind.DEAD}
 
 # The lowest protocol version that supports each feature.
 _STREAM_PING_VERSION: Final = 3
@@ -133,11 +139,17 @@ class Swim:
         self._timers = timers
         self._rng = rng
         self._rejects = rejects
-        self._inbox: deque[bytes] = deque()
+        self._encoded_name = name.encode()
+        self._inbox: deque[bytes] = deque()  # messages about members
+        self._user_inbox: deque[bytes] = deque()
         self._seq_no = rng.randrange(1 << 16)
         self._probes: dict[int, _Probe] = {}
         self._relays: dict[int, tuple[str, int, int]] = {}  # requester's host, port and seq_no
-        self._suspicions: dict[str, tuple[Suspicion, Timer]] = {}
+        self._suspicions = Suspicions(
+            timers, challenge=self._challenge, declare_dead=self._declare_dead
+        )
+        # The incarnations at which push/pulls have reported living members as suspect or dead.
+        self._doubts: dict[str, int] = {}
 
     def start(self) -> None:
         """Announce this node and start the periodic tasks, each with a random initial delay."""
@@ -169,24 +181,34 @@ class Swim:
     # -- receiving -------------------------------------------------------------------------
 
     def receive_packet(self, data: bytes, host: str, port: int) -> None:
-        """Handle a datagram's probe messages immediately, and queue the rest for :meth:`work`."""
+        """Handle a datagram's urgent messages immediately, and queue the rest for :meth:`work`.
+
+        Probes and accusations against this node are urgent.
+        """
         for message in self.transport.open_packet(data):
-            if message[0] in _PROBE_KINDS:
+            kind = message[0]
+            inbox = self._user_inbox if kind == wire.Kind.USER else self._inbox
+            # The name may also be the accuser's. Handling that message early does no harm.
+            is_accused = kind in _ACCUSATION_KINDS and self._encoded_name in message
+            if kind in _PROBE_KINDS or is_accused:
                 self._handle(message, host, port)
-            elif len(self._inbox) < MAX_INBOX:
-                self._inbox.append(message)
+            elif len(inbox) < MAX_INBOX:
+                inbox.append(message)
             else:
                 self._rejects[GossipReject.OVERFLOW] += 1
 
     @property
     def has_work(self) -> bool:
         """Whether any received messages are queued for :meth:`work`."""
-        return bool(self._inbox)
+        return bool(self._inbox or self._user_inbox)
 
     def work(self, limit: int) -> bool:
-        """Process up to ``limit`` waiting messages; return whether there are more."""
-        for _ in range(min(limit, len(self._inbox))):
-            self._handle(self._inbox.popleft(), "", 0)
+        """Process up to ``limit`` waiting messages, those about members first.
+
+        Return whether there are more.
+        """
+        for _ in range(min(limit, len(self._inbox) + len(self._user_inbox))):
+            self._handle((self._inbox or self._user_inbox).popleft(), "", 0)
         return self.has_work
 
     def _handle(self, data: bytes, host: str, port: int) -> None:
@@ -212,10 +234,8 @@ class Swim:
                     probe.nacks += 1
             case wire.Alive():
                 self._alive(message)
-            case wire.Suspect():
-                self._suspect(message)
-            case wire.Dead():
-                self._dead(message)
+            case wire.Suspect() | wire.Dead():
+                self._accused(message, host, port)
             case wire.UserMessage():
                 self.delegate.notify_message(message.body)
 
@@ -310,30 +330,47 @@ class Swim:
     def _probe_tick(self) -> None:
         timing = self.timing
         now = self._timers.now
-        interval = self.awareness.scale(timing.probe_interval)
-        self._timers.after(interval, self._probe_tick)
+        self._timers.after(self.awareness.scale(timing.probe_interval), self._probe_tick)
 
         def is_expired(member: SwimMember) -> bool:
             return member.gone and now - member.changed > timing.gossip_to_dead
 
         member = self.members.next_probe(skip=self.name, expired=is_expired)
-        if member is None:
-            return
+        if member is not None:
+            is_suspect = member.state is MemberState.SUSPECT
+            self._probe(member, member.incarnation if is_suspect else None)
+
+    def _probe(self, member: SwimMember, accused_at: int | None) -> None:
+        """Ping a member. ``accused_at`` is an incarnation that it should refute, if any."""
+        ends = self._timers.now + self.awareness.scale(self.timing.probe_interval)
         seq_no = self._next_seq_no()
-        probe = self._probes[seq_no] = _Probe(member, member.incarnation, ends=now + interval)
-        ping = self._ping(seq_no, member.name)
-        if member.state is MemberState.ALIVE:
-            self._send(ping, member.host, member.port)
-        else:  # Include the suspicion, so that the member can refute it.
-            suspect = wire.Suspect(
-                incarnation=member.incarnation, node=member.name, from_=self.name
-            )
-            parts = [wire.encode_packet(ping), wire.encode_packet(suspect)]
-            self._send_to_member(member, self._with_broadcasts(parts))
+        probe = self._probes[seq_no] = _Probe(member, member.incarnation, ends=ends)
+        if accused_at is None:
+            self._send(self._ping(seq_no, member.name), member.host, member.port)
+        else:
+            self._challenge(member, seq_no, accused_at)
         probe.timers = (
-            self._timers.after(timing.probe_timeout, lambda: self._probe_indirectly(seq_no)),
-            self._timers.at(now + interval, lambda: self._end_probe(seq_no)),
+            self._timers.after(self.timing.probe_timeout, lambda: self._probe_indirectly(seq_no)),
+            self._timers.at(ends, lambda: self._end_probe(seq_no)),
         )
+
+    def _challenge(self, member: SwimMember, seq_no: int, incarnation: int = 0) -> None:
+        """Ping a member and tell it of a suspicion, so that it can refute it."""
+        suspect = wire.Suspect(
+            incarnation=max(incarnation, member.incarnation), node=member.name, from_=self.name
+        )
+        parts = [wire.encode_packet(self._ping(seq_no, member.name)), wire.encode_packet(suspect)]
+        self._send_to_member(member, self._with_broadcasts(parts))
+
+    def _probe_doubted(self) -> None:
+        """Probe a few of the members that push/pulls have reported as suspect or dead."""
+        probed = 0
+        while self._doubts and probed < MAX_DOUBTS:
+            name, incarnation = self._doubts.popitem()
+            member = self.members.get(name)
+            if member and self._is_alive_peer(member) and member.incarnation <= incarnation:
+                self._probe(member, incarnation)
+                probed += 1
 
     def _probe_indirectly(self, seq_no: int) -> None:
         """Retry an unanswered ping indirectly through other members, and directly over TCP."""
@@ -381,6 +418,7 @@ class Swim:
             return
         member = probe.member
         if probe.stream_ack:
+            self._suspicions.answered(member.name)
             self.awareness.apply(-1)
             self.transport.log(
                 "gossip.member.datagrams_lost", "warning", member=member.name, host=member.host
@@ -401,9 +439,12 @@ class Swim:
             self.awareness.apply(-1)
             for timer in probe.timers:
                 timer.cancel()
+            self._suspicions.answered(probe.member.name)
         elif seq_no in self._relays:
             host, port, their_seq_no = self._relays.pop(seq_no)
             self._send(wire.Ack(seq_no=their_seq_no), host, port)
+        else:
+            self._suspicions.acknowledged(seq_no)
 
     def _relay_ping(self, request: wire.IndirectPing, host: str, port: int) -> None:
         """Ping a member on behalf of another member, and forward the ack."""
@@ -447,7 +488,7 @@ class Swim:
             return
         if not moved and alive.incarnation <= member.incarnation:
             return
-        self._clear_suspicion(member.name)
+        self._suspicions.close(member.name)
         was_gone = member.gone
         member.incarnation = alive.incarnation
         member.addr = alive.addr
@@ -495,44 +536,52 @@ class Swim:
         if conflicts or alive.incarnation > self.me.incarnation:
             self._refute(alive.incarnation, dead=False)
 
+    def _accused(self, report: wire.Suspect | wire.Dead, host: str, port: int) -> None:
+        """Handle a report that a member is suspect or dead, or has left."""
+        if isinstance(report, wire.Suspect):
+            self._suspect(report)
+        elif report.node in {self.name, report.from_}:
+            self._dead(report)
+        else:
+            self._reported_dead(report)
+        if report.node == self.name and not self.leaving:
+            # The sender has not heard the refutation, and gossip may take long to reach it.
+            self._send(alive_message(self.me), host, port)
+
     def _suspect(self, suspect: wire.Suspect) -> None:
         member = self.members.get(suspect.node)
-        if member is None or suspect.incarnation < member.incarnation:
-            return
-        if member.name in self._suspicions:
-            suspicion, timer = self._suspicions[member.name]
-            if suspicion.confirm(suspect.from_):
-                timer.cancel()
-                self._set_suspicion(member, suspicion)
-                self.broadcasts.put(member.name, wire.encode_packet(suspect))
-            return
-        if member.state is not MemberState.ALIVE:
+        if member is None or suspect.incarnation < member.incarnation or member.gone:
             return
         if member is self.me:
             self._refute(suspect.incarnation, dead=False)
             return
-        self.broadcasts.put(member.name, wire.encode_packet(suspect))
         member.incarnation = suspect.incarnation
+        if member.name not in self._suspicions:
+            self._open_suspicion(member, suspect.from_)
+        elif not self._suspicions.confirm(member.name, suspect.from_):
+            return
+        self.broadcasts.put(member.name, wire.encode_packet(suspect))
+
+    def _reported_dead(self, dead: wire.Dead) -> None:
+        member = self.members.get(dead.node)
+        if member is None or dead.incarnation < member.incarnation or member.gone:
+            return
+        member.incarnation = dead.incarnation
+        if member.name not in self._suspicions:
+            self._open_suspicion(member, dead.from_)
+        self._suspicions.reported_dead(member.name, dead.from_)
+
+    def _open_suspicion(self, member: SwimMember, from_: str) -> None:
         self._set_state(member, MemberState.SUSPECT)
         suspicion = Suspicion(
-            suspect.from_, now=self._timers.now, members=len(self.members), timing=self.timing
+            from_, now=self._timers.now, members=len(self.members), timing=self.timing
         )
-        self._set_suspicion(member, suspicion)
-        self.transport.log(
-            "gossip.member.suspected", member=member.name, suspected_by=suspect.from_
-        )
+        self._suspicions.open(member, suspicion, self._next_seq_no())
+        self.transport.log("gossip.member.suspected", member=member.name, suspected_by=from_)
 
-    def _set_suspicion(self, member: SwimMember, suspicion: Suspicion) -> None:
-        def expire() -> None:
-            self._dead(wire.Dead(incarnation=member.incarnation, node=member.name, from_=self.name))
-
-        timer = self._timers.at(suspicion.deadline, expire)
-        self._suspicions[member.name] = (suspicion, timer)
-
-    def _clear_suspicion(self, name: str) -> None:
-        if name in self._suspicions:
-            _, timer = self._suspicions.pop(name)
-            timer.cancel()
+    def _declare_dead(self, member: SwimMember, declared_by: str) -> None:
+        from_ = declared_by or self.name
+        self._dead(wire.Dead(incarnation=member.incarnation, node=member.name, from_=from_))
 
     def _dead(self, dead: wire.Dead) -> None:
         member = self.members.get(dead.node)
@@ -541,7 +590,7 @@ class Swim:
         if member is self.me and not self.leaving:
             self._refute(dead.incarnation, dead=True)
             return
-        self._clear_suspicion(member.name)
+        self._suspicions.close(member.name)
         self.broadcasts.put(member.name, wire.encode_packet(dead))
         member.incarnation = dead.incarnation
         left = dead.from_ == dead.node
@@ -579,7 +628,8 @@ class Swim:
     # -- gossip and push/pull --------------------------------------------------------------
 
     def _has_news(self) -> bool:
-        return len(self.members) > 1 and bool(self.broadcasts or self.delegate.broadcasts)
+        has_news = self.broadcasts or self.delegate.broadcasts or self._doubts
+        return len(self.members) > 1 and bool(has_news)
 
     def _gossip_tick(self) -> None:
         timing = self.timing
@@ -591,6 +641,7 @@ class Swim:
             )
             return member is not self.me and (recently_dead or not member.gone)
 
+        self._probe_doubted()
         for member in self.members.sample(timing.gossip_nodes, eligible):
             if parts := self._with_broadcasts([]):
                 self._send_to_member(member, parts)
@@ -663,20 +714,26 @@ class Swim:
         return replaced
 
     def _merge(self, remote: wire.PushPull) -> None:
-        """Merge a peer's member list. Members that it reports as dead are only marked suspect."""
+        """Merge a peer's member list.
+
+        A peer that returns from a partition reports most members as dead. Suspecting them all would
+        flood gossip, so they are only probed, a few at a time and in random order.
+        """
+        doubts = []
         for node in remote.nodes:
-            match node.state:
-                case MemberState.ALIVE:
-                    self._alive(alive_message(node))
-                case MemberState.LEFT:
-                    self._dead(
-                        wire.Dead(incarnation=node.incarnation, node=node.name, from_=node.name)
-                    )
-                case MemberState.DEAD | MemberState.SUSPECT:
-                    if node.name == self.name and node.state is MemberState.DEAD:
-                        self.delegate.notify_declared_dead()
-                    self._suspect(
-                        wire.Suspect(incarnation=node.incarnation, node=node.name, from_=self.name)
-                    )
+            if node.state is MemberState.ALIVE:
+                self._alive(alive_message(node))
+            elif node.state is MemberState.LEFT:
+                self._dead(wire.Dead(incarnation=node.incarnation, node=node.name, from_=node.name))
+            elif node.name == self.name:
+                if node.state is MemberState.DEAD:
+                    self.delegate.notify_declared_dead()
+                self._suspect(
+                    wire.Suspect(incarnation=node.incarnation, node=node.name, from_=self.name)
+                )
+            elif self.members.get(node.name) is not None:
+                doubts.append((node.name, node.incarnation))
+        self._rng.shuffle(doubts)
+        self._doubts.update(doubts)
         if remote.user_state:
             self.delegate.merge_remote_state(remote.user_state)

@@ -58,6 +58,10 @@ class Suspicion:
         self._from.add(from_)
         return True
 
+    def restart(self, now: float) -> None:
+        """Start the timeout again. The confirmations still count."""
+        self._start = now
+
     @property
     def deadline(self) -> float:
         """The time at which the suspected member will be declared dead."""

@@ -14,6 +14,7 @@ import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from enum import IntEnum
+from functools import lru_cache
 from typing import Any, Final, TypeVar
 
 import msgpack  # type: ignore[import-untyped]
@@ -206,6 +207,8 @@ _PACKETS: Final[dict[int, type[PacketMessage]]] = {
     Kind.ALIVE: Alive,
     Kind.DEAD: Dead,
 }
+_GOSSIPED: Final = {Suspect, Alive, Dead}
+_MAX_CACHED: Final = 256  # bytes
 _KINDS: Final[dict[type, int]] = {
     **{message: kind for kind, message in _PACKETS.items()},
     ErrorResponse: Kind.ERROR,
@@ -329,7 +332,15 @@ def decode_packet_untrusted(data: bytes) -> PacketMessage:
     message = _PACKETS.get(data[0])
     if message is None:
         raise WireError(f"message type {data[0]} is not allowed in a datagram")
+    if message in _GOSSIPED and len(data) <= _MAX_CACHED:
+        return _decode_gossiped(data)
     return _Reader(data[1:]).read(message)
+
+
+@lru_cache(maxsize=512)
+def _decode_gossiped(data: bytes) -> PacketMessage:
+    """Decode a message about a member, which usually arrives a dozen times."""
+    return _Reader(data[1:]).read(_PACKETS[data[0]])
 
 
 def encode_stream(message: StreamMessage) -> bytes:

@@ -15,6 +15,7 @@ from agent.gossip.swim import wire
 from agent.gossip.swim.members import VSN
 from agent.gossip.swim.security import GossipKeyring
 from agent.gossip.swim.transport import Packet, StreamRequest
+from agent.gossip.timers import MAX_LATENESS
 from support.gossip.simulation import decode_frame, visible_entries
 
 NET, TABLE = "net-a", "endpoint_table"
@@ -160,7 +161,7 @@ class Peer:
     def pass_time(self, seconds: float, *, step: float = 0.05) -> None:
         end = self.now + seconds
         while self.now < end - 1e-9:
-            self.now = min(end, self.now + step)
+            self.now = min(end, self.now + step, self.node.next_deadline() + MAX_LATENESS)
             self.node.tick(self.now)
             while self.node.work(self.now):
                 pass
@@ -175,6 +176,21 @@ class Peer:
         for name in names:
             addr = bytes((10, 0, 0, int(name.lstrip("n"))))
             self.send(alive(name, addr=addr, incarnation=incarnation))
+
+    def kill(self, name: str) -> None:
+        """Report a member as dead, and let time pass until the node has confirmed that."""
+        acks, self.acks = self.acks, False
+        member = self.node.swim.members.get(name)
+        self.send(dead(name, member.incarnation))
+        for _ in range(100):
+            for _, ping in self.take_sent(wire.Ping):
+                if ping.node != name:
+                    self.send(wire.Ack(seq_no=ping.seq_no))
+            if member.gone:
+                break
+            self.pass_time(0.05)
+        self.acks = acks
+        assert member.gone
 
     def take_sent(self, kind: type) -> list[tuple[str, wire.PacketMessage]]:
         """Return and forget the messages of one kind that the node has sent."""

@@ -24,6 +24,9 @@ MAX_DELAY = 3.0  # seconds by which a reordered datagram is late
 FREQUENT = replace(LAN, push_pull_interval=10.0, bulk_sync_interval=8.0, rejoin_interval=10.0)
 """Timing with shorter intervals than those of engines, so that less time has to be simulated."""
 
+Input = Packet | StreamRequest | bytes | None
+"""What a host handles: a datagram, a request, the reply to a request, or nothing but time."""
+
 
 def key_set(generation: int) -> list[GossipKey]:
     """Return the three keys that are valid after some rotations."""
@@ -318,7 +321,11 @@ class Simulation:
     def _wake(self, host: Host, when: float) -> None:
         if host.next_tick == when:
             host.next_tick = float("inf")
-            self._tick(host)
+            self._run_on(host, partial(self._tick, host))
+
+    def _run_on(self, host: Host, action: Callable[[], None], received: Input = None) -> None:
+        """Let a host handle a timer or an input. Here, hosts are infinitely fast."""
+        action()
 
     # -- the network -----------------------------------------------------------------------
 
@@ -351,6 +358,9 @@ class Simulation:
             if host.paused:
                 host.received.append((packet.data, sender.address))
                 return
+            self._run_on(host, partial(receive, host), packet)
+
+        def receive(host: Host) -> None:
             host.node.receive_packet(packet.data, sender.address, PORT, self.now + host.clock)
             self.process(host)
 
@@ -363,7 +373,12 @@ class Simulation:
         self.traffic.streams += 1
         self.traffic.stream_bytes += len(request.frame)
 
+        deadline = self.now + request.timeout
+
         def finish_after(delay: float, reply: bytes | None = None, error: str = "") -> None:
+            if self.now + delay > deadline:
+                delay, reply, error = max(0.0, deadline - self.now), None, "timed out"
+
             def finish() -> None:
                 if not sender.up or sender.paused:
                     return
@@ -375,7 +390,7 @@ class Simulation:
                 sender.node.finish_request(request, frame, failure, self.now + sender.clock)
                 self.process(sender)
 
-            self._at(self.now + delay, finish)
+            self._at(self.now + delay, partial(self._run_on, sender, finish, reply))
 
         def arrive() -> None:
             host = self._reach(sender.address, request.host)
@@ -384,16 +399,19 @@ class Simulation:
             elif host is None or host.paused or (request.host, sender.address) in self.blocked:
                 finish_after(request.timeout, error="timed out")
             else:
-                try:
-                    frame = decode_frame(host.node, request.frame)
-                except WireError:
-                    finish_after(0.001, error="closed")
-                    return
-                reply = host.node.serve_stream(frame, self.now + host.clock)
-                self.traffic.stream_bytes += len(reply or b"")
-                self.process(host)
-                closed = request.expects_reply and reply is None
-                finish_after(self._latency(), reply, "closed" if closed else "")
+                self._run_on(host, partial(serve, host), request)
+
+        def serve(host: Host) -> None:
+            try:
+                frame = decode_frame(host.node, request.frame)
+            except WireError:
+                finish_after(0.001, error="closed")
+                return
+            reply = host.node.serve_stream(frame, self.now + host.clock)
+            self.traffic.stream_bytes += len(reply or b"")
+            self.process(host)
+            closed = request.expects_reply and reply is None
+            finish_after(self._latency(), reply, "closed" if closed else "")
 
         delay = self._stream_delay()
         if delay > request.timeout:

@@ -118,7 +118,7 @@ def test_events_are_unknown_again_after_a_deletion_or_failure(db: Peer) -> None:
     db.send_events(table_event("n1", 5))
     assert db.visible() == {}
     db.send_events(table_event("n1", 7))
-    db.send(dead("n1"))
+    db.kill("n1")
     db.send_events(table_event("n1", 7))
     assert db.visible() == {}  # the entry is hidden
     assert not db.node.db.state.tables._known
@@ -207,7 +207,7 @@ def test_suspected_node_keeps_its_entries(db: Peer) -> None:
 def test_entries_of_a_failed_node_are_hidden_until_it_returns(db: Peer) -> None:
     db.send_events(table_event("n1", 5), table_event("n1", 6, key="deleted"))
     db.take_changes()
-    db.send(dead("n1"))
+    db.kill("n1")
     assert db.visible() == {}
     assert {change[0] for change in db.take_changes()} == {ChangeKind.DELETE}
     db.send_events(table_event("n1", 8, b"newer"), delete_event("n1", 9, key="deleted"))
@@ -217,13 +217,14 @@ def test_entries_of_a_failed_node_are_hidden_until_it_returns(db: Peer) -> None:
     db.add_members("n1", incarnation=2)
     assert db.visible() == {"k": ("n1", b"newer")}
     assert db.take_changes() == [(ChangeKind.CREATE, "k", b"newer")]
+    db.pass_time(0.15)
     ((host, message, _),) = db.take_syncs()
     assert (host, message.networks, message.unsolicited) == ("10.0.0.1", (NET,), True)
 
 
 def test_hidden_entries_expire_after_half_an_hour(db: Peer) -> None:
     db.send_events(table_event("n1", 5))
-    db.send(dead("n1"))
+    db.kill("n1")
     db.take_syncs()
     db.send_events(bulk_sync("n2", 20, unsolicited=True))
     ((_, _, events),) = db.take_syncs()
@@ -263,7 +264,7 @@ def test_node_that_stays_alive_after_its_leave_event_has_not_left(db: Peer) -> N
 
 def test_new_node_replaces_a_failed_one_at_its_address(db: Peer) -> None:
     db.send_events(table_event("n1", 5))
-    db.send(dead("n1"))
+    db.kill("n1")
     db.send(alive("n9", addr=b"\x0a\x00\x00\x01"))
     assert db.node.db.state.tables.size == 0
 
@@ -272,7 +273,7 @@ def test_new_node_replaces_an_active_one_at_its_address_when_that_fails(db: Peer
     db.send_events(table_event("n1", 5))
     db.send(alive("n9", addr=b"\x0a\x00\x00\x01"))
     assert db.visible() == {"k": ("n1", b"v")}
-    db.send(dead("n1"))
+    db.kill("n1")
     assert db.node.db.state.tables.size == 0
 
 
@@ -288,7 +289,7 @@ def joins(peer: Peer, host: str) -> int:
 
 def test_failed_node_is_contacted_less_and_less_often(db: Peer) -> None:
     """At first every second, later every three seconds."""
-    db.send(dead("n1"))
+    db.kill("n1")
     db.requests.clear()
     db.pass_time(10.0)
     assert 4 <= joins(db, "10.0.0.1") <= 10
@@ -296,16 +297,51 @@ def test_failed_node_is_contacted_less_and_less_often(db: Peer) -> None:
     assert 75 <= joins(db, "10.0.0.1") <= 110
 
 
-def test_failed_node_is_contacted_rarely_in_a_large_cluster(db: Peer) -> None:
-    db.send(dead("n1"))
-    for index in range(400):
-        db.node.swim._alive(alive(f"x{index}", addr=bytes((10, 9, index >> 8, index & 255))))
-    db.acks = False
-    db.node.swim._suspect = lambda _: None
-    db.pass_time(60.0, step=0.5)
+def add_many(peer: Peer, count: int, incarnation: int = 1) -> list[str]:
+    """Make many members on the network known, which are never suspected."""
+    names = [f"x{index}" for index in range(count)]
+    peer.node.swim._suspect = lambda _: None
+    for index, name in enumerate(names):
+        addr = bytes((10, 9, index >> 8, index & 255))
+        peer.node.swim._alive(alive(name, addr=addr, incarnation=incarnation))
+        peer.node.db._attach(network_event(name))
+    return names
+
+
+def test_few_nodes_of_a_large_cluster_contact_a_failed_one(db: Peer) -> None:
+    """All 50 together try about four times a second, so each does once in twelve seconds."""
+    db.kill("n1")
+    add_many(db, 50)
+    db.pass_time(30.0, step=0.5)
     db.requests.clear()
     db.pass_time(300.0, step=0.5)
-    assert 8 <= joins(db, "10.0.0.1") <= 20
+    assert 8 <= joins(db, "10.0.0.1") <= 32
+
+
+def test_many_returning_nodes_cause_few_bulk_syncs(db: Peer) -> None:
+    names = add_many(db, 100)
+    for name in names:
+        db.node.swim._dead(dead(name))
+    db.take_syncs()
+    for first in range(10, 101, 10):  # they return within five seconds
+        add_many(db, first, incarnation=2)
+        db.pass_time(0.5)
+    db.pass_time(5.0)
+    assert 3 <= len(db.take_syncs()) <= 13
+
+
+def test_node_that_returns_to_a_large_cluster_is_synced_by_few(db: Peer) -> None:
+    """About eight of a hundred nodes do that."""
+    add_many(db, 100)
+    db.node.db.bulk_syncs._tick = lambda: None
+    syncs = 0
+    for incarnation in range(1, 101):
+        db.node.swim._dead(dead("n1", incarnation))
+        db.add_members("n1", incarnation=incarnation + 1)
+        db.node.db.bulk_syncs._sync_discovered()
+        db.collect()
+        syncs += len(db.take_syncs())
+    assert 2 <= syncs <= 18
 
 
 # -- push/pull ----------------------------------------------------------------------------------

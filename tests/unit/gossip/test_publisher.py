@@ -177,7 +177,7 @@ def test_overwritten_entry_returns_when_the_other_node_fails(db: Peer) -> None:
     db.put("k", b"mine")
     db.send_events(table_event("n1", 500, b"theirs"))
     assert db.visible() == {"k": ("n1", b"theirs")}
-    db.send(dead("n1"))
+    db.kill("n1")
     assert db.visible() == {"k": ("me", b"mine")}
     (event,) = db.take_local_events()
     assert event.time > 500

@@ -10,7 +10,7 @@ from support.gossip.peer import Peer, alive, dead, suspect
 from agent.gossip import MemberState
 from agent.gossip.rejects import GossipReject
 from agent.gossip.swim import wire
-from agent.gossip.swim.core import MAX_INBOX, MAX_RELAYS
+from agent.gossip.swim.core import MAX_DOUBTS, MAX_INBOX, MAX_RELAYS
 from agent.gossip.swim.members import VSN
 from agent.gossip.swim.transport import Packet
 
@@ -188,6 +188,7 @@ def test_refutation_during_a_probe_outdates_its_result(peer: Peer) -> None:
 
 
 def test_suspected_member_is_told_with_the_next_probe(peer: Peer) -> None:
+    peer.acks = True
     peer.add_members("n1", "n2", "n3", "n4")
     peer.send(suspect("n1"))
     peer.take_sent(wire.Suspect)
@@ -237,7 +238,7 @@ def test_unusable_members_are_rejected(
         (suspect("n1", 3), MemberState.SUSPECT, True),
         (suspect("n1", 9), MemberState.SUSPECT, True),
         (dead("n1", 2), MemberState.ALIVE, False),
-        (dead("n1", 3), MemberState.DEAD, True),
+        (dead("n1", 3), MemberState.SUSPECT, False),  # until it has failed to answer
         (dead("n1", 3, "n1"), MemberState.LEFT, True),
         (suspect("nobody", 3), MemberState.ALIVE, False),
         (dead("nobody", 3), MemberState.ALIVE, False),
@@ -260,6 +261,7 @@ def test_only_a_higher_incarnation_revives(
 ) -> None:
     peer.add_members("n1", incarnation=3)
     peer.send(before)
+    peer.pass_time(1.1)
     held = state(peer, "n1")
     peer.send(alive("n1", incarnation=incarnation))
     assert state(peer, "n1") is (MemberState.ALIVE if revives else held)
@@ -278,6 +280,7 @@ def test_only_a_member_that_left_may_change_its_address(
     peer.add_members("n1")
     if before:
         peer.send(before)
+        peer.pass_time(1.1)
     peer.send(alive("n1", addr=b"\x0a\x00\x00\x07", incarnation=5))
     assert peer.node.swim.members.get("n1").host == ("10.0.0.7" if moves else "10.0.0.1")
     assert peer.rejected(GossipReject.ADDRESS_CONFLICT) == (not moves)
@@ -312,6 +315,30 @@ def test_refutation_ends_the_suspicion(peer: Peer, accusers: list[str]) -> None:
     for _ in range(30):
         peer.pass_time(1.0)
         assert state(peer, "n1") is MemberState.ALIVE
+
+
+@pytest.mark.parametrize("reports", [[suspect], [dead], [suspect, dead]])
+def test_member_that_answers_is_never_declared_dead(peer: Peer, reports: Any) -> None:
+    """Not even if its refutation is stuck in congested gossip."""
+    peer.acks = True
+    peer.add_members(*(f"n{number}" for number in range(1, 41)))
+    for _ in range(30):
+        peer.send(*(report("n1", from_=name) for report in reports for name in ("n2", "n3", "n4")))
+        peer.pass_time(1.0)
+        assert state(peer, "n1") is MemberState.SUSPECT
+    assert not peer.take_sent(wire.Dead)
+
+
+def test_verdict_of_another_member_applies_at_once_after_an_unanswered_challenge(
+    peer: Peer,
+) -> None:
+    peer.add_members("n1", "n2", "n3", "n4")
+    peer.send(suspect("n1", from_="n2"))
+    peer.pass_time(3.5)
+    assert state(peer, "n1") is MemberState.SUSPECT
+    peer.send(dead("n1", from_="n2"))
+    peer.node.tick(peer.now)
+    assert peer.broadcast("n1") == dead("n1", from_="n2")
 
 
 # -- refutation ---------------------------------------------------------------------------------
@@ -352,6 +379,16 @@ def test_node_refutes_what_a_push_pull_says(peer: Peer, held: MemberState) -> No
     assert peer.broadcast("me").incarnation == 7
 
 
+@pytest.mark.parametrize("report", [suspect("me", 0), suspect("me", 1), dead("me", 1)])
+def test_accuser_gets_the_refutation_before_other_work(peer: Peer, report: Any) -> None:
+    plain = wire.compound([wire.encode_packet(each) for each in (suspect("n1"), report)])
+    peer.receive(peer.keyring.encrypt(plain, peer.nonce()))
+    peer.collect()
+    host, answer = peer.take_sent(wire.Alive)[0]
+    assert (host, answer.node, answer.incarnation) == ("10.0.0.9", "me", report.incarnation + 1)
+    assert peer.node.swim.has_work
+
+
 def test_highest_incarnation_cannot_be_refuted(peer: Peer) -> None:
     peer.send(suspect("me", 0xFFFFFFFF))
     assert peer.node.swim.me.incarnation == 1
@@ -377,11 +414,26 @@ def test_push_pull_returns_the_state_before_the_merge(peer: Peer) -> None:
 
 
 @pytest.mark.parametrize("held", [MemberState.DEAD, MemberState.SUSPECT])
-def test_members_that_a_peer_holds_for_dead_are_suspected(peer: Peer, held: MemberState) -> None:
+def test_members_that_a_peer_holds_for_dead_are_probed(peer: Peer, held: MemberState) -> None:
     peer.add_members("n1", "n2", "n3", "n4")
     push_pull(peer, push_state("n1", held))
+    assert state(peer, "n1") is MemberState.ALIVE
+    peer.pass_time(0.25)
+    assert peer.take_sent(wire.Suspect) == [("10.0.0.1", suspect("n1", from_="me"))]
+    peer.pass_time(1.0)
     assert state(peer, "n1") is MemberState.SUSPECT
-    assert peer.broadcast("n1") == suspect("n1", from_="me")
+
+
+def test_peer_that_holds_everybody_for_dead_causes_no_suspicion(peer: Peer) -> None:
+    names = [f"n{number}" for number in range(1, 41)]
+    peer.acks = True
+    peer.add_members(*names)
+    push_pull(peer, *(push_state(name, MemberState.DEAD) for name in names))
+    peer.pass_time(0.2)
+    assert len(peer.take_sent(wire.Suspect)) == MAX_DOUBTS
+    peer.pass_time(3.0)
+    assert len(peer.take_sent(wire.Suspect)) == len(names) - MAX_DOUBTS
+    assert {state(peer, name) for name in names} == {MemberState.ALIVE}
 
 
 def test_incompatible_member_does_not_block_a_push_pull(peer: Peer) -> None:
@@ -421,7 +473,7 @@ def test_dead_members_get_gossip_for_half_a_minute(peer: Peer) -> None:
     peer.acks = True
     peer.add_members("n1", "n2")
     peer.pass_time(3.0)
-    peer.send(dead("n1"))
+    peer.kill("n1")
     peer.take_sent(wire.Dead)
     peer.pass_time(2.0)
     assert "10.0.0.1" in {host for host, _ in peer.take_sent(wire.Dead)}
@@ -475,6 +527,15 @@ def test_waiting_messages_are_limited(peer: Peer) -> None:
     peer.receive(peer.keyring.encrypt(ping, peer.nonce()))
     peer.collect()
     assert peer.take_sent(wire.Ack)
+
+
+def test_table_events_never_displace_messages_about_members(peer: Peer) -> None:
+    part = wire.encode_packet(wire.UserMessage(body=b"x"))
+    for _ in range(MAX_INBOX // 200 + 1):
+        peer.receive(peer.keyring.encrypt(wire.compound([part] * 200), peer.nonce()))
+    peer.receive(peer.keyring.encrypt(wire.encode_packet(alive("n1")), peer.nonce()))
+    peer.node.swim.work(1)
+    assert state(peer, "n1") is MemberState.ALIVE
 
 
 def test_datagrams_stay_within_the_packet_size(peer: Peer) -> None:

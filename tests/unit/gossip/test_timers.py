@@ -2,9 +2,21 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 
-from agent.gossip.timers import MAX_SLEEP, MAX_STEP, Timers
+from agent.gossip.timers import (
+    MAX_GROWTH,
+    MAX_LATENESS,
+    MAX_PAUSE,
+    MAX_SLEEP,
+    MAX_SLOWDOWN,
+    MAX_STEP,
+    RECOVERY,
+    MergedAction,
+    Timers,
+)
 
 
 def test_timers_run_in_order_unless_cancelled() -> None:
@@ -14,8 +26,9 @@ def test_timers_run_in_order_unless_cancelled() -> None:
     timers.after(1.0, lambda: ran.append("c"))
     timers.after(0.1, lambda: ran.append("never")).cancel()
     assert timers.next_deadline() == 0.5
-    timers.advance(1.0)
-    timers.run_due()
+    for now in (0.5, 1.0):
+        timers.advance(now)
+        timers.run_due()
     assert ran == ["a", "b", "c"]
     assert timers.next_deadline() is None
 
@@ -27,10 +40,11 @@ def test_clock_neither_jumps_nor_runs_backwards() -> None:
     timers.run_due()
     assert not ran
     assert timers.stalled == pytest.approx(4900.0 - MAX_STEP)
-    assert timers.next_deadline() == pytest.approx(5000.0 + 10.0 - MAX_STEP)
+    left = (10.0 - MAX_STEP) * timers.slowdown
+    assert timers.next_deadline() == pytest.approx(5000.0 + left)
     timers.advance(50.0)
-    assert timers.next_deadline() == pytest.approx(50.0 + 10.0 - MAX_STEP)
-    for second in range(9):
+    assert timers.next_deadline() == pytest.approx(50.0 + left)
+    for second in range(13):
         timers.advance(51.0 + second)
         timers.run_due()
     assert ran == [1]
@@ -59,3 +73,49 @@ def test_rounds_without_work_wake_nobody_and_keep_their_rhythm() -> None:
     timers.advance(1.1)
     timers.run_due()
     assert not work
+
+
+def test_time_in_which_the_node_is_late_does_not_count() -> None:
+    timers, ran = Timers(0.0), []
+    timers.after(0.5, lambda: ran.append("probe"))
+    timers.after(1.0, lambda: ran.append("verdict"))
+    timers.advance(1.9)
+    timers.run_due()
+    assert ran == ["probe"]
+    assert timers.stalled == pytest.approx(1.4 - MAX_LATENESS)
+    assert timers.next_deadline() == pytest.approx(1.9 + (0.5 - MAX_LATENESS) * (1 + MAX_GROWTH))
+
+
+def test_clock_slows_down_while_the_node_is_late_and_then_recovers() -> None:
+    timers, now = Timers(0.0), 0.0
+    timers.every(1.0, lambda: None, first=1.0, needed=lambda: True)
+
+    def tick(late: float) -> None:
+        nonlocal now
+        now = timers.next_deadline() + late
+        timers.advance(now)
+        timers.run_due()
+
+    for _ in range(20):
+        tick(0.9 * MAX_LATENESS)
+    assert timers.slowdown == 1
+    for _ in range(20):
+        tick(3.0)
+    assert 3 < timers.slowdown <= MAX_SLOWDOWN
+    relieved_at = now
+    while now < relieved_at + 6 * RECOVERY:
+        tick(0.0)
+    assert timers.slowdown < 1.05
+
+
+def test_merged_action_runs_less_often_while_requests_keep_coming() -> None:
+    timers, runs = Timers(0.0), []
+    action = MergedAction(timers, lambda: runs.append(timers.now), delay=0.1)
+    for step in range(1, 2001):
+        if step <= 500 or step == 1900:
+            action.request()
+        timers.advance(step / 10)
+        timers.run_due()
+    pauses = [round(later - earlier) for earlier, later in pairwise(runs[:-1])]
+    assert pauses == [1, 2, 4, 8, MAX_PAUSE, MAX_PAUSE, MAX_PAUSE]
+    assert (runs[0], runs[-1]) == pytest.approx((0.1, 190.0))
