@@ -150,6 +150,7 @@ class SessionCore:
         self._failures = 0  # attempts since the last session
         self._timeouts = 0  # those of the attempts that timed out
         self._register_timeout = REGISTER_TIMEOUT
+        self._registering_since = 0.0
         self._is_urgent = False  # a user is waiting for the session
         self._is_told_to_wait = False  # a busy manager has sent a retry delay
         self._keeps_connection = False  # the next attempt reuses the connection
@@ -259,6 +260,15 @@ class SessionCore:
         elif now >= self._report_at:
             self._send_statuses(is_due=True)
 
+    def on_delay(self, seconds: float) -> None:
+        """Give a registration more time, because this process ran ``seconds`` late.
+
+        The answer may be waiting unread, and a new attempt would cost both sides a TLS handshake.
+        """
+        if self.phase is SessionPhase.REGISTERING and self._deadline is not None:
+            latest = self._registering_since + MAX_ANSWER_TIMEOUT
+            self._deadline = min(self._deadline + seconds, max(latest, self._deadline))
+
     def on_session(self, epoch: int, update: SessionUpdate, now: float) -> None:
         """Handle a message of the Session stream."""
         if self._is_stale(epoch):
@@ -341,9 +351,7 @@ class SessionCore:
             return
         if self.peer is not None and retry_after is None:
             self.managers.observe(self.peer, FAILURE)
-        waited = 0.0
-        if self._deadline:
-            waited = now + self._register_timeout - self._deadline
+        waited = now - self._registering_since if self._deadline else 0.0
         if is_cut_off and waited >= SLOW_ATTEMPT:
             self._backoff = 0.0  # the attempt was slow enough, and put no load on the manager
         self._pause(reason, now, retry_after)
@@ -368,6 +376,7 @@ class SessionCore:
             return
         self.epoch += 1
         self.phase = SessionPhase.REGISTERING
+        self._registering_since = now
         self._deadline = now + self._register_timeout
         self.assignments.stream_opened()
         self._outputs.append(Connect(epoch=self.epoch, peer=self.peer, reuses_connection=reuses))

@@ -56,11 +56,14 @@ from swarm.model import (
 from swarm.net.dialer import TlsDialer
 from swarm.net.grpc_errors import explain
 from swarm.net.tls import TlsFault
+from swarm.reports.session import explain_no_session
 
 HEARTBEAT_TIMEOUT: Final = 5.0
 """Minimum timeout of a heartbeat, in seconds. It gets twice as long as the last answer took."""
 HEARTBEAT_ATTEMPTS: Final = 3
 """Maximum number of attempts at a heartbeat that times out while this process is stalled."""
+DELAY_SAMPLE: Final = 0.25
+"""How often the event loop's lag is measured during a registration, in seconds."""
 STATUS_TIMEOUT: Final = 20.0
 ATTACH_TIMEOUT: Final = 20.0
 """Timeout for AttachNetwork and DetachNetwork, in seconds. Docker engines use the same."""
@@ -313,8 +316,7 @@ class Session:
         """
         connection = self._connection
         if connection is None or not connection.is_accepted:
-            detail = self.last_error or "not connected yet"
-            raise UnavailableError(f"no manager of the swarm can be reached: {detail}")
+            raise UnavailableError(explain_no_session(self.last_error))
         try:
             yield connection.channel
         except grpc.aio.AioRpcError as error:
@@ -338,10 +340,7 @@ class Session:
                     for output in self._core.take_outputs():
                         self._perform(output, group)
                     self.changes.notify()
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout_at(self._core.deadline()):
-                            handle = await self._inputs.get()
-                        handle(loop.time())
+                    await self._handle_next_input()
                     # Handle all queued input before the timers, so that a queued reply is not
                     # mistaken for a timeout. Always tick, so that input cannot delay a heartbeat.
                     while not self._inputs.empty():
@@ -354,6 +353,20 @@ class Session:
                 self._connection.is_accepted = False
                 await self._connection.channel.close()
                 self._connection = None
+
+    async def _handle_next_input(self) -> None:
+        """Wait for one input, but no longer than until the core's next deadline."""
+        now = asyncio.get_running_loop().time
+        deadline = self._core.deadline()
+        if self.phase is SessionPhase.REGISTERING and deadline is not None:
+            deadline = min(deadline, now() + DELAY_SAMPLE)
+        try:
+            async with asyncio.timeout_at(deadline):
+                handle = await self._inputs.get()
+        except TimeoutError:
+            self._core.on_delay(max(0.0, now() - (deadline or 0.0)))
+        else:
+            handle(now())
 
     def _perform(self, output: SessionOutput, group: asyncio.TaskGroup) -> None:
         match output:

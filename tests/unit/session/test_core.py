@@ -152,6 +152,16 @@ def test_registration_times_out_after_five_seconds() -> None:
     assert core.phase is SessionPhase.WAITING
 
 
+def test_registration_does_not_time_out_while_this_process_is_behind() -> None:
+    core = make()
+    core.start(0.0)
+    core.on_delay(3.0)
+    core.tick(7.9)
+    assert core.phase is SessionPhase.REGISTERING
+    core.on_delay(1000.0)
+    assert core.deadline() == 40.0
+
+
 def test_pauses_are_random_below_a_growing_backoff() -> None:
     core = make(seed=7)
     core.start(0.0)
