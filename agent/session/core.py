@@ -49,8 +49,14 @@ from swarm.model import (
     TaskStatus,
 )
 
-REGISTER_TIMEOUT = 5.0
-"""Timeout for the first message of a session, in seconds. Docker engines use the same."""
+ANSWER_TIMEOUT = 5.0
+"""Minimum timeout of registrations and heartbeats, in seconds. Docker engines use the same."""
+
+PATIENCE = 4
+"""Each of them gets this many times as long as the slowest recent one took."""
+
+LATENCY_MEMORY = 0.5
+"""The share of a slow answer's duration that still counts after the next answer."""
 
 MAX_ANSWER_TIMEOUT = 40.0
 """Limit to which the timeouts of registrations and heartbeats grow on slow hosts, in seconds."""
@@ -149,8 +155,9 @@ class SessionCore:
         self._backoff = 0.0
         self._failures = 0  # attempts since the last session
         self._timeouts = 0  # those of the attempts that timed out
-        self._register_timeout = REGISTER_TIMEOUT
+        self._register_timeout = ANSWER_TIMEOUT
         self._registering_since = 0.0
+        self._latency = 0.0  # of the slowest recent answer
         self._is_urgent = False  # a user is waiting for the session
         self._is_told_to_wait = False  # a busy manager has sent a retry delay
         self._keeps_connection = False  # the next attempt reuses the connection
@@ -260,6 +267,19 @@ class SessionCore:
         elif now >= self._report_at:
             self._send_statuses(is_due=True)
 
+    def on_answer(self, seconds: float) -> None:
+        """Adapt the timeouts to how long a registration or a heartbeat took.
+
+        A slow manager is then not taken for a dead one, which would only add to its work.
+        """
+        self._latency = max(seconds, LATENCY_MEMORY * self._latency)
+        self._register_timeout = self.answer_timeout
+
+    @property
+    def answer_timeout(self) -> float:
+        """How long to wait for the manager's answer, judging by the recent ones, in seconds."""
+        return min(max(ANSWER_TIMEOUT, PATIENCE * self._latency), MAX_ANSWER_TIMEOUT)
+
     def on_delay(self, seconds: float) -> None:
         """Give a registration more time, because this process ran ``seconds`` late.
 
@@ -274,7 +294,7 @@ class SessionCore:
         if self._is_stale(epoch):
             return
         if self.phase is SessionPhase.REGISTERING:
-            self._registered(update)
+            self._registered(update, now)
         elif update.session_id != self.session_id:
             self.on_lost(epoch, "the manager changed the session id", now)
             return
@@ -426,7 +446,7 @@ class SessionCore:
         if self._timeouts >= SLOW_AFTER:
             self._register_timeout = min(2 * self._register_timeout, MAX_ANSWER_TIMEOUT)
 
-    def _registered(self, update: SessionUpdate) -> None:
+    def _registered(self, update: SessionUpdate, now: float) -> None:
         assert self.peer is not None  # noqa: S101  # always set while REGISTERING
         self.phase = SessionPhase.ACTIVE
         self.session_id = update.session_id
@@ -434,7 +454,7 @@ class SessionCore:
         self._backoff = 0.0
         self._failures = 0
         self._timeouts = 0
-        self._register_timeout = REGISTER_TIMEOUT
+        self.on_answer(now - self._registering_since)
         self._deadline = self._suggested = None
         self.managers.observe(self.peer, SUCCESS)
         self._outputs.append(SessionOpened(peer=self.peer, session_id=self.session_id))

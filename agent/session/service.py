@@ -19,7 +19,7 @@ import grpc.aio
 import structlog
 
 from agent.session import wire
-from agent.session.core import MAX_ANSWER_TIMEOUT, SessionCore
+from agent.session.core import SessionCore
 from agent.session.events import (
     Connect,
     File,
@@ -58,8 +58,8 @@ from swarm.net.grpc_errors import explain
 from swarm.net.tls import TlsFault
 from swarm.reports.session import explain_no_session
 
-HEARTBEAT_TIMEOUT: Final = 5.0
-"""Minimum timeout of a heartbeat, in seconds. It gets twice as long as the last answer took."""
+HELD_UP: Final = 1.0
+"""Lag of the event loop, in seconds, above which a heartbeat that timed out is repeated."""
 HEARTBEAT_ATTEMPTS: Final = 3
 """Maximum number of attempts at a heartbeat that times out while this process is stalled."""
 DELAY_SAMPLE: Final = 0.25
@@ -123,7 +123,6 @@ class Session:
         problem: Callable[[], str] = str,
     ) -> None:
         self._core = core
-        self._latency = 0.0  # of the last registration or heartbeat, in seconds
         self._dialer = dialer
         self._describe = describe
         self._on_event = on_event
@@ -464,10 +463,7 @@ class Session:
         )
         request.description.MergeFromString(codec.dumps(self._description))
         stub = dispatcher_pb2_grpc.DispatcherStub(connection.channel)
-        asked_at = time.monotonic()
         async for message in stub.Session(request):
-            if self._core.phase is SessionPhase.REGISTERING:
-                self._latency = time.monotonic() - asked_at
             update = wire.session_untrusted(message)
             self._inputs.put_nowait(partial(self._core.on_session, connection.epoch, update))
         raise WireError("the manager ended the session")
@@ -484,14 +480,14 @@ class Session:
         request = dispatcher_pb2.HeartbeatRequest(session_id=self.session_id)
         stub = dispatcher_pb2_grpc.DispatcherStub(connection.channel)
         for _ in range(HEARTBEAT_ATTEMPTS):
-            timeout = max(HEARTBEAT_TIMEOUT, min(2 * self._latency, MAX_ANSWER_TIMEOUT))
             asked_at = time.monotonic()
-            call = stub.Heartbeat(request, timeout=timeout)
-            was_held_up = await _was_held_up(call.code(), HEARTBEAT_TIMEOUT / 5)
+            call = stub.Heartbeat(request, timeout=self._core.answer_timeout)
+            was_held_up = await _was_held_up(call.code(), HELD_UP)
             if not was_held_up or await call.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
                 break
         answer = await call
-        self._latency = time.monotonic() - asked_at
+        seconds = time.monotonic() - asked_at
+        self._inputs.put_nowait(lambda _: self._core.on_answer(seconds))
         period = answer.period.ToNanoseconds() / 1e9
         self._inputs.put_nowait(partial(self._core.on_heartbeat, connection.epoch, period))
         # The registration may have reported a brief problem whose end triggered no update.

@@ -74,11 +74,14 @@ class Admission:
         self._slots = asyncio.Semaphore(AT_ONCE)
         self._waiting: dict[object, int] = {}
         """The arrival time of each waiting node, oldest first."""
+        self._opening: dict[object, int] = {}
+        """The arrival time of each node whose session is being opened, oldest first."""
 
     @property
     def busy(self) -> bool:
-        """Whether nodes have been waiting for a noticeable time."""
-        return self._longest_wait() > MAX_WAIT // 2
+        """Whether nodes have been waiting for their sessions for a noticeable time."""
+        first = next(iter(self._opening.values()), self._now())
+        return max(self._longest_wait(), self._now() - first) > MAX_WAIT // 2
 
     @contextlib.asynccontextmanager
     async def slot(self, delay: int = 0) -> AsyncIterator[None]:
@@ -101,11 +104,13 @@ class Admission:
         try:
             await self._slots.acquire()
         finally:
-            del self._waiting[ticket]
+            arrived_at = self._waiting.pop(ticket)
+        self._opening[ticket] = arrived_at
         try:
             await asyncio.sleep(0)  # Raft and other calls continue between two sessions
             yield
         finally:
+            del self._opening[ticket]
             self._slots.release()
 
     def _longest_wait(self) -> int:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -89,7 +90,12 @@ EXPIRY_SECONDS: Final = 1.0
 """How often the dispatcher looks for nodes that are down."""
 
 MAX_DELAY: Final = 1.0
-"""Event loop lag, in seconds, above which nodes get more time for their heartbeats."""
+"""Event loop lag, in seconds, above which nodes get more time for their heartbeats.
+
+The lag is summed over ``DELAY_SAMPLES`` checks, because a host that is short of CPU time is a
+little late every time, and a heartbeat passes the event loop many times.
+"""
+DELAY_SAMPLES: Final = 4
 
 OVERDUE_PERIODS: Final = 1.5
 """Number of silent heartbeat periods after which another host may take over a session."""
@@ -619,11 +625,13 @@ class Dispatcher:
     async def _expire(self) -> None:
         loop = asyncio.get_running_loop()
         due = loop.time()
+        delays: deque[float] = deque(maxlen=DELAY_SAMPLES)
         while True:
             # After a delay, heartbeats may have arrived that were not handled yet.
-            delay = max(loop.time() - due, self.pacer.delay)
-            if self._admission.busy or delay > MAX_DELAY:
+            delays.append(max(loop.time() - due, self.pacer.delay))
+            if self._admission.busy or sum(delays) > MAX_DELAY:
                 self.postpone()
+                delays.clear()
             expired = self._sessions.expire(self._now(), self._is_mass_loss, self._is_drained)
             for node_id, presence in expired:
                 self._expired[node_id] = presence

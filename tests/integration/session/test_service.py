@@ -219,14 +219,16 @@ async def test_a_heartbeat_that_times_out_while_the_node_is_busy_is_sent_again(
         if context.time_remaining() > 1:
             return  # it was sent before the fault
         world.manager.period = 7
-        monkeypatch.setattr("agent.session.service.HEARTBEAT_TIMEOUT", 60)
+        monkeypatch.setattr("agent.session.core.ANSWER_TIMEOUT", 30)
         time.sleep(0.6)  # noqa: ASYNC251  # the fault
         await asyncio.get_running_loop().create_future()
 
     world.manager.period = 0
     await until(lambda: world.manager.beats)
     world.manager.on_beat = hold_up_the_node
-    monkeypatch.setattr("agent.session.service.HEARTBEAT_TIMEOUT", 0.5)
+    monkeypatch.setattr("agent.session.service.HELD_UP", 0.1)
+    monkeypatch.setattr("agent.session.core.PATIENCE", 0)
+    monkeypatch.setattr("agent.session.core.ANSWER_TIMEOUT", 0.5)
     await until(lambda: world.session.heartbeat_period == 7)
     assert len(world.manager.sessions) == 1
 

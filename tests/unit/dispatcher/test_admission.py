@@ -79,6 +79,17 @@ async def test_sessions_are_opened_in_order_and_a_few_at_a_time() -> None:
     assert not nodes.refused
 
 
+async def test_one_session_that_opens_slowly_shows_that_the_manager_is_busy() -> None:
+    nodes = Nodes()
+    async with asyncio.TaskGroup() as group:
+        group.create_task(nodes.open(0))
+        await settle()
+        nodes.clock.now = MAX_WAIT
+        assert nodes.admission.busy
+        await nodes.finish(1)
+    assert not nodes.admission.busy
+
+
 async def test_later_nodes_are_told_when_to_try_again() -> None:
     nodes = Nodes()
     async with asyncio.TaskGroup() as group:

@@ -659,5 +659,8 @@ def test_registrations_get_more_time_until_one_succeeds() -> None:
     core.tick(now + 30)
     core.on_session(core.epoch, update(), now + 30)
     assert core.phase is SessionPhase.ACTIVE
+    assert core.answer_timeout == 40.0
+    for _ in range(15):  # the manager answers quickly again
+        core.on_answer(0.01)
     core.restart(1000.0)
     assert core.deadline() == 1005.0
