@@ -119,6 +119,7 @@ class OverlayNetwork:
             underlay allows.
         encrypted: whether packets leave the node only inside IPsec.
         internal: whether containers have no outbound access through it.
+        ingress: whether it is the routing mesh's network.
         l2: whether it is bridged instead of routed.
         options: multicast, floating addresses and gateways.
     """
@@ -129,6 +130,7 @@ class OverlayNetwork:
     mtu: int = 0
     encrypted: bool = False
     internal: bool = False
+    ingress: bool = False
     l2: bool = False
     options: NetworkOptions = field(default_factory=NetworkOptions)
 

@@ -271,6 +271,7 @@ class Reconciler:
             settings=self._settings,
             checksum_offload=None if self.underlay.checksum_offload else False,
             can_copy=self.kernel.can_copy_packets(),
+            can_rewrite=self.kernel.can_rewrite_headers(),
         )
         if wanted.fabric.needs_bridge_filter:
             self.kernel.require_bridges()

@@ -48,6 +48,7 @@ struct slot {
 	__u64 until;
 	__u16 ticket;
 	bool answered;         /* a packet from the far side has been given the ticket */
+	bool lowers_ttl;       /* the router lowered the TTL of the first packet to the far side */
 	__u32 far_index;       /* index in "far_sides" */
 	struct side near, far; /* far.flow.place is 0 until a packet has left */
 
@@ -77,11 +78,16 @@ struct {
 
 /* The slot that last issued a near-side ticket on this CPU. A packet from a port traverses the
  * ordinary path without being queued, so this finds its slot even after NAT. */
+struct flight {
+	__u32 number;
+	__u32 ttl; /* with which the packet entered */
+};
+
 struct {
 	__uint(type, BPF_MAP_TYPE_PERCPU_ARRAY);
 	__uint(max_entries, 1);
 	__type(key, __u32);
-	__type(value, __u32);
+	__type(value, struct flight);
 } in_flight SEC(".maps");
 
 /* Optimisations that are safe on this kernel. See abilities.py. */
@@ -195,6 +201,12 @@ static __always_inline bool is_confirmed(const struct slot *slot)
 	return slot->near.size && slot->far.size;
 }
 
+/* Whether the router would forward a packet with this TTL. */
+static __always_inline bool survives(const struct slot *slot, const struct packet *packet)
+{
+	return packet->ttl > slot->lowers_ttl;
+}
+
 /* Record that the ordinary path has delivered a packet to a side. The caller holds the lock. */
 static __always_inline void accept(struct side *side, const struct packet *packet)
 {
@@ -228,8 +240,8 @@ static __always_inline bool reach_far_side(struct __sk_buff *skb, __u32 ticket, 
 					   const struct packet *packet, const union frame *frame,
 					   const union tunnel *tunnel)
 {
-	const __u32 *number = only_entry(&in_flight);
-	struct slot *slot = number ? slot_at(*number) : NULL;
+	const struct flight *flight = only_entry(&in_flight);
+	struct slot *slot = flight ? slot_at(flight->number) : NULL;
 	__u32 device = skb->ifindex;
 	bool valid, first;
 
@@ -240,6 +252,7 @@ static __always_inline bool reach_far_side(struct __sk_buff *skb, __u32 ticket, 
 	first = valid && !slot->far.flow.place;
 	if (first) {
 		slot->far.flow = packet->flow;
+		slot->lowers_ttl = packet->ttl < flight->ttl;
 		if (tunnel) {
 			slot->device = device;
 			slot->queued = slot->label[0] = 0;
@@ -252,7 +265,7 @@ static __always_inline bool reach_far_side(struct __sk_buff *skb, __u32 ticket, 
 		accept(&slot->far, packet);
 	bpf_spin_unlock(&slot->lock);
 	if (first)
-		index_far_side(slot, *number, hash_of(&packet->flow));
+		index_far_side(slot, flight->number, hash_of(&packet->flow));
 	return valid;
 }
 

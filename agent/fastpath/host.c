@@ -108,7 +108,7 @@ int from_underlay(struct __sk_buff *skb)
 {
 	const struct state *current = only_entry(&state);
 	__u32 generation, device = skb->ifindex, able, ticket = 0, how = 0;
-	bool forwardable, forwards = false;
+	bool forwardable, forwards = false, lowers_ttl = false;
 	union tunnel tunnel;
 	struct packet packet;
 	struct flow target;
@@ -148,8 +148,10 @@ int from_underlay(struct __sk_buff *skb)
 		if (packet.opening || packet.closing || relabelled) {
 			slot->until = 0;
 		} else if (packet.simple && !slot->queued && slot->far.size &&
-			   packet.size <= slot->near.size && (forwardable || !forwards)) {
+			   packet.size <= slot->near.size && (forwardable || !forwards) &&
+			   survives(slot, &packet)) {
 			target = slot->near.flow;
+			lowers_ttl = slot->lowers_ttl;
 			frame = slot->near.frame;
 			how = slot->near.settled && able & DIRECT_FROM_UNDERLAY ? DIRECT : QUEUED;
 		} else {
@@ -168,7 +170,7 @@ int from_underlay(struct __sk_buff *skb)
 		return verdict;
 	count(tunnel.ip.saddr, bpf_ntohs(tunnel.ip.tot_len));
 	if (bpf_skb_store_bytes(skb, 0, &frame.eth, ETH_HLEN, 0) ||
-	    forward(skb, ETH_HLEN, &packet.flow, &target))
+	    forward(skb, ETH_HLEN, &packet.flow, &target, lowers_ttl))
 		return TC_ACT_SHOT;
 	return cross_uplink(skb, target.router, target.port, how);
 }

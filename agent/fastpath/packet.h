@@ -163,7 +163,7 @@ static __always_inline bool parse(struct __sk_buff *skb, __u32 offset, __be16 ty
 	if (offset + length != skb->len)
 		return false;
 
-	packet->simple = packet->ttl > 1 && length + OVERHEAD <= 0xffff;
+	packet->simple = length + OVERHEAD <= 0xffff;
 	if (packet->flow.protocol == IPPROTO_TCP) {
 		if (load(skb, offset + headers, &l4, sizeof(l4.tcp)))
 			return false;
@@ -216,10 +216,10 @@ static __always_inline __u16 sum_of_addresses(const struct flow *flow)
 	return fold(sum);
 }
 
-/* Do what the router does to a packet: lower its TTL, and translate its addresses and ports.
- * Checksums are adjusted (RFC 1624), so one that was wrong stays wrong. */
+/* Do what the router does to a packet: translate its addresses and ports, and perhaps lower its
+ * TTL. Checksums are adjusted (RFC 1624), so one that was wrong stays wrong. */
 static __always_inline long forward(struct __sk_buff *skb, __u32 offset, const struct flow *from,
-				    const struct flow *to)
+				    const struct flow *to, bool lowers_ttl)
 {
 	union {
 		__be16 ports[2];
@@ -231,13 +231,16 @@ static __always_inline long forward(struct __sk_buff *skb, __u32 offset, const s
 
 	if (difference(&from->local, &to->remote) | difference(&from->remote, &to->local))
 		change = (__u16)~sum_of_addresses(from) + sum_of_addresses(to);
+	else if (old.word == new.word && !lowers_ttl)
+		return 0;
 	if (from->version == 4) {
 		struct iphdr ip;
 
 		if (load(skb, offset, &ip, sizeof(ip)))
 			return -1;
-		ip.check = ~fold((__u16)~ip.check + (__u16)~bpf_htons(0x0100) + change);
-		ip.ttl--;
+		ip.check = ~fold((__u16)~ip.check + (lowers_ttl ? (__u16)~bpf_htons(0x0100) : 0) +
+				 change);
+		ip.ttl -= lowers_ttl;
 		ip.saddr = to->remote.words[0];
 		ip.daddr = to->local.words[0];
 		if (bpf_skb_store_bytes(skb, offset, &ip, sizeof(ip), 0))
@@ -248,7 +251,7 @@ static __always_inline long forward(struct __sk_buff *skb, __u32 offset, const s
 
 		if (load(skb, offset, &ip, sizeof(ip)))
 			return -1;
-		ip.hop_limit--;
+		ip.hop_limit -= lowers_ttl;
 		__builtin_memcpy(&ip.saddr, to->remote.words, sizeof(ip.saddr));
 		__builtin_memcpy(&ip.daddr, to->local.words, sizeof(ip.daddr));
 		/* IPv6 has no header checksum to cancel out the change, so skb->csum must be

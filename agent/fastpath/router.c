@@ -140,10 +140,11 @@ static __always_inline void begin_period(struct slot *slot, const struct packet 
 static __always_inline long from_port(struct __sk_buff *skb, struct uplink *link)
 {
 	const struct state *current = only_entry(&state);
-	__u32 generation, random, device, ticket = 0, *number;
-	bool is_far, forwards, live, ours, settled;
+	__u32 generation, random, device, ticket = 0;
+	bool is_far, forwards, live, ours, settled, lowers_ttl;
 	struct slot *slot, *other;
 	struct side *from, *to;
+	struct flight *flight;
 	struct packet packet;
 	union tunnel tunnel;
 	struct flow target;
@@ -195,19 +196,21 @@ static __always_inline long from_port(struct __sk_buff *skb, struct uplink *link
 		from->forwards |= forwards;
 		ticket = slot->ticket + (is_far ? FROM_FAR : 0);
 	}
-	if (!ours || !packet.simple || !from->size || packet.size > to->size) {
+	if (!ours || !packet.simple || !from->size || packet.size > to->size ||
+	    !survives(slot, &packet)) {
 		bpf_spin_unlock(&slot->lock);
-		if (ours && !is_far && (number = only_entry(&in_flight)))
-			*number = slot_number(hash);
+		if (ours && !is_far && (flight = only_entry(&in_flight)))
+			*flight = (struct flight){ slot_number(hash), packet.ttl };
 		goto ordinary;
 	}
 	target = to->flow;
+	lowers_ttl = slot->lowers_ttl;
 	if (target.router) {
 		frame = to->frame;
 		settled = to->settled;
 		bpf_spin_unlock(&slot->lock);
 		if (bpf_skb_store_bytes(skb, 0, &frame.eth, ETH_HLEN, 0) ||
-		    forward(skb, ETH_HLEN, &packet.flow, &target))
+		    forward(skb, ETH_HLEN, &packet.flow, &target, lowers_ttl))
 			return TC_ACT_SHOT;
 		/* Another CPU may still have a packet queued, and only TCP restores the order. */
 		return deliver(skb, target.port,
@@ -220,7 +223,7 @@ static __always_inline long from_port(struct __sk_buff *skb, struct uplink *link
 	verdict = encapsulate(skb, &packet, &tunnel, random);
 	if (verdict != TC_ACT_OK)
 		return verdict;
-	if (forward(skb, TUNNEL_SIZE, &packet.flow, &target))
+	if (forward(skb, TUNNEL_SIZE, &packet.flow, &target, lowers_ttl))
 		return TC_ACT_SHOT;
 	return cross_uplink(skb, link->in_router, device, QUEUED);
 

@@ -278,6 +278,7 @@ def overlay_network(network: Network, underlay_version: int = 4) -> OverlayNetwo
         mtu=max(mtu, 0),
         encrypted=encrypted,
         internal=network.spec.internal,
+        ingress=network.spec.ingress,
         l2=is_bridged(state.options),
         # The tasks of unrelated services share the ingress network.
         options=replace(options, scope=Scope.OFF) if network.spec.ingress else options,

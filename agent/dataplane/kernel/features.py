@@ -206,7 +206,8 @@ def _create(*tables: PlannedTable) -> None:
 
 
 def try_tables() -> None:
-    _create(*firewall.router_tables(["lo"]), tunnel_rules.table(VXLAN_PORT, 4, [1]))
+    keep_ttl = [4] if privileges.can_rewrite_headers() else []
+    _create(*firewall.router_tables(["lo"], keep_ttl), tunnel_rules.table(VXLAN_PORT, 4, [1]))
 
 
 def _veth() -> None:

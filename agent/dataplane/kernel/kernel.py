@@ -52,7 +52,7 @@ from agent.dataplane.plan.objects import (
 from agent.dataplane.plan.tunnel_rules import ForeignTunnel
 from agent.dataplane.watch.monitor import Monitor, Notifications, Topic
 from agent.fastpath import UPLINK, FastPath, tracking
-from agent.linux import conntrack, ethtool
+from agent.linux import conntrack, ethtool, privileges
 from agent.linux.netlink import NetlinkError
 from agent.linux.rtnetlink import LOOPBACK, Link, RouteSocket, delete_link_group, loopback_up
 from agent.nft.table import delete_commands
@@ -381,6 +381,10 @@ class Kernel:
     def can_copy_packets(self) -> bool:
         """Return whether nftables can copy packets, which multicast and broadcast need."""
         return features.can_copy_packets()
+
+    def can_rewrite_headers(self) -> bool:
+        """Return whether nftables may write to packet headers."""
+        return privileges.can_rewrite_headers()
 
     def require_bridges(self) -> None:
         """Prepare the kernel for bridged networks, or raise HostError if it cannot carry them."""

@@ -35,6 +35,7 @@ from agent.dataplane.names import (
     TABLE,
     VXLAN_PREFIX,
 )
+from agent.dataplane.plan import ttl_rules
 from agent.dataplane.plan.matches import IP
 from agent.dataplane.plan.objects import PlannedTable, SetElement
 from agent.dataplane.plan.timeouts import UDP_CLIENT_MINUTES
@@ -81,8 +82,13 @@ def build_table(
 # --- a router --------------------------------------------------------------------------------
 
 
-def router_tables(devices: Collection[str]) -> Iterator[PlannedTable]:
-    """Yield the tables of a router with these VXLAN devices."""
+def router_tables(
+    devices: Collection[str], keep_ttl: Collection[int] = ()
+) -> Iterator[PlannedTable]:
+    """Yield the tables of a router with these VXLAN devices.
+
+    ``keep_ttl`` has the IP versions whose TTL or hop limit the router must not lower.
+    """
     # "local4" and "local6" hold this node's addresses, which no remote packet may use as a source.
     # Docker addresses frames to the endpoint's MAC rather than the VXLAN device's. The kernel would
     # discard them as meant for another host, so those in "macs" are marked as local.
@@ -112,7 +118,8 @@ def router_tables(devices: Collection[str]) -> Iterator[PlannedTable]:
     yield build_table("ip6", TABLE, {"guard": Chain("prerouting priority -300", (spoofed,))})
     # Nodes that disagree about where an endpoint is must not send its packets back and forth.
     relayed = f'{_FROM_TUNNEL} oifname "{VXLAN_PREFIX}*" drop'
-    yield build_table("inet", TABLE, {"forward": Chain("forward priority 0", (relayed, _CLAMP))})
+    forward = Chain("forward priority 0", (relayed, _CLAMP, *ttl_rules.forward_rules(keep_ttl)))
+    yield build_table("inet", TABLE, {"forward": forward, **ttl_rules.chains(keep_ttl)})
 
 
 def local_address(ip: IPAddress) -> SetElement:

@@ -34,6 +34,7 @@ from agent.dataplane.plan.objects import (
     SetElement,
     host_network,
 )
+from agent.dataplane.plan.ttl_rules import raise_by_one
 from agent.nft import Chain
 from swarm.errors import HostError
 from swarm.linux.nftables import Listing
@@ -69,8 +70,6 @@ COUNTING_CHAINS: Final = ("local", "copy")
 
 _PORT = f'iifname "{names.PORT_PREFIX}*"'
 _VXLAN = f'iifname "{names.VXLAN_PREFIX}*"'
-_PLUS_ONE: Final = ", ".join(f"{ttl} : {(ttl + 1) % 256}" for ttl in range(256))
-_TTL: Final = {4: "@nh,64,8", 6: "@nh,56,8"}
 
 
 class Multicast:
@@ -228,7 +227,7 @@ def _table(network: OverlayNetwork, version: int) -> PlannedTable:
             "",
             (
                 # "dup" lowers the TTL. Discovery protocols send with 1, and VRRP accepts only 255.
-                f"{_TTL[version]} set {_TTL[version]} map {{ {_PLUS_ONE} }}",
+                raise_by_one(version),
                 # Never back into the tunnel, so there are no loops.
                 *([f"{_PORT} dup to {hop}"] if across_nodes else []),
                 *("jump rounds",) * _UNROLLED,

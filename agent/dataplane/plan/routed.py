@@ -17,6 +17,8 @@ from swarm.util.ip import IPAddress, IPNetwork
 class RoutedFabric(Fabric):
     """Answers ARP with the router's MAC, checks source addresses, and copies multicast.
 
+    It keeps the TTL if ``can_rewrite`` says that nftables may write to packet headers.
+
     Raises:
         HostError: the network requests multicast, but not ``can_copy`` (the kernel lacks it).
     """
@@ -27,10 +29,12 @@ class RoutedFabric(Fabric):
         "ipv4/neigh/{}/proxy_delay": "0",  # 0.8 s by default
     }
 
-    def __init__(self, network: OverlayNetwork, *, can_copy: bool) -> None:
+    def __init__(self, network: OverlayNetwork, *, can_copy: bool, can_rewrite: bool) -> None:
         if not can_copy:
             require_unused(network)
         self._network = network
+        # The clients of the routing mesh are not neighbours, so its packets are spared those rules.
+        self._keeps_ttl = can_rewrite and not network.ingress
         self._multicast = Multicast(network, supported=can_copy)
         self.scope = self._multicast.scope
 
@@ -54,7 +58,9 @@ class RoutedFabric(Fabric):
             yield firewall.local_address(subnet.gateway)
             # Packets to unknown addresses fail at once.
             yield Route(target=subnet.cidr, kind="unreachable")
-        yield from firewall.router_tables([names.vxlan_name(vni) for vni in self._network.vnis])
+        devices = [names.vxlan_name(vni) for vni in self._network.vnis]
+        versions = {subnet.cidr.version for subnet in self._network.subnets}
+        yield from firewall.router_tables(devices, keep_ttl=versions if self._keeps_ttl else ())
         yield from self._multicast.router_objects()
 
     def endpoint_objects(self, endpoint: LocalEndpoint) -> Iterator[KernelObject]:

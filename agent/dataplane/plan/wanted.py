@@ -83,6 +83,7 @@ class WantedNetwork:
         checksum_offload: whether the hardware may compute checksums. None leaves the devices
             unchanged until a path has been probed.
         can_copy: whether the kernel can copy packets, for multicast on a routed network.
+        can_rewrite: whether nftables may write to packet headers, which keeping the TTL needs.
         fabric: derives the objects in which routed and bridged networks differ.
         endpoints: the local endpoints, by id.
         owners: id of the local endpoint that has an address, a MAC or a port's name.
@@ -97,6 +98,7 @@ class WantedNetwork:
     settings: DataplaneSettings
     checksum_offload: bool | None = None
     can_copy: bool = True
+    can_rewrite: bool = True
     fabric: Fabric = field(init=False)
     endpoints: dict[str, LocalEndpoint] = field(default_factory=dict)
     owners: dict[IPAddress | str, str] = field(default_factory=dict)
@@ -112,7 +114,9 @@ class WantedNetwork:
         if self.requested.l2:
             self.fabric = BridgedFabric(self.requested, self.settings, self.mtu)
         else:
-            self.fabric = RoutedFabric(self.requested, can_copy=self.can_copy)
+            self.fabric = RoutedFabric(
+                self.requested, can_copy=self.can_copy, can_rewrite=self.can_rewrite
+            )
 
     # --- local endpoints ---------------------------------------------------------------------
 

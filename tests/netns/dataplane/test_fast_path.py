@@ -267,7 +267,7 @@ def test_an_entry_admits_nothing_else(site: FastPathNodes, network: Any) -> None
 def test_packets_look_like_those_of_the_ordinary_path(site: FastPathNodes) -> None:
     """Only the outer IP id and the outer checksums may differ.
 
-    The TTL is lowered, and ECN is copied.
+    The TTL is kept, and ECN is copied.
     """
     site.a.call(shell.set_checksum_offload, "eth0", on=False)
     with site.talk(udp=True) as talk:
@@ -276,8 +276,6 @@ def test_packets_look_like_those_of_the_ordinary_path(site: FastPathNodes) -> No
         for part in (slice(18), slice(20, 24), slice(26, 40), slice(42, 68), slice(70, 74)):
             assert first[part] == last[part]
         assert wire._sum(last[14:34]) == wire._sum(last[64:84]) == 0
-        talk.client.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, 2)
-        assert not talk.arrives()
 
 
 @long

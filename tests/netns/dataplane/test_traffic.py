@@ -200,12 +200,8 @@ def test_a_subnet_may_contain_the_addresses_of_the_tunnels(world: Overlay, netwo
 @pytest.mark.long
 def test_the_router_reports_undeliverable_packets(world: Overlay, network: Any) -> None:
     net = network(1, "10.0.1.0/24", "fd00:1::/64")
-    one, two = world.pair(net)
+    one, _ = world.pair(net)
     a = world.attach(one, net, "10.0.1.2/24", "fd00:1::2/64")
-    world.attach(two, net, "10.0.1.3/24", "fd00:1::3/64")
-    world.gossip()
-    assert "Time to live exceeded" in a.sh("ping -n -c 1 -W 2 -t 1 10.0.1.3 || true")
-    assert "Hop limit" in a.sh("ping -n -c 1 -W 2 -t 1 fd00:1::3 || true")
     assert "unreachable" in a.sh("ping -n -c 1 -W 2 fd00:1::99 || true")
 
 

@@ -149,6 +149,9 @@ class FakeKernel:
     def can_copy_packets(self) -> bool:
         return self.copies
 
+    def can_rewrite_headers(self) -> bool:
+        return True
+
     def forget_untranslated(self, sources: Any) -> None:
         pass
 
