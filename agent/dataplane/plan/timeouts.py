@@ -6,6 +6,7 @@ others, packets are lost silently. ``docs/internals/dataplane.md`` lists all of 
 
 from __future__ import annotations
 
+import itertools
 from typing import Final
 
 from agent.dataplane.names import MESH_DEVICE, TIMEOUTS_TABLE
@@ -87,16 +88,17 @@ def _table(hooks: dict[str, Chain], policies: dict[str, str]) -> Table:
     for version, ip in IP.items():
         end = f"ipv{version}_addr . inet_service"
         key = f"ct reply {ip} saddr . ct reply proto-src . ct reply {ip} daddr . ct reply proto-dst"
+        element = {}
         for direction in ("original", "reply"):
             name = f"{direction}{version}"
             # Without a size, a set starts small and grows to 65,535 elements.
             sets[name] = f"{end} . {end}; flags dynamic,timeout; timeout {FIRST_FIN_TIMEOUT}s"
-            match = f"closing meta nfproto ipv{version} meta l4proto tcp"
-            element = f"@{name} {{ {key} }}"
-            rules += [
-                f"{match} ct direction {direction} {_IS_FIRST_FIN} update {element}",
-                f"{match} ct direction != {direction} delete {element}",
-                f"{match} tcp flags & rst != 0 delete {element}",
-            ]
+            element[direction] = f"@{name} {{ {key} }}"
+        match = f"closing meta nfproto ipv{version} meta l4proto tcp"
+        forget_both = f"delete {element['original']} delete {element['reply']}"
+        rules.append(f"{match} tcp flags & rst != 0 {forget_both} accept")
+        for direction, opposite in itertools.permutations(element):
+            record = f"{_IS_FIRST_FIN} update {element[direction]} accept"
+            rules.append(f"{match} ct direction {direction} delete {element[opposite]} {record}")
     chains = {**with_rules({"closing": Chain()}, rules), **hooks}
     return Table(name=NAME, chains=chains, logs=sets, timeout_policies=policies)
