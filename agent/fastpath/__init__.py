@@ -12,6 +12,7 @@ agent never writes an entry. It only attaches the programs, and flushes the cach
 - :mod:`~agent.fastpath.tracking`: compensates for the packets that bypass connection tracking.
 - :mod:`~agent.fastpath.tc`: manages the qdiscs and filters that run the programs.
 - :mod:`~agent.fastpath.underlay`: attaches them to the host's interface.
+- :mod:`~agent.fastpath.tunnels`: attaches one of them to a router's VXLAN devices.
 
 See ``docs/internals/fast-path.md`` for details.
 """

@@ -3,7 +3,11 @@
  * A slot holds one connection for one period. Within that period it records only what the ordinary
  * path has done with packets that entered it after the period began: these carry the slot's ticket
  * in skb->tc_index, and are recognised by it when they leave. The period ends after LIFETIME, when
- * the agent starts a new generation, or with a FIN, an RST or a client's SYN.
+ * the agent starts a new generation, or with an RST or a client's SYN.
+ *
+ * A router's connection tracking must see the handshake, and every packet from a FIN on. Those
+ * without data still skip the tunnel's ordinary path, once that has accepted both directions. Data
+ * after a FIN ends the period, so that a half-closed connection can be cached again.
  *
  * A connection has two sides. The near one is the port whose packet began the period; the routing
  * mesh's link to the host counts as a port. The far one is wherever that packet left: a port or a
@@ -30,7 +34,8 @@
 
 /* In skb->cb[0] of a packet that crosses an uplink; cb[1] has the interface to send it through. */
 #define QUEUED 0x6f766670
-#define DIRECT 0x6f766671 /* it may skip the interface's queue */
+#define DIRECT 0x6f766671   /* it may skip the interface's queue */
+#define RECEIVED 0x6f766672 /* the router gets it instead, as if the interface had received it */
 
 char LICENSE[] SEC("license") = "Apache-2.0";
 
@@ -48,12 +53,14 @@ struct slot {
 	__u64 until;
 	__u16 ticket;
 	bool answered;         /* a packet from the far side has been given the ticket */
+	bool closing;          /* a FIN has been seen, so no packet may bypass the router */
 	bool lowers_ttl;       /* the router lowered the TTL of the first packet to the far side */
 	__u32 far_index;       /* index in "far_sides" */
 	struct side near, far; /* far.flow.place is 0 until a packet has left */
 
 	/* The remaining fields are only used if the far side is a tunnel. */
 	__u32 device;
+	__u32 vxlan;              /* the router's device for inbound packets */
 	__s32 queued;             /* inbound payload on the ordinary path, not to be overtaken */
 	__u32 label[LABEL_WORDS]; /* VXLAN and inner Ethernet header of inbound packets, or 0 */
 	union tunnel tunnel;      /* headers for outbound packets */
@@ -195,10 +202,19 @@ static __always_inline bool is_current(const struct slot *slot, __u32 generation
 	return slot->generation == generation && now < slot->until;
 }
 
-/* Whether the ordinary path has accepted both directions. */
-static __always_inline bool is_confirmed(const struct slot *slot)
+/* Whether packets bypass the router, so that no other connection may take the slot. */
+static __always_inline bool is_in_use(const struct slot *slot)
 {
-	return slot->near.size && slot->far.size;
+	return slot->near.size && slot->far.size && !slot->closing;
+}
+
+/* Apply a packet's TCP flags to its slot. This only takes permissions away, so it needs no lock. */
+static __always_inline void follow_flags(struct slot *slot, const struct packet *packet)
+{
+	if (packet->ending || (slot->closing && packet->payload && !packet->closing))
+		slot->until = 0;
+	else if (packet->closing)
+		slot->closing = true;
 }
 
 /* Whether the router would forward a packet with this TTL. */
@@ -228,7 +244,7 @@ static __always_inline void index_far_side(struct slot *slot, __u32 number, __u6
 
 	if (!holder || (holder->far_index == index && holder != slot &&
 			is_current(holder, slot->generation, slot->until - LIFETIME) &&
-			is_confirmed(holder)))
+			is_in_use(holder)))
 		return;
 	slot->far_index = index;
 	*hint = (hash & ~(__u64)SLOT_MASK) | number;

@@ -17,7 +17,7 @@ from typing import Final
 
 import structlog
 
-from agent.fastpath import libbpf, tc, tracking, underlay
+from agent.fastpath import libbpf, tc, tracking, tunnels, underlay
 from agent.fastpath.abilities import abilities
 from agent.linux import rtnetlink
 from agent.linux.rtnetlink import Link, RouteSocket
@@ -60,11 +60,13 @@ class _Router:
         uplink: the indexes of its uplink's ends, in the host and in the router.
         programs: the ids of the programs on the shared ingress, the shared egress and the host's
             end.
+        devices: the id of the program on each VXLAN device, by the device's index.
         vnis: the VNIs that are mapped to this router in the host's BPF map.
     """
 
     uplink: tuple[int, int]
     programs: tuple[int | None, ...]
+    devices: Mapping[int, int | None]
     vnis: Collection[int] = ()
 
 
@@ -200,13 +202,17 @@ class FastPath:
     # --- routers -----------------------------------------------------------------------------
 
     def put_router(
-        self, name: str, vnis: Collection[int], ports: Collection[int], veto: Problem | None = None
+        self,
+        name: str,
+        vnis: Mapping[int, int],
+        ports: Collection[int],
+        veto: Problem | None = None,
     ) -> None:
         """Attach the BPF programs to a router, or repair or remove them.
 
         Args:
             name: the router's name.
-            vnis: the VNIs of its VXLAN devices. If empty, the programs are removed.
+            vnis: the indexes of its VXLAN devices, by VNI. If empty, the programs are removed.
             ports: indexes of its containers' ports, and of the routing mesh's link to the host.
             veto: if set, the programs are removed, and this reason is reported to the operator.
         """
@@ -215,6 +221,7 @@ class FastPath:
                 self._equip(netlink, self._programs, name, vnis, ports)
             elif netlink.link(UPLINK) is not None:
                 self.forget_router(name)
+                tunnels.detach(link.index for link in netlink.links() if link.kind == "vxlan")
                 netlink.request(
                     tc.delete_filter(tc.SHARED_INGRESS),
                     tc.delete_filter(tc.SHARED_EGRESS),
@@ -229,7 +236,7 @@ class FastPath:
         netlink: RouteSocket,
         programs: libbpf.Programs,
         name: str,
-        vnis: Collection[int],
+        vnis: Mapping[int, int],
         ports: Collection[int],
     ) -> None:
         try:
@@ -249,11 +256,13 @@ class FastPath:
             )
             uplink = (far.index, near.index)
             router = self._routers.get(name)
-            if router is None or (router.uplink, router.programs) != (uplink, attached):
+            found = (uplink, attached, tunnels.program_ids(vnis.values()))
+            if router is None or (router.uplink, router.programs, router.devices) != found:
                 self._forget_vnis(name)
                 shared = {map_name: programs.map(map_name) for map_name in _SHARED}
-                ids = _attach_router(netlink, host, uplink, shared, attached[0])
-                router = self._routers[name] = _Router(uplink, ids)
+                ids = _attach_router(netlink, host, uplink, vnis.values(), shared, attached[0])
+                devices = tunnels.program_ids(vnis.values())
+                router = self._routers[name] = _Router(uplink, ids, devices)
             if not far.up:
                 host.request(
                     rtnetlink.set_link(far.index, link_local=False),
@@ -339,6 +348,7 @@ def _attach_router(
     netlink: RouteSocket,
     host: RouteSocket,
     uplink: tuple[int, int],
+    devices: Collection[int],
     shared: Mapping[str, int],
     earlier: int | None,
 ) -> tuple[int, ...]:
@@ -359,4 +369,5 @@ def _attach_router(
             tc.put_filter(tc.SHARED_INGRESS, programs.program("into_router")),
             tc.put_filter(tc.SHARED_EGRESS, programs.program("to_port")),
         )
+        tunnels.attach(devices, programs)
         return tuple(map(programs.program_id, ("into_router", "to_port", "into_host")))

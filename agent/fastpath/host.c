@@ -112,7 +112,7 @@ int from_underlay(struct __sk_buff *skb)
 	union tunnel tunnel;
 	struct packet packet;
 	struct flow target;
-	union frame frame;
+	union frame frame = {};
 	struct slot *slot;
 	long verdict;
 	__u64 now;
@@ -129,7 +129,8 @@ int from_underlay(struct __sk_buff *skb)
 	/* Merged segments that stay marked as tunnelled could not be split again. */
 	forwardable = able & CLEARS_TUNNEL_STATE || !skb->gso_size;
 	/* The VXLAN device passes a congestion mark on to the inner packet. */
-	packet.simple &= (tunnel.ip.tos & ECN_MASK) != ECN_CE;
+	if ((tunnel.ip.tos & ECN_MASK) == ECN_CE)
+		packet.simple = packet.bare = false;
 	generation = current->generation;
 	now = bpf_ktime_get_coarse_ns();
 
@@ -145,9 +146,15 @@ int from_underlay(struct __sk_buff *skb)
 		for (int i = 0; i < LABEL_WORDS; i++)
 			relabelled |= slot->label[i] ^ label[i];
 		forwards = slot->near.forwards;
-		if (packet.opening || packet.closing || relabelled) {
+		follow_flags(slot, &packet);
+		if (relabelled || !slot->until) {
 			slot->until = 0;
-		} else if (packet.simple && !slot->queued && slot->far.size &&
+		} else if (slot->closing && packet.bare && !slot->queued && slot->near.size &&
+			   slot->far.size) {
+			target = slot->near.flow;
+			target.port = slot->vxlan;
+			how = RECEIVED;
+		} else if (packet.simple && !slot->queued && is_in_use(slot) &&
 			   packet.size <= slot->near.size && (forwardable || !forwards) &&
 			   survives(slot, &packet)) {
 			target = slot->near.flow;
@@ -169,8 +176,12 @@ int from_underlay(struct __sk_buff *skb)
 	if (verdict != TC_ACT_OK)
 		return verdict;
 	count(tunnel.ip.saddr, bpf_ntohs(tunnel.ip.tot_len));
-	if (bpf_skb_store_bytes(skb, 0, &frame.eth, ETH_HLEN, 0) ||
-	    forward(skb, ETH_HLEN, &packet.flow, &target, lowers_ttl))
+	if (how == RECEIVED) {
+		if (bpf_skb_store_bytes(skb, 0, &tunnel.inner, ETH_HLEN, 0))
+			return TC_ACT_SHOT;
+	} else if (bpf_skb_store_bytes(skb, 0, &frame.eth, ETH_HLEN, 0) ||
+		   forward(skb, ETH_HLEN, &packet.flow, &target, lowers_ttl)) {
 		return TC_ACT_SHOT;
+	}
 	return cross_uplink(skb, target.router, target.port, how);
 }

@@ -89,9 +89,11 @@ struct packet {
 	__u8 ttl, ecn;
 	bool control; /* SYN, FIN or RST */
 	bool opening; /* the client's SYN */
-	bool closing; /* FIN or RST */
+	bool closing; /* FIN */
+	bool ending;  /* the client's SYN, or RST: the end of any earlier connection */
 	bool reset;   /* aborts a connection that had been established */
 	bool simple;  /* the fast path can carry it */
+	bool bare;    /* an ACK or FIN without data */
 };
 
 static __always_inline __u64 difference(const union address *a, const union address *b)
@@ -169,15 +171,18 @@ static __always_inline bool parse(struct __sk_buff *skb, __u32 offset, __be16 ty
 			return false;
 		packet->control = l4.tcp[13] & (TCP_FIN | TCP_SYN | TCP_RESET);
 		packet->opening = (l4.tcp[13] & (TCP_SYN | TCP_ACK)) == TCP_SYN;
-		packet->closing = l4.tcp[13] & (TCP_FIN | TCP_RESET);
+		packet->closing = l4.tcp[13] & TCP_FIN;
+		packet->ending = packet->opening || l4.tcp[13] & TCP_RESET;
 		packet->simple &= !packet->control;
 		/* The reset that refuses a connection has sequence number 0. */
 		packet->reset = l4.tcp[13] & TCP_RESET && l4.words[1];
 		headers += (l4.tcp[12] >> 4) * 4;
+		packet->bare = length == headers && !(l4.tcp[13] & (TCP_SYN | TCP_RESET));
 	} else if (packet->flow.protocol == IPPROTO_UDP) {
 		if (load(skb, offset + headers, &l4, sizeof(l4.udp)))
 			return false;
-		packet->control = packet->opening = packet->closing = packet->reset = false;
+		packet->control = packet->opening = packet->closing = packet->ending = false;
+		packet->reset = packet->bare = false;
 		/* A datagram without a checksum relies on the outer one. A GSO batch of datagrams
 		 * stays marked as tunnelled after decapsulation, so it could not be segmented. */
 		packet->simple &= l4.udp.check && !skb->gso_size;

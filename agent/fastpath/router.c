@@ -1,4 +1,4 @@
-/* The programs of one router: on its ports, and on both ends of its uplink to the host. */
+/* The programs of one router: on its ports, its VXLAN devices and both ends of its uplink to the host. */
 
 #include "cache.h"
 
@@ -46,7 +46,7 @@ static __always_inline long relay(struct __sk_buff *skb, const struct uplink *in
 	struct traffic *counted = only_entry(&traffic);
 	__u32 how = skb->cb[0], interface = skb->cb[1];
 
-	if ((how != QUEUED && how != DIRECT) || !counted)
+	if ((how != QUEUED && how != DIRECT && how != RECEIVED) || !counted)
 		return TC_ACT_SHOT;
 	skb->cb[0] = 0;
 	if (!inbound) {
@@ -56,7 +56,10 @@ static __always_inline long relay(struct __sk_buff *skb, const struct uplink *in
 	}
 	counted->rx_packets++;
 	counted->rx_bytes += skb->len - ETH_HLEN;
-	return deliver(skb, interface, how == DIRECT);
+	if (how != RECEIVED)
+		return deliver(skb, interface, how == DIRECT);
+	skb->mark = 0; /* as the VXLAN device would */
+	return bpf_redirect(interface, BPF_F_INGRESS);
 }
 
 /* Record a dead connection for the agent. If the map is full, pause the fast path, so that
@@ -134,7 +137,7 @@ static __always_inline void begin_period(struct slot *slot, const struct packet 
 	slot->near.flow = packet->flow;
 	slot->far.flow.place = 0;
 	slot->near.size = slot->far.size = 0;
-	slot->answered = slot->near.forwards = slot->far.settled = false;
+	slot->answered = slot->closing = slot->near.forwards = slot->far.settled = false;
 }
 
 static __always_inline long from_port(struct __sk_buff *skb, struct uplink *link)
@@ -164,14 +167,12 @@ static __always_inline long from_port(struct __sk_buff *skb, struct uplink *link
 		return ORDINARY;
 	/* If two ports have begun a period at the same moment, each uses the other one's slot. */
 	other = slot_of_far(hash);
-	if (packet.opening || packet.closing) { /* ending a period is always safe, even unlocked */
-		if (other && same_flow(&other->far.flow, &packet.flow))
-			other->until = 0;
-		if (same_flow(&slot->near.flow, &packet.flow))
-			slot->until = 0;
-		if (packet.closing)
-			goto ordinary;
-	}
+	if (other && (packet.control || other->closing) && same_flow(&other->far.flow, &packet.flow))
+		follow_flags(other, &packet);
+	if ((packet.control || slot->closing) && same_flow(&slot->near.flow, &packet.flow))
+		follow_flags(slot, &packet);
+	if (packet.ending && !packet.opening)
+		goto ordinary;
 	generation = current->generation;
 	now = bpf_ktime_get_coarse_ns();
 	random = bpf_get_prandom_u32();
@@ -186,17 +187,20 @@ static __always_inline long from_port(struct __sk_buff *skb, struct uplink *link
 	bpf_spin_lock(&slot->lock);
 	live = is_current(slot, generation, now);
 	ours = live && same_flow(&from->flow, &packet.flow);
-	if (!ours && !is_far && !(live && is_confirmed(slot)) && now >= link->paused_until) {
+	if (!ours && !is_far && !packet.closing && !(live && is_in_use(slot)) &&
+	    now >= link->paused_until) {
 		begin_period(slot, &packet, generation, now, random);
 		ours = true;
 	}
+	if (slot->closing && slot->far.flow.router) /* only a tunnel could still be skipped */
+		ours = false;
 	if (ours) {
 		slot->answered |= is_far;
 		from->settled = true;
 		from->forwards |= forwards;
 		ticket = slot->ticket + (is_far ? FROM_FAR : 0);
 	}
-	if (!ours || !packet.simple || !from->size || packet.size > to->size ||
+	if (!ours || !packet.simple || !is_in_use(slot) || packet.size > to->size ||
 	    !survives(slot, &packet)) {
 		bpf_spin_unlock(&slot->lock);
 		if (ours && !is_far && (flight = only_entry(&in_flight)))
@@ -251,6 +255,54 @@ int into_host(struct __sk_buff *skb)
 	return relay(skb, NULL);
 }
 
+/* Egress of the VXLAN devices: the router has accepted a packet. If it has no data, and the host has
+ * accepted both directions of its connection, it skips the device and the host's IP stack. Packets
+ * with data do not, because they would wait in the uplink's queue and could be overtaken. */
+SEC("tc")
+int to_tunnel(struct __sk_buff *skb)
+{
+	const struct flight *flight = only_entry(&in_flight);
+	const struct state *current = only_entry(&state);
+	const struct uplink *link = only_entry(&uplink);
+	__u32 generation, device, ticket = skb->tc_index;
+	struct packet packet;
+	union tunnel tunnel;
+	struct slot *slot;
+	long verdict;
+	__u64 now;
+
+	if (!ticket || !flight || !current || !link)
+		return ORDINARY;
+	slot = slot_at(flight->number);
+	if (!slot || !slot->near.size || !parse(skb, ETH_HLEN, skb->protocol, true, &packet) ||
+	    !packet.bare)
+		return ORDINARY;
+	generation = current->generation;
+	now = bpf_ktime_get_coarse_ns();
+
+	bpf_spin_lock(&slot->lock);
+	packet.flow.router = 0;
+	packet.flow.node = slot->far.flow.node;
+	if (slot->ticket != ticket || slot->near.flow.router != link->in_host ||
+	    !is_current(slot, generation, now) || !slot->near.size || !packet.flow.node ||
+	    !same_flow(&slot->far.flow, &packet.flow)) {
+		bpf_spin_unlock(&slot->lock);
+		return ORDINARY;
+	}
+	accept(&slot->far, &packet);
+	device = slot->device;
+	tunnel = slot->tunnel;
+	bpf_spin_unlock(&slot->lock);
+
+	verdict = encapsulate(skb, &packet, &tunnel, bpf_get_prandom_u32());
+	if (verdict != TC_ACT_OK)
+		return verdict;
+	skb->tc_index = CACHED;
+	skb->cb[0] = QUEUED;
+	skb->cb[1] = device;
+	return bpf_redirect(link->in_router, 0); /* bpf_redirect_peer works only at ingress */
+}
+
 /* Egress of the ports: the ordinary path has accepted a packet. */
 SEC("tc")
 int to_port(struct __sk_buff *skb)
@@ -286,6 +338,7 @@ int to_port(struct __sk_buff *skb)
 	    same_flow(&slot->near.flow, &packet.flow)) {
 		slot->queued -= packet.payload;
 		slot->near.frame = frame;
+		slot->vxlan = skb->ingress_ifindex;
 		accept(&slot->near, &packet);
 	}
 	bpf_spin_unlock(&slot->lock);

@@ -459,7 +459,7 @@ class Kernel:
             offloaded = all(ethtool.checksum_offload(link.name) for link in devices)
             self._fast.put_router(
                 router,
-                vnis={link.vni for link in devices},
+                vnis={link.vni: link.index for link in devices},
                 ports=[
                     link.index for link in links if link.name.startswith((PORT_PREFIX, MESH_PEER))
                 ],
