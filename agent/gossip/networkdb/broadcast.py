@@ -1,16 +1,20 @@
 """Gossip of table events, directly between the nodes of a network.
 
 A local change is sent to some peers at once. Every ``table_interval``, waiting events go to a few
-random peers of the network, this node's own ones first.
+random peers of the network, this node's own ones first. A datagram costs far more than an event in
+it, so the networks share their peers and datagrams as far as possible.
 """
 
 from __future__ import annotations
 
+import heapq
 import math
 import random
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final, TypeVar
 
+from agent.gossip.networkdb.nodes import NodeRecord
 from agent.gossip.networkdb.state import NetworkDBState, ThisNodeNetwork
 from agent.gossip.networkdb.tables import TableKey
 from agent.gossip.networkdb.wire import COMPOUND_HEADER, COMPOUND_PART, compound
@@ -19,7 +23,7 @@ from agent.gossip.timers import Timer
 GOSSIP_PEERS: Final = 3
 # Number of peers that receive a local event over TCP if it is too large for a datagram.
 OVERSIZE_PEERS: Final = 16
-MAX_PACKETS: Final = 4  # Maximum number of datagrams per peer in one gossip round.
+MAX_PACKETS: Final = 4  # Maximum number of datagrams per peer and network in one gossip round.
 MAX_ROUND_EVENTS: Final = 1024
 
 _T = TypeVar("_T")
@@ -73,19 +77,42 @@ class TableBroadcaster:
     def _flush(self) -> None:
         self._flush_timer = None
         self._flushed = self._state.timers.now
-        for name, network in self._state.networks.items():
-            if network.local_events:
-                self._gossip(name, network, self._state.timing.flush_nodes, relay=False)
+        self._gossip(self._state.timing.flush_nodes, relay=False)
 
     def _tick(self) -> None:
-        for name, network in self._state.networks.items():
-            if network.local_events or network.relayed_events:
-                self._gossip(name, network, GOSSIP_PEERS, relay=True)
+        self._gossip(GOSSIP_PEERS, relay=True)
 
-    def _gossip(self, name: str, network: ThisNodeNetwork, peers: int, *, relay: bool) -> None:
-        nodes = self._state.nodes.active_on(name)
-        if not nodes:
-            return
+    def _gossip(self, peers: int, *, relay: bool) -> None:
+        """Send the waiting events of each network to ``peers`` random nodes on it."""
+        state = self._state
+        waiting = [
+            (network, state.nodes.active_on(name))
+            for name, network in state.networks.items()
+            if network.local_events or (relay and network.relayed_events)
+        ]
+        # Every network takes its first nodes in one random order. Each choice is still uniform.
+        ranks: defaultdict[NodeRecord, float] = defaultdict(state.rng.random)
+        events_for: defaultdict[str, list[bytes]] = defaultdict(list)
+        for network, nodes in waiting:
+            if len(waiting) == 1:
+                chosen = sample(state.rng, nodes, peers)
+            else:
+                chosen = heapq.nsmallest(peers, nodes, key=ranks.__getitem__)
+            events = self._take(network, len(nodes), len(chosen), relay=relay) if chosen else []
+            for node in chosen:
+                events_for[node.name] += events
+        recipients: defaultdict[tuple[bytes, ...], list[str]] = defaultdict(list)
+        for name, events in events_for.items():
+            recipients[tuple(events)].append(name)
+        for batch, names in recipients.items():
+            for message in map(compound, split_events(batch, self._room)):
+                for name in names:
+                    state.swim.send_user_message(name, message)
+
+    def _take(
+        self, network: ThisNodeNetwork, nodes: int, sent_to: int, *, relay: bool
+    ) -> list[bytes]:
+        """Return the next events of a network with ``nodes`` peers, and count them as sent."""
         room = MAX_PACKETS * self._room
         events: list[bytes] = []
         queues = [network.local_events]
@@ -95,16 +122,13 @@ class TableBroadcaster:
             taken = queue.take(
                 room=room,
                 overhead=COMPOUND_PART,
-                limit=transmissions(len(nodes) + 1),
+                limit=transmissions(nodes + 1),
                 count=MAX_ROUND_EVENTS,
-                charge=min(peers, len(nodes)),
+                charge=sent_to,
             )
             room -= sum(len(event) + COMPOUND_PART for event in taken)
             events += taken
-        for group in split_events(events, self._room):
-            message = compound(group)
-            for node in sample(self._state.rng, nodes, peers):
-                self._state.swim.send_user_message(node.name, message)
+        return events
 
 
 def transmissions(nodes: int) -> int:
@@ -118,7 +142,7 @@ def transmissions(nodes: int) -> int:
     return math.ceil((math.log(nodes) + 7.0) / 0.8)
 
 
-def split_events(events: list[bytes], room: int) -> list[list[bytes]]:
+def split_events(events: Sequence[bytes], room: int) -> list[list[bytes]]:
     """Split events into consecutive groups that each fit into a datagram of ``room`` bytes."""
     groups: list[list[bytes]] = []
     left = 0

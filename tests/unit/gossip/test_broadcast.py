@@ -7,7 +7,7 @@ import math
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.gossip.peer import Peer, bulk_sync, table_event
+from support.gossip.peer import NET, TABLE, Peer, bulk_sync, network_event, table_event
 
 from agent.gossip.networkdb import wire as ndb
 from agent.gossip.networkdb.broadcast import MAX_PACKETS, split_events, transmissions
@@ -104,3 +104,19 @@ def test_large_entry_of_another_node_is_not_relayed(db: Peer) -> None:
     assert "endpoint_table/small" in db.network.relayed_events
     assert "endpoint_table/large" not in db.network.relayed_events
     assert db.visible().keys() == {"large", "small"}
+
+
+def test_networks_share_their_datagrams(db: Peer) -> None:
+    names = [f"n{number}" for number in range(1, 21)]
+    db.add_members(*names)
+    db.node.db.join_network("other")
+    for network in (NET, "other"):
+        db.send_events(*(network_event(name, network=network) for name in names))
+    db.pass_time(10.0)
+    db.take_sent(wire.UserMessage)
+    for network in (NET, "other"):
+        db.node.db.publisher.put(TABLE, network, "k", b"v")
+    db.pass_time(2.0)
+    datagrams = [ndb.split_untrusted(sent.body) for _, sent in db.take_sent(wire.UserMessage)]
+    networks = {tuple(ndb.decode_untrusted(event).network for event in each) for each in datagrams}
+    assert networks == {(NET, "other")}
