@@ -1,10 +1,10 @@
 """CPU time of packets within a node, between nodes and through published ports, beside Docker.
 
 There are three pairs of hosts: nodes with the fast path, nodes without it, and Docker engines in a
-swarm of their own. The data path of each pair is a veth, because a real switch costs the hosts no
-CPU time. One thread holds both ends of a connection, so it does all the work of both hosts, and its
-CPU time is measured. The paths take turns, batch by batch. The hosts' own network is that of the
-nodes without the fast path.
+swarm of their own. Every host runs an engine, and so has its firewall rules. The data path of each
+pair is a veth, because a real switch costs the hosts no CPU time. One thread holds both ends of a
+connection, so it does all the work of both hosts, and its CPU time is measured. The paths take
+turns, batch by batch. The hosts' own network is that of the nodes without the fast path.
 
 A client outside has a veth to the first host of each pair. Docker's routing mesh needs IPVS, so the
 peer of a published port is ``docker run -p`` on a bridge, which does less. :mod:`bench.by_hand`
@@ -86,7 +86,7 @@ def run() -> Sequence[Row]:
     lab = Lab(f"bfast{os.getpid() % 10_000_000}")
     with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder, ExitStack() as stack:
         stack.callback(lab.down)
-        routes = _ours(lab)
+        routes = _ours(lab, stack, Path(folder))
         for path, route in stack.enter_context(_docker(lab, Path(folder))).items():
             routes[path][DOCKER] = route
         world = stack.enter_context(closing(Overlay(Path(folder) / "by-hand")))
@@ -103,7 +103,7 @@ def run() -> Sequence[Row]:
         return [*rows, *_traffic(f"{TWO}, no offloads", routes[TWO], GOALS[TWO])]
 
 
-def _ours(lab: Lab) -> Routes:
+def _ours(lab: Lab, stack: ExitStack, folder: Path) -> Routes:
     """Start a client and four services on each pair of nodes; all are on one network."""
     names = ["m1", *NODES[FAST], *NODES[ORDINARY]]
     cluster, state = Cluster(lab), lab.build(names)
@@ -112,6 +112,8 @@ def _ours(lab: Lab) -> Routes:
     for kind, pair in NODES.items():
         for host in pair:
             conversations.restart_with(lab, host, fast_path=kind == FAST)
+    engines = engine.start_engines(lab, names[1:], folder=folder)
+    stack.callback(engine.destroy_engines, engines.values())
     lab.form(["m1"])
     token, manager = lab.tokens("m1")["worker"], state.hosts["m1"].address
     for pair in NODES.values():

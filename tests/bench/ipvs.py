@@ -28,7 +28,7 @@ from bench.exchanges import Route
 from bench.rounds import alternate, compare
 from bench.table import Row, SkippedError, progress
 from swarmctl.lab.cluster import Lab
-from swarmctl.lab.engine import IMAGE, DockerEngine, missing_programs
+from swarmctl.lab.engine import IMAGE, DockerEngine, missing_programs, start_engines
 from swarmctl.lab.processes import wait_until
 
 TIMEOUT = 1200
@@ -70,6 +70,7 @@ def measure() -> list[Row]:
         lab.forks_daemons = True  # only the kernel is measured
         lab.build(["m1", "w1"])
         lab.add_bare("client")
+        start_engines(lab, ("m1", "w1"), folder=Path("/tmp"))  # for their firewall rules
         ours = _ours(lab)
         with engines_in(lab, ("d1", "d2"), Path("/tmp")) as engines:
             theirs = _theirs(lab, *engines.values())

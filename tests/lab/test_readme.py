@@ -9,14 +9,10 @@ import pytest
 from support.docker.docker_clients import docker_lab
 from support.docker.readme import README, connect_two_hosts
 from support.lab.cluster import Cluster
+from support.manual import example
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(600)]
-
-
-def example(language):
-    (text,) = re.findall(rf"(?s)```{language}\n(.*?)```", README)
-    return text
 
 
 @pytest.fixture(scope="module")
@@ -34,9 +30,11 @@ def running_nodes(cluster, *services):
 
 def test_the_project_deploys_from_its_source_without_findings(cluster, tmp_path):
     local_image = "image: busybox\n    pull_policy: never\n    command: httpd -f -p 6379"
-    (tmp_path / "compose.yaml").write_text(re.sub(r"image: .*", local_image, example("yaml")))
+    (tmp_path / "compose.yaml").write_text(
+        re.sub(r"image: .*", local_image, example("readme-project"))
+    )
     (tmp_path / "Dockerfile").write_text('FROM busybox\nCMD ["httpd", "-f", "-p", "8000"]\n')
-    (commands,) = re.findall(r"(?s)```sh\n(swarm deploy.*?)```", README)
+    commands = example("readme-deploy")
     result = cluster.lab.run("m1", "sh", "-ec", f"cd {tmp_path}\n{commands}", timeout=300)
     assert result.returncode == 0, result.stderr
     assert "in the rules of" not in result.stderr  # although cache is created before its client
@@ -48,9 +46,10 @@ def test_the_project_deploys_from_its_source_without_findings(cluster, tmp_path)
 
 @pytest.mark.distribution
 def test_the_scheduler_starts_a_task_on_each_node(cluster):
-    (command,) = re.findall(r"(?m)^swarm (service create --name probe .*)", README)
-    cluster.swarm("m1", *command.split())
-    program = example("python").replace("/run/swarm", str(cluster.lab.state.run_dir("m1")))
+    cluster.swarm("m1", *example("readme-scheduled-service").split()[1:])
+    program = example("readme-scheduler").replace(
+        "/run/swarm", str(cluster.lab.state.run_dir("m1"))
+    )
     result = cluster.lab.run("m1", sys.executable, "-c", program)
     assert result.returncode == 0, result.stderr
     eventually(lambda: running_nodes(cluster, "probe"), ["m1", "w1"], seconds=120)
