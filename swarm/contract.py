@@ -54,6 +54,10 @@ FETCHING_PREFIX: Final = "fetching the image: "
 ENGINE_WARNING: Final = "; the engine warns: "
 """Precedes each of the engine's warnings about a container, in its task's status message."""
 
+NOT_LOCKED: Final = "swarm is not locked"
+WRONG_UNLOCK_KEY: Final = "swarm could not be unlocked: invalid key provided"
+"""Docker's errors for an unlock request. Its API has a status code for each."""
+
 ETCD_STATE: Final = "etcd.json"
 """File in the ``raft`` directory that holds a manager's local state when the log is in etcd."""
 

@@ -30,6 +30,7 @@ PREFIXES: Final = (
     "/overswarm.v1.Images/",
     "/overswarm.v1.Keys/",
     "/overswarm.v1.Slots/",
+    "/overswarm.v1.Rollouts/",
     "/overswarm.v1.Log/Move",
     "/overswarm.v1.Networks/",
     "/overswarm.v1.ClientCertificates/",

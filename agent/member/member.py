@@ -33,6 +33,7 @@ from agent.runtime.runtime import Runtime
 from agent.session.events import SessionPhase
 from agent.supervision import cancel, supervise
 from agent.watched import Changes
+from swarm.contract import NOT_LOCKED, WRONG_UNLOCK_KEY
 from swarm.errors import (
     DeadlineError,
     HostError,
@@ -491,16 +492,14 @@ class Member:
         if manager is not None and manager.is_starting:
             raise UnavailableError("the manager is still starting: try again in a moment")
         if manager is None or not manager.locked:
-            raise PreconditionError("swarm is not locked")
+            raise PreconditionError(NOT_LOCKED)
         unlock_key = parse_unlock_key(key)
         manager.unlock(format_unlock_key(unlock_key))
         try:
             await manager.ready(MANAGER_TIMEOUT)
         except HostError as error:
             if manager.locked:
-                raise PreconditionError(
-                    "swarm could not be unlocked: invalid key provided"
-                ) from error
+                raise PreconditionError(WRONG_UNLOCK_KEY) from error
             raise
         self._unlock_key = unlock_key
         self._failure = ""

@@ -26,6 +26,7 @@ from agent.tasks.container import (
 from agent.tasks.endpoints import overlays
 from agent.tasks.listening import listening_versions
 from agent.watched import Changes, Watched
+from swarm.compat_messages import split_warnings
 from swarm.contract import ENGINE_WARNING
 from swarm.errors import InvariantError, SwarmError, UnavailableError
 from swarm.model import ContainerStatus, PortStatus, PublishMode, Task, TaskState, TaskStatus
@@ -112,7 +113,7 @@ class ServiceTask:
         self._is_live = False
         self._state = task.status.state  # as last reported
         self._changes = Changes()
-        self._message, *self._warnings = task.status.message.split(ENGINE_WARNING)
+        self._message, self._warnings = split_warnings(task.status.message)
 
     def update(self, task: Task | None) -> None:
         """Apply the latest version of the task, which is None if the manager has removed it."""

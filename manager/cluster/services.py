@@ -25,6 +25,7 @@ from manager.cluster.service_spec import is_job, mode_of, service_networks
 from manager.cluster.stored_labels import check_changes
 from manager.cluster.tasks import is_active, is_current
 from manager.store import Transaction, View
+from swarm.compat_messages import is_rebalance
 from swarm.contract import SCHEDULER_LABEL
 from swarm.errors import (
     ConflictError,
@@ -163,8 +164,7 @@ class UpdateKind(StrEnum):
         status = service.update_status or UpdateStatus()
         if status.state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED}:
             return cls.ROLLBACK
-        # SwarmKit's status has no field for this, so it is stored as the message's first word.
-        return cls.REBALANCE if status.message.startswith(cls.REBALANCE) else cls.UPDATE
+        return cls.REBALANCE if is_rebalance(status) else cls.UPDATE
 
 
 def has_external_scheduler(view: View, service: Service) -> bool:

@@ -22,6 +22,7 @@ from manager.cluster.nodes import has_overlay_driver
 from manager.cluster.policy import check_node_policy, escapes_limits
 from manager.cluster.service_addressing import has_addressing
 from manager.store import Transaction, View
+from swarm.compat_messages import failed_after_start
 from swarm.contract import PULL_ONLY_LABEL
 from swarm.errors import (
     InvalidArgumentError,
@@ -146,11 +147,21 @@ def ended_by_itself(task: Task) -> bool:
     return task.status.state in _OWN_ENDS
 
 
+def has_completed_job(task: Task) -> bool:
+    """Return whether a job's task has completed. Such a task keeps its desired state."""
+    return task.job_iteration is not None and task.status.state is TaskState.COMPLETE
+
+
+def may_run_command(view: View, task: Task) -> bool:
+    """Return whether a task's command may be running, or may yet start."""
+    return not is_pull_only(task) and may_be_running(view, task)
+
+
 def has_run(task: Task) -> bool:
     """Return whether a task's command has ever started, according to its node's reports."""
     status = task.status
     if status.state is TaskState.FAILED:
-        return status.message == "started"  # a task that fails keeps its last message
+        return failed_after_start(status)
     if status.state in {TaskState.RUNNING, TaskState.COMPLETE}:
         return True
     has_container = status.container is not None and bool(status.container.container_id)

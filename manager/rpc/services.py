@@ -28,6 +28,7 @@ from manager.rpc.networks import AttachableNetworks, Networks
 from manager.rpc.node_move import NodeMove
 from manager.rpc.policies import Policies
 from manager.rpc.requests import StoreClient
+from manager.rpc.rollouts import Rollouts
 from manager.rpc.scheduler import Scheduler
 from manager.rpc.server import RpcService
 from manager.rpc.service_names import ServiceNames
@@ -55,6 +56,7 @@ from swarm.api.overswarm.v1 import (
     presence_pb2,
     raft_pb2,
     reachability_pb2,
+    rollouts_pb2,
     scheduler_pb2,
     slots_pb2,
 )
@@ -108,6 +110,7 @@ def manager_services(
         (scheduler_pb2, "Scheduler", Scheduler(client)),
         (scheduler_pb2, "ClientCertificates", ClientCertificates(client, managers)),
         (slots_pb2, "Slots", Slots(client, clock)),
+        (rollouts_pb2, "Rollouts", Rollouts(client, clock)),
         (keys_pb2, "Keys", Keys(client, clock)),
         (networks_pb2, "Networks", Networks(client, confirmations)),
         (networks_pb2, "AttachableNetworks", AttachableNetworks(client, confirmations)),

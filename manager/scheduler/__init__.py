@@ -15,9 +15,10 @@ Start with ``scheduler``, then read ``planner``.
 - ``absent_nodes``, ``returns``: the waits for nodes that are away or have just come back.
 - ``rebalance``: selects slots to move to less busy nodes.
 - ``runs``: starts and ends the runs of scheduled jobs.
+- ``report``, ``slot_report``: describe a rollout as data, from a plan that is not committed.
 - ``drain``: previews the effects of draining a node.
 - ``clock_steps``: corrects stored times after the clock was set back.
-- ``starts``, ``volumes``: decide when a task may start.
+- ``starts``, ``obstacles``, ``volumes``: decide when a task may start.
 - ``nodes``, ``capacity``: choose the node for a task.
 
 ``docs/reference/scheduler.md`` states the rules.

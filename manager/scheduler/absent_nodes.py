@@ -11,23 +11,29 @@ from manager.store import View, name_of
 from swarm.contract import ENGINE_PROBLEM_LABEL
 from swarm.model import Node, Task, TaskState
 from swarm.presence import meaning_of
+from swarm.reports.rollout import RolloutWait, WaitCause
 
 
-def awaited_node(view: View, slots: Iterable[Slot]) -> str:
-    """Describe the first node that must act before an update can complete, but cannot.
+def awaited_node(view: View, slots: Iterable[Slot]) -> RolloutWait | None:
+    """Return the wait for the first node that must act before an update can complete, but cannot.
 
     Its tasks still count as running, so the update is not complete while one of them is outdated,
-    or has yet to start or stop. Return an empty string if there is no such node.
+    or has yet to start or stop.
     """
     for slot in slots:
         for task in slot.tasks:
             if not may_be_running(view, task) or is_pull_only(task):
                 continue
             node = view.nodes.require(task.node_id)
-            problem = _why_unable(node, task)
+            problem = why_unable(node, task)
             if problem and _needs_node(slot, slot.planned(task), node):
-                return f"node {name_of(node) or node.id}: {problem}"
-    return ""
+                return node_wait(node, problem)
+    return None
+
+
+def node_wait(node: Node, problem: str) -> RolloutWait:
+    text = f"waiting for node {name_of(node) or node.id}: {problem}"
+    return RolloutWait(WaitCause.NODE, text, node_id=node.id)
 
 
 def left_out(view: View, slots: Iterable[Slot]) -> str:
@@ -47,8 +53,10 @@ def left_out(view: View, slots: Iterable[Slot]) -> str:
     )
 
 
-def _why_unable(node: Node, task: Task) -> str:
+def why_unable(node: Node, task: Task) -> str:
     """Return why a node cannot start or stop a task, or an empty string if it can."""
+    if not meaning_of(node).runs_tasks:
+        return "it is down"
     if not meaning_of(node).takes_orders:
         return node.status.message or "it has not connected yet"
     if runtime_of(task.spec) != "container":

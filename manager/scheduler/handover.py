@@ -7,7 +7,8 @@ serving, it also stays for as long as too many other replicas are unavailable.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import cached_property
+from dataclasses import replace
+from functools import cached_property, partial
 
 from manager.cluster.host_ports import host_ports
 from manager.cluster.tasks import (
@@ -16,16 +17,19 @@ from manager.cluster.tasks import (
     is_assigned,
     is_current,
     is_pull_only,
+    may_run_command,
 )
 from manager.scheduler.capacity import Capacity
 from manager.scheduler.deadlock import first_deadlocked
-from manager.scheduler.nodes import has_lost_engine, lacks_resources
+from manager.scheduler.nodes import NodeChooser, has_lost_engine
+from manager.scheduler.obstacles import Obstacles
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import Slot, SlotKey
 from manager.scheduler.updates import Update
 from manager.store import View, name_of
 from swarm.model import Service, Task, TaskState
 from swarm.presence import meaning_of
+from swarm.reports.rollout import RolloutWait, WaitCause
 from swarm.specs import assigned_resources_of, resources_of
 
 
@@ -33,22 +37,32 @@ class Handover:
     """Limits how many replicas of a service one plan takes out of service."""
 
     def __init__(
-        self, view: View, service: Service, update: Update, slots: Sequence[Slot], now: int
+        self,
+        view: View,
+        service: Service,
+        update: Update,
+        slots: Sequence[Slot],
+        now: int,
+        *,
+        start_first: bool,
     ) -> None:
         self._view = view
         self._service = service
         self._update = update
         self._slots = slots
         self._now = now
+        self._start_first = start_first
         self._is_blocked = False
+        self._shortages: dict[str, bool] = {}
+        """Whether a node lacks resources, by its ID. The empty ID stands for any node."""
 
-    def stop_predecessors(self, plan: ServicePlan, *, start_first: bool) -> None:
+    def stop_predecessors(self, plan: ServicePlan) -> None:
         """Stop the kept tasks whose replacements wait for nothing else."""
         for slot in self._slots:
             old = slot.kept
             if old is None or not (self._is_prepared(slot) or slot is self._deadlocked):
                 continue
-            if start_first and not needs_predecessors_room(self._view, slot):
+            if self._start_first and not needs_predecessors_room(self._view, slot):
                 continue
             if self.is_serving(slot):
                 node = self._view.nodes.get(old.node_id)
@@ -88,31 +102,34 @@ class Handover:
             return False
         return not has_lost_engine(node, task)
 
-    def obstacle(self) -> str:
-        """Describe what blocks the update and how to proceed. Return "" if nothing does."""
+    def obstacle(self) -> RolloutWait | None:
+        """Return what blocks the update, if anything does. Its text says how to proceed."""
         pending = [slot for slot in self._slots if _placement_error(slot)]
         for slot in pending:
             name, error = self._name(slot), _placement_error(slot)
             if self.is_serving(slot):
-                return (
+                return _pending_wait(
+                    slot,
                     f"a node for the new task of {name} ({error}); the old task keeps running:"
-                    " make a node suitable, or correct the service's settings"
+                    " make a node suitable, or correct the service's settings",
                 )
             if self._is_blocked and self._is_unavailable(slot):
-                return f"{name}, which is pending ({error}){self._advice()}"
+                return _pending_wait(slot, f"{name}, which is pending ({error}){self._advice()}")
         for slot in self._slots if self._is_blocked else ():
             is_starting = slot.state.update is not None and slot.state.settled_at is None
             if self._is_unavailable(slot) and not is_starting:
                 cause = "which is not running"
                 if self.is_serving(slot):
                     cause = "whose node has only just returned"
-                return f"{self._name(slot)}, {cause}{self._advice()}"
+                text = f"waiting for {self._name(slot)}, {cause}{self._advice()}"
+                return RolloutWait(WaitCause.REPLICA, text)
         if not pending:
-            return ""
+            return None
         slot = pending[0]
         holds_turn = slot.state.paced and any(other.is_outdated for other in self._slots)
         advice = self._advice() if holds_turn else ""
-        return f"{self._name(slot)}, which is pending ({_placement_error(slot)}){advice}"
+        error = _placement_error(slot)
+        return _pending_wait(slot, f"{self._name(slot)}, which is pending ({error}){advice}")
 
     def _advice(self) -> str:
         # Changing the settings during a rollback does not end it.
@@ -167,7 +184,28 @@ class Handover:
         if needs_node and not slot.state.paced and not _has_ever_run(slot):
             return False  # the service does not depend on it
         # A replica may fit only once the others have been updated.
-        return not (lacks_resources(error) and self._frees_resources)
+        return not (error and self._frees_resources and self._lacks_resources(slot))
+
+    def _lacks_resources(self, slot: Slot) -> bool:
+        """Return whether a pending slot waits for a node, and one has too few resources left."""
+        node_id = slot.home or slot.key.node_id
+        only = self._view.nodes.get(node_id)
+        if self._obstacles.of(slot) is not None or (node_id and only is None):
+            return False
+        if node_id not in self._shortages:
+            self._shortages[node_id] = self._chooser.lacks_resources(only)
+        return self._shortages[node_id]
+
+    @cached_property
+    def _obstacles(self) -> Obstacles:
+        runs = partial(may_run_command, self._view)
+        return Obstacles(
+            self._view, self._service, self._slots, runs, start_first=self._start_first
+        )
+
+    @cached_property
+    def _chooser(self) -> NodeChooser:
+        return NodeChooser(self._view, self._service, self._now, {})
 
     @cached_property
     def _frees_resources(self) -> bool:
@@ -210,6 +248,12 @@ def needs_predecessors_room(view: View, slot: Slot) -> bool:
         or bool(capacity.ports & host_ports(new.endpoint))
         or capacity.select(resources_of(new.spec).reservations) is None
     )
+
+
+def _pending_wait(slot: Slot, subject: str) -> RolloutWait:
+    """Return an update's wait for a pending slot, with the cause of the slot's own wait."""
+    own = slot.wait or RolloutWait(WaitCause.PLACEMENT)
+    return replace(own, text=f"waiting for {subject}")
 
 
 def _has_ever_run(slot: Slot) -> bool:

@@ -87,11 +87,6 @@ def has_engine_outage(node: Node | None) -> bool:
     return node is not None and ENGINE_PROBLEM_LABEL in engine_of(node.description).labels
 
 
-def lacks_resources(explanation: str) -> bool:
-    """Return whether a pending task's error names a node with too few resources left."""
-    return _TOO_SMALL.format("") in explanation
-
-
 def is_engine_lost(node: Node) -> bool:
     """Return whether a node reports that its container engine has been down for a long time."""
     return ENGINE_LOST_LABEL in engine_of(node.description).labels
@@ -243,12 +238,20 @@ class NodeChooser:
         return moves
 
     def explain(self, only: Node | None = None) -> str:
-        """Return why no node is suitable, or why a given one is not."""
+        """Return why no node is suitable, or why a given one is not.
+
+        The result is empty, or a space and the reasons in parentheses.
+        """
         if only is not None:
             return _explanation([self._why_not(only)])
         if not self._explanation:
             self._explanation = _explanation([self._why_not(node) for node in self._view.nodes])
         return self._explanation
+
+    def lacks_resources(self, only: Node | None = None) -> bool:
+        """Return whether an available node, or the given one, has too few resources left."""
+        nodes = self._view.nodes.all() if only is None else (only,)
+        return any(self._why_not(node) == _TOO_SMALL for node in nodes)
 
     def _count_groups(self, nodes: Collection[Node]) -> None:
         """Count the service's existing tasks in each spread group."""
@@ -359,7 +362,7 @@ def _explanation(reasons: list[str]) -> str:
         nodes = "1 node" if count == 1 else f"{count} nodes"
         parts.append(reason.replace("{}", nodes))
     text = "; ".join(parts)
-    return f"no suitable node ({text})" if text else "no suitable node"
+    return f" ({text})" if text else ""
 
 
 def _recent_failures(view: View, service: Service, now: int) -> Counter[str]:

@@ -2,10 +2,39 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from manager.scheduler.slots import Slot
 from swarm.model import JobStatus, TaskState, UpdateStatus
+from swarm.reports.rollout import RolloutWait
+
+
+@dataclass(slots=True, kw_only=True)
+class Survey:
+    """All slots of a service as a plan leaves them, for the report of its rollout.
+
+    Attributes:
+        slots: all slots, including those that are being removed.
+        wanted: those that should have a task.
+        frozen: those of a global service that keep their task, but get no new one.
+        involved: those that an update counts.
+        obstacle: what holds up the update.
+        is_failing: the update has just failed, so the slots were not planned.
+    """
+
+    slots: Collection[Slot] = ()
+    wanted: Sequence[Slot] = ()
+    frozen: Sequence[Slot] = ()
+    involved: Sequence[Slot] = ()
+    obstacle: RolloutWait | None = None
+    is_failing: bool = False
+
+    @property
+    def vacated(self) -> list[Slot]:
+        """The slots of a global service on nodes that are down, drained or excluded."""
+        present = {slot.key for slot in (*self.wanted, *self.frozen)}
+        return [slot for slot in self.slots if slot.key.node_id and slot.key not in present]
 
 
 @dataclass(slots=True, kw_only=True)
@@ -24,6 +53,7 @@ class ServicePlan:
         hides_nodes: pending tasks of a global service record their node only in the slot state.
             Compatibility with 0.1: its managers would mistake them for assigned tasks and wait
             forever.
+        survey: the state of all slots. It is empty if only some were planned.
     """
 
     slots: list[Slot] = field(default_factory=list)
@@ -33,6 +63,7 @@ class ServicePlan:
     is_waiting: bool = False
     steady: frozenset[int] = frozenset()
     hides_nodes: bool = False
+    survey: Survey = field(default_factory=Survey)
 
     def wake(self, time: int, slot: int | None = None) -> None:
         """Request that a slot, or the whole service, be planned again at ``time``."""

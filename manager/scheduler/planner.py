@@ -21,6 +21,7 @@ from manager.cluster.nodes import can_run
 from manager.cluster.service_addressing import addressing_of, has_stable_slots
 from manager.cluster.tasks import (
     ended_by_itself,
+    has_completed_job,
     has_run,
     is_active,
     is_assigned,
@@ -37,8 +38,14 @@ from manager.scheduler.nodes import (
     has_lost_engine,
     runs_first_release,
 )
-from manager.scheduler.plan import ServicePlan
-from manager.scheduler.restarts import SECOND, after_restart, delay_start, ended_unstarted
+from manager.scheduler.plan import ServicePlan, Survey
+from manager.scheduler.restarts import (
+    SECOND,
+    after_restart,
+    delay_start,
+    delay_wait,
+    ended_unstarted,
+)
 from manager.scheduler.returns import last_change
 from manager.scheduler.runs import Runs
 from manager.scheduler.slots import Slot, SlotKey, group_by_slot, is_global
@@ -184,6 +191,8 @@ class _Planner:
         slots = {key: self._slot(key, groups[key]) for key in sorted(groups)}
         if self._runs.is_idle:
             self._runs.plan_next(slots.values())
+            last_run = [slot for slot in slots.values() if slot.head is not None]
+            plan.survey = Survey(slots=slots.values(), wanted=last_run)
             return self._finish(slots.values())
         if service.job_status is not None:
             self._end_earlier_iterations(slots.values())
@@ -200,6 +209,9 @@ class _Planner:
         plan.status = self._update.failure(wanted)
         if plan.status is not None:
             # Stop here, so that no further task gets a spec that is about to be rolled back.
+            plan.survey = Survey(
+                slots=slots.values(), wanted=wanted, frozen=frozen, is_failing=True
+            )
             return plan
         for slot in wanted:
             self._maintain(slot)
@@ -208,10 +220,13 @@ class _Planner:
         if not is_global(service):
             wanted += self._add_slots(slots, wanted)
         involved = wanted + [slot for slot in frozen if self._is_postponed(slot)]
-        handover = Handover(self._view, service, self._update, involved, self._now)
-        handover.stop_predecessors(plan, start_first=self._start_first)
+        handover = Handover(
+            self._view, service, self._update, involved, self._now, start_first=self._start_first
+        )
+        handover.stop_predecessors(plan)
         self._roll(involved, handover)
         self._start([*wanted, *frozen])
+        plan.survey = Survey(slots=slots.values(), wanted=wanted, frozen=frozen, involved=involved)
         if self._update.is_active:
             plan.status = self._update_status(
                 involved, handover, left_out(self._view, slots.values())
@@ -374,7 +389,7 @@ class _Planner:
                 slot.remove([task])  # it never started
             elif task is not slot.head:
                 slot.retire(task)
-            elif not _is_done(task):
+            elif not has_completed_job(task):
                 slot.change(task, desired_state=TaskState.SHUTDOWN)
                 slot.remember(vacated=slot.state.vacated or is_live(task))
 
@@ -400,13 +415,15 @@ class _Planner:
         Either the task's node is back, or a resumed update is going to make a new attempt.
         """
         head = slot.head
-        if head is None or _is_started(head) or _is_done(head):
+        if head is None or _is_started(head) or has_completed_job(head):
             return
         for task in slot.tasks:
             if task is head or not is_active(task):
                 continue
             was_lost = task.slot_state is not None and task.slot_state.vacated
-            is_back = was_lost and (_is_done(task) or (is_live(task) and not self._is_lost(task)))
+            is_back = was_lost and (
+                has_completed_job(task) or (is_live(task) and not self._is_lost(task))
+            )
             is_retried = self._update.must_retry(slot) and self._is_serving(task)
             if (is_back and task.id == slot.state.moved_task) or is_retried:
                 node = self._view.nodes.get(task.node_id)
@@ -432,7 +449,7 @@ class _Planner:
             self._retire_others(slot, head)
         if slot.state.evicted_task:
             self._explain_eviction(slot)
-        if _is_done(head):
+        if has_completed_job(head):
             return
         if is_active(head) and head.status.state <= TaskState.RUNNING:
             if not is_assigned(head):
@@ -484,6 +501,7 @@ class _Planner:
         retry_at = state.start_at or 0
         if ended_unstarted(head) and retry_at > self._now:
             slot.is_backing_off = True
+            slot.wait = delay_wait(retry_at)
             self._plan.wake(retry_at, slot.key.number)
         else:
             self._replace(slot, head, state)
@@ -536,7 +554,7 @@ class _Planner:
                 continue
             if may_stay and slot.kept is None and self._may_keep(slot, task):
                 slot.kept = task
-            elif (is_active(task) or task.slot_state is not None) and not _is_done(task):
+            elif (is_active(task) or task.slot_state is not None) and not has_completed_job(task):
                 slot.retire(task)
 
     def _finish_drain(self, slot: Slot) -> None:
@@ -580,7 +598,8 @@ class _Planner:
         completed = None if obstacle else self._update.completion(slots, self._plan)
         if completed is not None:
             return replace(completed, message=completed.message + ending)
-        return self._update.waiting_for(obstacle or handover.obstacle())
+        self._plan.survey.obstacle = obstacle or handover.obstacle()
+        return self._update.waiting_for(self._plan.survey.obstacle)
 
     def _is_postponed(self, slot: Slot) -> bool:
         """Return whether a frozen slot has a task that an update must count, and wait for.
@@ -745,8 +764,3 @@ def _is_gone(node: Node) -> bool:
 def _is_started(task: Task) -> bool:
     """Return whether a task's node was told to run it, and has not reported its end."""
     return task.desired_state is TaskState.RUNNING and is_live(task)
-
-
-def _is_done(task: Task) -> bool:
-    """Return whether a job's task has completed. Such a task keeps its desired state."""
-    return task.job_iteration is not None and task.status.state is TaskState.COMPLETE

@@ -12,6 +12,7 @@ from typing import Final
 
 from manager.cluster.tasks import status_time
 from swarm.model import SlotState, Task, TaskState
+from swarm.reports.rollout import RolloutWait, WaitCause
 from swarm.specs import restart_policy_of
 
 SECOND: Final = 1_000_000_000
@@ -49,6 +50,10 @@ def ended_unstarted(task: Task) -> bool:
 def delay_start(task: Task, state: SlotState) -> int:
     """Return when the restart delay begins: at a task's end, but not before it was due to start."""
     return max(status_time(task), state.start_at or 0)
+
+
+def delay_wait(start_at: int) -> RolloutWait:
+    return RolloutWait(WaitCause.RESTART_DELAY, "waiting for the restart delay", start_at)
 
 
 def after_restart(task: Task, state: SlotState, now: int) -> SlotState | None:

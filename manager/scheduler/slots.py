@@ -19,6 +19,7 @@ from manager.cluster.tasks import (
 )
 from manager.store import View
 from swarm.model import GenericResource, Service, SlotHome, SlotState, Task, TaskState, UpdateState
+from swarm.reports.rollout import RolloutWait
 from swarm.settings.local_data import is_sticky
 
 EMPTY_STATE: Final = SlotState()
@@ -60,6 +61,7 @@ class Slot:
         is_outdated: the head does not match the service's spec, or is waiting to be moved by a
             rebalance.
         is_backing_off: the head could not start, and is replaced after the restart delay.
+        wait: what the slot's next task waits for before it can be created or assigned.
         move_to: the node to which a rebalance moves the slot.
         state: the slot's state, including planned changes.
         changes: planned versions of existing tasks, by ID.
@@ -84,6 +86,7 @@ class Slot:
         "state",
         "stored_home",
         "tasks",
+        "wait",
     )
 
     def __init__(self, view: View, service: Service, key: SlotKey, tasks: list[Task]) -> None:
@@ -93,6 +96,7 @@ class Slot:
         self.new: NewTask | None = None
         self.head: Task | None = None
         self.kept: Task | None = None
+        self.wait: RolloutWait | None = None
         self.is_stranded = False
         self.home = self.move_to = ""
         self.stored_home: SlotHome | None = None
@@ -195,6 +199,7 @@ class Slot:
         self.new = NewTask()
         self.is_outdated = False
         self.is_backing_off = False
+        self.wait = None
 
     @property
     def is_running(self) -> bool:

@@ -12,18 +12,19 @@ from manager.cluster.tasks import (
     is_active,
     is_assigned,
     is_live,
-    is_on_down_node,
     is_pull_only,
-    may_be_running,
+    may_run_command,
 )
 from manager.scheduler.handover import needs_predecessors_room
 from manager.scheduler.nodes import Choice, NodeChooser
+from manager.scheduler.obstacles import Obstacles
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import NewTask, Slot
-from manager.scheduler.volumes import why_not_home, why_wait
-from manager.store import View, name_of
+from manager.scheduler.volumes import why_not_home
+from manager.store import View
 from swarm.model import Service, Task, TaskState
-from swarm.presence import is_disconnected, meaning_of
+from swarm.presence import is_disconnected
+from swarm.reports.rollout import RolloutWait, WaitCause
 from swarm.specs import placement_of
 
 
@@ -74,16 +75,11 @@ class Starter:
         # Room that an update has freed goes to the slot that it was taken from.
         # Slots with a home come first, so that the others spread around them.
         unassigned.sort(key=lambda entry: (not entry[0].home, not entry[0].state.paced))
-        obstacles = why_wait(self.view, self.service, self._may_be_running)
-        are_returning = any(slot.state.vacated and not slot.is_stranded for slot in slots)
+        obstacles = Obstacles(
+            self.view, self.service, slots, self._may_be_running, start_first=self.start_first
+        )
         for slot, new in unassigned:
-            obstacle = (
-                obstacles.get(None)
-                or obstacles.get(slot.key.number)
-                or self._why_unconfirmed(slot)
-                or self._why_expected_back(slot, are_returning=are_returning and bool(new.task_id))
-            )
-            self._assign(slot, new, obstacle)
+            self._assign(slot, new, obstacles.of(slot))
 
     def _needs_other_node(self, slot: Slot, head: Task) -> bool:
         """Return whether a kept task's replacement is waiting on a node that cannot run tasks.
@@ -95,22 +91,6 @@ class Starter:
         node = self.view.nodes.get(head.node_id)
         return is_disconnected(node) and head.desired_state is TaskState.READY
 
-    def _why_unconfirmed(self, slot: Slot) -> str:
-        """Name a disconnected node that has yet to discard an earlier replacement, if any.
-
-        Until it does, a new task could not start, so the kept task must not stop for one.
-        """
-        if slot.kept is None or self.start_first:
-            return ""
-        for task in slot.tasks:
-            if task is slot.kept or not self._may_be_running(task):
-                continue
-            node = self.view.nodes.require(task.node_id)
-            if is_disconnected(node):
-                name = name_of(node) or node.id
-                return f"waiting for node {name} to discard task {task.id}: {node.status.message}"
-        return ""
-
     def _start(self, slot: Slot, head: Task) -> None:
         if not is_pull_only(head):
             slot.change(head, desired_state=TaskState.RUNNING)
@@ -118,26 +98,6 @@ class Starter:
         elif not slot.is_outdated:
             slot.change(head, desired_state=TaskState.REMOVE, slot_state=None)
             slot.add_task(slot.state)
-
-    def _why_expected_back(self, slot: Slot, *, are_returning: bool) -> str:
-        """Return why a task on a node that is down is not replaced yet, or an empty string.
-
-        ``are_returning`` is true if another node of the service has just returned. The first node
-        to reconnect after a partition must not take over the tasks of all the others.
-        """
-        if slot.kept is None or slot.home or not is_on_down_node(self.view, slot.kept):
-            return ""
-        node = self.view.nodes.require(slot.kept.node_id)
-        if not meaning_of(node).loses_tasks:
-            cause = "the managers lost many nodes at once"
-        elif are_returning:
-            cause = "other nodes are just returning"
-        else:
-            return ""
-        return (
-            f"waiting for node {name_of(node) or node.id}, which may still run this replica,"
-            f" because {cause}; drain the node to replace its tasks now"
-        )
 
     def _may_start(self, slot: Slot, own: Task | None) -> bool:
         start_at = slot.state.start_at or 0
@@ -155,9 +115,9 @@ class Starter:
         return not is_prepared or all(is_active(slot.planned(task)) for task in earlier)
 
     def _may_be_running(self, task: Task) -> bool:
-        return not is_pull_only(task) and may_be_running(self.view, task)
+        return may_run_command(self.view, task)
 
-    def _assign(self, slot: Slot, new: NewTask, obstacle: str) -> None:
+    def _assign(self, slot: Slot, new: NewTask, obstacle: RolloutWait | None) -> None:
         pending = slot.head if new.task_id else None
         may_start = self._may_start(slot, pending)
         if may_start:
@@ -168,16 +128,18 @@ class Starter:
         if slot.kept is not None and not self.start_first:
             may_prepare = True
             new.predecessor = slot.kept
-        if obstacle:
-            new.error = obstacle
-        elif may_start or (may_prepare and new.desired_state is TaskState.READY):
+        may_assign = may_start or (may_prepare and new.desired_state is TaskState.READY)
+        if may_assign and obstacle is None:
             choice = self._choose(slot)
             if choice is not None:
                 new.node_id, new.resources = choice
                 if may_start and (pending or slot.state.start_at is not None):
                     slot.state = replace(slot.state, start_at=self.now)
                 return
-            new.error = self._explain(slot)
+            obstacle = self._explain(slot)
+        if obstacle is not None:
+            slot.wait = obstacle
+            new.error = obstacle.text
         self.plan.is_waiting = True
         if (
             pending
@@ -186,10 +148,11 @@ class Starter:
         ):
             slot.new = None
 
-    def _explain(self, slot: Slot) -> str:
+    def _explain(self, slot: Slot) -> RolloutWait:
         if slot.home:
             return why_not_home(self.view, self.service, slot, self.chooser().explain)
-        return self.chooser().explain(self.view.nodes.get(slot.key.node_id))
+        reasons = self.chooser().explain(self.view.nodes.get(slot.key.node_id))
+        return RolloutWait(WaitCause.PLACEMENT, f"no suitable node{reasons}")
 
     def _choose(self, slot: Slot) -> Choice | None:
         chooser = self.chooser()

@@ -11,17 +11,15 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final
 
 from manager.cluster.services import ACTIVE, PAUSED, UpdateKind
 from manager.cluster.tasks import ended_by_itself, status_time
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import Slot
+from swarm.compat_messages import split_obstacle
 from swarm.model import Service, SlotState, TaskState, UpdateState, UpdateStatus
+from swarm.reports.rollout import RolloutWait
 from swarm.specs import update_config_of
-
-_WAITING: Final = "; waiting for "
-"""Separates an update's status message from the description of what holds it up."""
 
 
 class Update:
@@ -135,11 +133,11 @@ class Update:
         """Return whether a slot failed in an earlier update, which this one resumes."""
         return self.is_active and bool(slot.state.failed_task) and not self._is_member(slot)
 
-    def waiting_for(self, obstacle: str) -> UpdateStatus | None:
+    def waiting_for(self, obstacle: RolloutWait | None) -> UpdateStatus | None:
         """Return a status that names the obstacle, if any. Return None if nothing changes."""
-        message, _, _ = self._status.message.partition(_WAITING)
-        if obstacle:
-            message += _WAITING + obstacle
+        message, _ = split_obstacle(self._status.message)
+        if obstacle is not None:
+            message += f"; {obstacle.text}"
         if message == self._status.message:
             return None
         return replace(self._status, message=message)
@@ -148,11 +146,9 @@ class Update:
         """Return the completed status once all slots are updated and monitoring has ended."""
         if not self.is_active or any(slot.is_outdated for slot in slots):
             return None
-        end = 0
-        for slot in filter(self._is_member, slots):
-            if slot.state.settled_at is None:
-                return None
-            end = max(end, slot.state.settled_at + self._last_monitor)
+        end = self.monitor_end(slots)
+        if end is None:
+            return None
         if end > self._now:
             plan.wake(end)
             return None
@@ -160,6 +156,22 @@ class Update:
         return replace(
             self._status, state=state, completed_at=self._now, message=f"{self._kind} completed"
         )
+
+    def monitor_end(self, slots: Sequence[Slot]) -> int | None:
+        """Return when the updated slots have been monitored, or None if one has yet to start."""
+        end = 0
+        for slot in filter(self._is_member, slots):
+            if slot.state.settled_at is None:
+                return None
+            end = max(end, slot.state.settled_at + self._last_monitor)
+        return end
+
+    def delay_end(self, slots: Sequence[Slot]) -> int | None:
+        """Return when the next slot's update delay ends, or None if none is in its delay."""
+        states = [slot.state for slot in slots if slot.state.paced and self._is_member(slot)]
+        settled = [state.settled_at for state in states if state.settled_at is not None]
+        ends = [time + self.config.delay for time in settled]
+        return min((end for end in ends if end > self._now), default=None)
 
     def _is_member(self, slot: Slot) -> bool:
         """Return whether a slot counts towards this update.

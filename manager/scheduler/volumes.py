@@ -13,13 +13,14 @@ from manager.scheduler.slots import Slot
 from manager.store import View, name_of
 from swarm.model import Node, Service, SlotHome, Task
 from swarm.reports.homes import status_of
+from swarm.reports.rollout import RolloutWait, WaitCause
 from swarm.settings.local_data import is_sticky
 from swarm.specs import writable_sources_of
 
 
 def why_wait(
     view: View, service: Service, may_be_running: Callable[[Task], bool]
-) -> dict[int | None, str]:
+) -> dict[int | None, RolloutWait]:
     """Return why slots must wait for removed services that still write to the same storage.
 
     The keys are the slots that must wait; None stands for all. Nodes do not matter, because storage
@@ -32,7 +33,7 @@ def why_wait(
     has_started = any(map(is_assigned, view.tasks.by_service(service.id)))
     if has_started and not is_sticky(service.spec):
         return {}
-    reasons: dict[int | None, str] = {}
+    reasons: dict[int | None, RolloutWait] = {}
     for task in view.tasks.writing_to(sources):
         owner = task.service_annotations.name
         if not task.service_id or task.service_id in view.services:
@@ -42,15 +43,18 @@ def why_wait(
         shared = sources & writable_sources_of(task.spec)
         if shared and may_be_running(task):
             node = name_of(view.nodes.require(task.node_id)) or task.node_id
-            reasons.setdefault(
-                task.slot if has_started else None,
+            text = (
                 f"waiting for task {task.id} of the removed service {owner}"
-                f" to stop on {node}, because it writes to {min(shared)}",
+                f" to stop on {node}, because it writes to {min(shared)}"
             )
+            wait = RolloutWait(WaitCause.VOLUME, text, node_id=task.node_id)
+            reasons.setdefault(task.slot if has_started else None, wait)
     return reasons
 
 
-def why_not_home(view: View, service: Service, slot: Slot, explain: Callable[[Node], str]) -> str:
+def why_not_home(
+    view: View, service: Service, slot: Slot, explain: Callable[[Node], str]
+) -> RolloutWait:
     """Return why a sticky slot cannot run on the node that has its data.
 
     ``explain`` supplies the reason if that node is available but unsuitable.
@@ -64,8 +68,9 @@ def why_not_home(view: View, service: Service, slot: Slot, explain: Callable[[No
     status = status_of(home, view.nodes.all())
     problem = status.problem
     if node is not None and not problem:
-        problem = f"is not suitable{explain(node).removeprefix('no suitable node')}"
-    return (
+        problem = f"is not suitable{explain(node)}"
+    text = (
         f"waiting for node {status.hostname}, which has this slot's data and {problem};"
         f" {status.advice}"
     )
+    return RolloutWait(WaitCause.HOME, text, node_id=slot.home)

@@ -10,7 +10,8 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from swarm.contract import AGENT_VERSION_LABEL, CLONE_PREFIX, REFUSED_PREFIX
+from swarm.compat_messages import is_refusal, reports_clone
+from swarm.contract import AGENT_VERSION_LABEL
 from swarm.util.port_ranges import MAX_LISTED_PORTS, show_ranges
 from swarmctl.cli.api import NODE_INFO, SWARM_INFO, Api, path
 from swarmctl.cli.printing import compat_output
@@ -64,7 +65,9 @@ def list_nodes(api: Api, options: ListOptions = _DEFAULT) -> None:
             }
         )
     explain = any(
-        row["Status"] == "Disconnected" or row["Message"].startswith((REFUSED_PREFIX, CLONE_PREFIX))
+        row["Status"] == "Disconnected"
+        or is_refusal(row["Message"])
+        or reports_clone(row["Message"])
         for row in rows
     )
     extra_columns = columns("Message") if explain else {}

@@ -6,7 +6,8 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from swarm.contract import AGENT_VERSION_LABEL, CLONE_PREFIX, ENGINE_PROBLEM_LABEL, REFUSED_PREFIX
+from swarm.compat_messages import is_refusal, reports_clone
+from swarm.contract import AGENT_VERSION_LABEL, ENGINE_PROBLEM_LABEL
 from swarm.model import Node, NodeState, Reachability, SlotHome, Task, TaskState
 from swarm.reports.facts import NodeFacts
 from swarm.reports.homes import status_of
@@ -72,7 +73,7 @@ def _judge_node(facts: ClusterFacts, name: str, node: Node) -> Iterator[Check]:
     answer = facts.answers.get(name, NodeFacts())
     if state is NodeState.DISCONNECTED and message:
         yield judge_problem("nodes", name, status_problem(message, answer.status_problem))
-    elif state is NodeState.DOWN and message.startswith(REFUSED_PREFIX):
+    elif state is NodeState.DOWN and is_refusal(message):
         problem = split_status(message, "; ")
         yield failed("nodes", f"{name} is {problem.text}", problem.remedy, "refused")
     elif state is NodeState.DOWN:
@@ -86,7 +87,7 @@ def _judge_node(facts: ClusterFacts, name: str, node: Node) -> Iterator[Check]:
     elif engine and engine.labels.get(ENGINE_PROBLEM_LABEL):
         problem = status_problem(engine.labels[ENGINE_PROBLEM_LABEL], answer.engine_problem)
         yield judge_engine(name, problem)
-    if message.startswith(CLONE_PREFIX):
+    if reports_clone(message):
         problem = split_status(message, ". ")
         yield failed("nodes", f"{name}: {problem.text}", problem.remedy, "clone")
 

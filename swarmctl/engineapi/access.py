@@ -15,7 +15,7 @@ from swarmctl.engineapi.head import Head
 
 _PATHS: Final = """
     /_ping /version /info /events /system/df
-    /nodes /nodes/NAME /services /services/NAME /services/NAME/logs
+    /nodes /nodes/NAME /services /services/NAME /services/NAME/logs /services/NAME/rollout
     /tasks /tasks/NAME /tasks/NAME/logs
     /secrets /secrets/NAME /configs /configs/NAME /networks /networks/NAME /volumes /volumes/NAME
     /containers/json /containers/NAME/json /containers/NAME/logs /containers/NAME/stats

@@ -19,6 +19,7 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.api.overswarm.v1.events_pb2_grpc import EventsStub
 from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
 from swarm.api.overswarm.v1.networks_pb2_grpc import NetworksStub
+from swarm.api.overswarm.v1.rollouts_pb2_grpc import RolloutsStub
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub
 from swarm.contract import OPTIONAL_KEY
 from swarm.identity.ids import ID_LENGTH
@@ -49,6 +50,7 @@ class Daemon:
         self._ca: Any = CAStub(self._channel)
         self._certificates: Any = ClientCertificatesStub(self._channel)
         self._networks: Any = NetworksStub(self._channel)
+        self._rollouts: Any = RolloutsStub(self._channel)
         self._events: Any = EventsStub(self._channel)
         self._logs: Any = LogsStub(self._channel)
         self._metadata: tuple[tuple[str, str], ...] = ()
@@ -77,8 +79,8 @@ class Daemon:
             raise refusal(error.code().name, explain(error, "the daemon")) from error
 
     async def manager(self, method: str, request: Any) -> Any:
-        """Call a manager: ``Control``, ``CA``, ``Networks`` or ``ClientCertificates``."""
-        stubs = (self._control, self._ca, self._certificates, self._networks)
+        """Call a unary method of a manager, such as ``ListNodes``."""
+        stubs = (self._control, self._ca, self._certificates, self._networks, self._rollouts)
         stub = next(candidate for candidate in stubs if hasattr(candidate, method))
         try:
             return await getattr(stub, method)(

@@ -72,6 +72,7 @@ ROUTES: Final[dict[tuple[str, str], Handler]] = {
     ("POST", "/services/create"): services.create,
     ("POST", "/services/{name}/update"): services.update,
     ("DELETE", "/services/{name}"): services.remove,
+    ("GET", "/services/{name}/rollout"): services.rollout,
     ("GET", "/services/{name}/logs"): logs.service_logs,
     ("GET", "/tasks"): services.list_tasks,
     ("GET", "/tasks/{name}"): services.inspect_task,

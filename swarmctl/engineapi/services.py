@@ -6,14 +6,17 @@ import json
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+from google.protobuf.json_format import MessageToDict
+
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, specs_pb2, types_pb2
+from swarm.api.overswarm.v1 import rollouts_pb2
 from swarm.contract import PAUSED_LABEL, PROCESS_KIND
 from swarm.docker.convert import Json, to_json, to_text
 from swarm.docker.jobs import job_size
 from swarm.settings.label_values import is_on
 from swarmctl.engineapi.access_warnings import access_warnings
 from swarmctl.engineapi.daemon import MAX_VALUES
-from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.images import constrain_for_older_managers
 from swarmctl.engineapi.names import random_name, unused_name
 from swarmctl.engineapi.networks import resolve_targets
@@ -62,6 +65,16 @@ async def inspect(call: Call) -> Response:
     if call.flag("insertDefaults"):
         service.spec.CopyFrom(with_defaults(service.spec))
     return answer(to_json(service))
+
+
+async def rollout(call: Call) -> Response:
+    """Return a service's rollout report, in protobuf's JSON form. Docker lacks this route."""
+    service = await call.daemon.find("service", call.name)
+    request = rollouts_pb2.ListRolloutsRequest(service_ids=[service.id])
+    reports = (await call.daemon.manager("ListRollouts", request)).reports
+    if not reports:
+        raise not_found("service", call.name)
+    return answer(MessageToDict(reports[0], always_print_fields_with_no_presence=True))
 
 
 async def create(call: Call) -> Response:

@@ -11,6 +11,7 @@ import structlog
 
 from swarm.api.docker.swarmkit import ca_pb2, control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2
+from swarm.contract import NOT_LOCKED, WRONG_UNLOCK_KEY
 from swarm.docker.convert import fields, to_json
 from swarm.identity.unlock import format_unlock_key
 from swarm.util.backoff import Backoff
@@ -33,6 +34,7 @@ _INIT_KEYS: Final = (
     "subnetsize",
 )
 
+_UNLOCK_STATUSES: Final = {NOT_LOCKED: 409, WRONG_UNLOCK_KEY: 401}
 _NAME: Final = "default"
 
 log = structlog.get_logger(component="engineapi")
@@ -167,10 +169,8 @@ async def unlock(call: Call) -> Response:
     try:
         await call.daemon.local("Unlock", request, limit=JOIN_TIMEOUT)
     except RefusedError as error:
-        if "swarm is not locked" in str(error):
-            raise RefusedError(409, "swarm is not locked") from error
-        if "invalid key" in str(error):
-            raise RefusedError(401, str(error)) from error
+        if status := _UNLOCK_STATUSES.get(str(error)):
+            raise RefusedError(status, str(error)) from error
         raise
     return answer()
 

@@ -27,7 +27,14 @@ from swarm.api.docker.swarmkit import (
     specs_pb2,
     types_pb2,
 )
-from swarm.api.overswarm.v1 import exec_pb2, raft_pb2, scheduler_pb2, scheduler_pb2_grpc, slots_pb2
+from swarm.api.overswarm.v1 import (
+    exec_pb2,
+    raft_pb2,
+    rollouts_pb2,
+    scheduler_pb2,
+    scheduler_pb2_grpc,
+    slots_pb2,
+)
 from swarm.identity.authority import new_key_and_csr, new_root
 from swarm.identity.certs import ROOT_NAME, Credentials, Role
 from swarm.identity.keystore import KeyStore
@@ -45,6 +52,7 @@ SERVICES = [
         membership_pb2,
         resource_pb2,
         exec_pb2,
+        rollouts_pb2,
         scheduler_pb2,
         slots_pb2,
         grpc_health_pb2,
@@ -93,6 +101,7 @@ TABLE = {
     "Exec/*": {"worker", "manager"},
     "Scheduler/*": SCHEDULERS,
     "ClientCertificates/*": {"manager"},
+    "Rollouts/*": SCHEDULERS,
     "Slots/*": {"manager"},
     "grpc.health.v1.Health/*": {"worker", "scheduler", "deployer", "manager"},
     "grpc.reflection.v1alpha.ServerReflection/*": {"worker", "scheduler", "deployer", "manager"},

@@ -2,24 +2,27 @@
 
 import subprocess
 from dataclasses import replace
+from functools import partial
 from unittest.mock import patch
 
 import pytest
 from support.harness import seeds
 from support.lab.releases import PROJECT, Release
-from support.managers.scheduling import outages, scenario, waits
+from support.managers.scheduling import outages, reports, scenario, waits
 from support.managers.scheduling.queries import deploy
+from support.managers.scheduling.services import SECOND
 from support.managers.scheduling.simulated_swarm import running_world
 
 from manager.cluster import file_versions, schedules
 from manager.process import task_reaper
-from manager.scheduler import planner, slots, starts, updates
+from manager.scheduler import obstacles, planner, report, slot_report, slots, updates
 from manager.scheduler.handover import Handover
 from manager.scheduler.returns import Returns
 from manager.scheduler.runs import Runs
 from manager.scheduler.slots import Slot
 from manager.scheduler.starts import Starter
 from manager.scheduler.updates import Update
+from swarm.reports.rollout import RolloutWait, SlotPhase, WaitCause, monitor_wait
 from swarm.specs import update_config_of
 
 
@@ -29,7 +32,7 @@ def without_parallelism(spec, *, rollback):
 
 @pytest.mark.parametrize("block", seeds.blocks(quick=10, long=50, size=25))
 def test_the_scheduler_keeps_its_rules(block):
-    seeds.run(scenario.simulate, block, "SCHEDULER=1")
+    seeds.run(partial(scenario.simulate, checker=reports.ReportChecker), block, "SCHEDULER=1")
 
 
 @pytest.mark.long
@@ -47,7 +50,7 @@ def test_the_scheduler_keeps_its_rules(block):
         (planner, "ended_unstarted", lambda _: False, "tasks are created too fast"),
         (Slot, "stick", lambda self, home: setattr(self, "stored_home", home), "leaves its data"),
         (planner, "must_stop_first", lambda _: False, "a volume has two writers"),
-        (starts, "why_wait", lambda *_: {}, "a volume has two writers"),
+        (obstacles, "why_wait", lambda *_: {}, "a volume has two writers"),
         (slots, "has_run", lambda task: bool(task.node_id), "a home has no data"),
         (Runs, "plan_end", lambda *_, **__: None, "a run is lost"),
         (schedules, "next_run", lambda _, after: after, "a run is early or repeated"),
@@ -70,7 +73,7 @@ def test_the_checks_find_a_bug(owner, name, bug, rule):
     ("owner", "name", "bug", "rule"),
     [
         (Returns, "observe", lambda _, node: node.meta.updated_at, "an update never ends"),
-        (planner, "awaited_node", lambda *_: "", f"{waits.SILENT}|{waits.UNTRUE}"),
+        (planner, "awaited_node", lambda *_: None, f"{waits.SILENT}|{waits.UNTRUE}"),
         (planner._Planner, "_is_postponed", lambda *_: False, waits.UNTRUE),
     ],
 )
@@ -78,6 +81,35 @@ def test_the_checks_find_a_wrong_wait(owner, name, bug, rule):
     def run_seeds():
         for seed in range(8, 1000, 10):  # the seeds with long outages
             scenario.simulate(seed)
+
+    with patch.object(owner, name, bug), pytest.raises(AssertionError, match=rule):
+        run_seeds()
+
+
+def shifted_delay(seconds):
+    return lambda start_at: RolloutWait(WaitCause.RESTART_DELAY, "", start_at + seconds * SECOND)
+
+
+def giving_up_early(self, slot, planned=slot_report.SlotReporter.planned):
+    return (SlotPhase.GIVEN_UP, None) if slot.is_backing_off else planned(self, slot)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("owner", "name", "bug", "rule"),
+    [
+        (slot_report.SlotReporter, "planned", giving_up_early, reports.NOT_FINAL),
+        (slot_report, "delay_wait", shifted_delay(1), reports.EARLY),
+        (planner, "delay_wait", shifted_delay(-4), reports.LATE),
+        (report, "monitor_wait", lambda until: monitor_wait(until + SECOND), reports.EARLY),
+        (report, "monitoring", lambda *_: None, reports.UNTRUE),
+        (report, "most_important", lambda _: None, reports.SILENT),
+    ],
+)
+def test_the_checks_find_a_wrong_report(owner, name, bug, rule):
+    def run_seeds():
+        for seed in range(300):
+            scenario.simulate(seed, reports.ReportChecker)
 
     with patch.object(owner, name, bug), pytest.raises(AssertionError, match=rule):
         run_seeds()

@@ -22,6 +22,7 @@ import click
 
 from support.managers import register, scenario
 from support.managers.scheduling import scenario as scheduling
+from support.managers.scheduling.reports import ReportChecker
 
 SHOWN_EVERY = 10.0
 """Seconds between two lines of progress."""
@@ -56,7 +57,7 @@ def run_seed(seed: int, *, only: str = "") -> SeedOutcome:
             counts["snapshots compared"] = world.ledger.snapshots
             steps = world.clock.steps
         if only != "cores":
-            scheduled = scheduling.simulate(seed)
+            scheduled = scheduling.simulate(seed, ReportChecker)
             counts.update(scheduled.checker.counts)
             steps += scheduled.clock.steps
     except Exception:  # noqa: BLE001  # whatever breaks, breaks the seed

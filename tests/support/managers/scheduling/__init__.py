@@ -6,5 +6,6 @@
 - ``dispatched``: adds the real dispatcher, for the tests of its deadlines.
 - ``queries``: helpers for the tests of single rules.
 - ``checks``: the rules, checked after every commit. They do not read the scheduler's own state.
+- ``reports``: adds the rules for the scheduler's reports.
 - ``waits``: liveness, which is that every wait has a reason and an end.
 """

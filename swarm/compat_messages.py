@@ -1,0 +1,52 @@
+"""Reads the facts that Docker and earlier releases record only as text. This module does no I/O.
+
+Compatibility with Docker, and with 0.5 and earlier: their nodes write these texts, and their
+managers read them from the store. Current releases therefore write the same texts. No other module
+may look into the message or error of a task or update.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from swarm.contract import CLONE_PREFIX, ENGINE_WARNING, REFUSED_PREFIX
+
+if TYPE_CHECKING:  # The model takes too long to import for short commands.
+    from swarm.model import TaskStatus, UpdateStatus
+
+
+def is_rebalance(status: UpdateStatus) -> bool:
+    """Return whether an update only moves tasks, which the first word of its message says."""
+    return status.message.startswith("rebalance")
+
+
+def is_refusal(node_message: str) -> bool:
+    """Return whether a node's status message says that the managers refuse the node."""
+    return node_message.startswith(REFUSED_PREFIX)
+
+
+def reports_clone(node_message: str) -> bool:
+    """Return whether a node's status message says that another host uses the node's ID."""
+    return node_message.startswith(CLONE_PREFIX)
+
+
+def split_obstacle(message: str) -> tuple[str, str]:
+    """Split an update's message into its status and its "waiting for ..." clause, if any."""
+    status, separator, obstacle = message.partition("; waiting for ")
+    return status, separator and f"waiting for {obstacle}"
+
+
+def split_warnings(message: str) -> tuple[str, list[str]]:
+    """Split a task's status message into the message itself and the engine's warnings."""
+    text, *warnings = message.split(ENGINE_WARNING)
+    return text, warnings
+
+
+def failed_after_start(status: TaskStatus) -> bool:
+    """Return whether a failed task had been running. Such a task keeps its last message."""
+    return status.message == "started"
+
+
+def was_unhealthy(status: TaskStatus) -> bool:
+    """Return whether a task was stopped because of its health check."""
+    return "unhealthy container" in status.err
