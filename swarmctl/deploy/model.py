@@ -11,6 +11,7 @@ from swarm.api.docker.swarmkit.objects_pb2 import Config, Network, Secret, Servi
 from swarm.api.docker.swarmkit.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from swarm.docker.convert import Json
 from swarm.model import Node
+from swarm.reports.rollout import RolloutReport
 from swarm.settings.policy import STACK_LABEL
 from swarmctl.deploy.specs import stack_of
 
@@ -91,6 +92,7 @@ class ClusterState:
         nodes: all nodes, by ID.
         services: all services, by name.
         counts: the numbers of tasks of the project's services, by name.
+        rollouts: the scheduler's reports on the project's services, by name.
         tasks: the tasks of the project's services.
         homes: the IDs of the nodes that have a sticky service's data, by the service's name.
         networks: the swarm's networks, by name.
@@ -105,6 +107,7 @@ class ClusterState:
     nodes: Mapping[str, Node]
     services: Mapping[str, Service] = field(default_factory=dict)
     counts: Mapping[str, TaskCounts] = field(default_factory=dict)
+    rollouts: Mapping[str, RolloutReport] = field(default_factory=dict)
     tasks: Sequence[Task] = ()
     homes: Mapping[str, set[str]] = field(default_factory=dict)
     networks: Mapping[str, Network] = field(default_factory=dict)

@@ -9,15 +9,15 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from swarm.api.docker.swarmkit import specs_pb2, types_pb2
+from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
-from swarm.docker.jobs import job_size
+from swarm.reports.rollout import RolloutPhase
 from swarm.settings import labels
 from swarmctl.deploy.changes import LABEL, changed_settings
 from swarmctl.deploy.model import IMAGE_LABEL, ClusterState, FileName, Stack, StackService
 from swarmctl.deploy.placement import may_run_on
 from swarmctl.deploy.ports import describe_ports
-from swarmctl.deploy.specs import is_job, is_live, labels_of, runs_once
+from swarmctl.deploy.specs import is_job, labels_of, runs_once
 from swarmctl.text import listed
 
 _WITHOUT_RESTART: Final = frozenset({"replicas", "update_config", "rollback_config"})
@@ -115,17 +115,18 @@ def _step(service: StackService, cluster: ClusterState) -> Step:
         return Step(service, action, f"image {labels_of(spec)[IMAGE_LABEL]}")
     changes = changed_settings(spec, deployed.spec, cluster)
     reason = f"changes {', '.join(changes)}"
+    report = cluster.rollouts.get(service.name)
     if runs_once(spec):
         if changes:
             return Step(service, Action.RUN, reason)
-        if not _has_completed(deployed.spec, cluster):
+        if report is None or report.phase is not RolloutPhase.COMPLETE:
             return Step(service, Action.RUN, "its last run has not succeeded")
     elif not is_job(spec):
         if any(_replaces_tasks(change, spec, cluster) for change in changes):
             return Step(service, Action.RESTART, reason)
         if deployed.update_status.state in _PAUSED:
             return Step(service, Action.RESTART, "resumes its paused update")
-        if _has_given_up(deployed.spec, cluster):
+        if report is not None and report.has_given_up:
             return Step(service, Action.RESTART, "its tasks have stopped", force=True)
     return Step(service, Action.UPDATE, reason) if changes else Step(service, Action.KEEP)
 
@@ -145,24 +146,6 @@ def _follow_dependencies(step: Step, earlier: dict[str, Step]) -> None:
             continue
         step.reason = "; ".join(filter(None, (step.reason, f"follows {name}")))
         return
-
-
-def _has_completed(job: ServiceSpec, cluster: ClusterState) -> bool:
-    counts = cluster.counts[job.annotations.name]
-    if job.HasField("replicated_job"):
-        return counts.completed >= job_size(job).completions
-    return bool(counts.completed and not counts.desired)
-
-
-def _has_given_up(spec: ServiceSpec, cluster: ClusterState) -> bool:
-    """Return whether a service lacks tasks that its restart policy will not replace."""
-    policy = spec.task.restart
-    is_always = policy.condition == specs_pb2.RESTART_CONDITION_ANY and not policy.max_attempts
-    if is_always or not spec.task.HasField("restart"):
-        return False
-    tasks = cluster.tasks_of(spec.annotations.name)
-    live = [task for task in tasks if is_live(task)]
-    return bool(tasks and len(live) < cluster.counts[spec.annotations.name].desired)
 
 
 def _replaces_tasks(setting: str, spec: ServiceSpec, cluster: ClusterState) -> bool:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import MutableMapping, Sequence
 
-from swarm.api.docker.swarmkit import types_pb2
-from swarm.api.docker.swarmkit.objects_pb2 import Task
 from swarm.api.docker.swarmkit.specs_pb2 import Mount, ServiceSpec
 from swarm.api.overswarm.v1.scheduler_pb2 import Process
 from swarm.contract import PROCESS_KIND, SCHEDULE_LABEL
@@ -47,12 +45,6 @@ def is_job(spec: ServiceSpec) -> bool:
 def runs_once(spec: ServiceSpec) -> bool:
     """Return whether a service is a job that deployments run, rather than a schedule."""
     return is_job(spec) and SCHEDULE_LABEL not in labels_of(spec)
-
-
-def is_live(task: Task) -> bool:
-    """Return whether a task runs or is going to."""
-    has_ended = task.status.state > types_pb2.TASK_STATE_RUNNING
-    return not has_ended and task.desired_state < types_pb2.TASK_STATE_SHUTDOWN
 
 
 def copy_of(spec: ServiceSpec) -> ServiceSpec:

@@ -4,37 +4,45 @@ from __future__ import annotations
 
 from typing import Final
 
-from swarm.docker.convert import Json
 from swarm.errors import SwarmError
+from swarm.model import TaskState
+from swarm.reports.rollout import TaskReport
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.services.logs import log_lines
-from swarmctl.deploy.model import ClusterState
 
 LOG_LINES: Final = 20
 
+_HAVE_LOGS: Final = frozenset(
+    {TaskState.STARTING, TaskState.RUNNING, TaskState.COMPLETE, TaskState.FAILED}
+)
 
-def describe_task(api: Api, cluster: ClusterState, task: Json) -> list[str]:
+
+def describe_task(api: Api, task: TaskReport, hostname: str) -> list[str]:
     """Return lines with a task's state, its error and the end of its log."""
-    status = task["Status"]
-    subject = f"Task {task['ID'][:12]}"
-    if "NodeID" in task:
-        subject += f" on {cluster.hostname(task['NodeID'])}"
-    if status["State"] == "complete":
+    log = _log(api, task.id) if task.status.state in _HAVE_LOGS else []
+    return [*describe_status(task, hostname), *log]
+
+
+def describe_status(task: TaskReport, hostname: str) -> list[str]:
+    """Return lines with a task's state and its error, which has a failing health check's output."""
+    status = task.status
+    subject = f"Task {task.id[:12]}"
+    if hostname:
+        subject += f" on {hostname}"
+    if status.state is TaskState.COMPLETE:
         reason = "it exited with status 0; if it is meant to, set deploy.mode to replicated-job"
-    elif status["State"] == "starting":
-        reason = "it has not passed its health check"
+    elif status.state is TaskState.STARTING:
+        reason = f"it has not passed its health check\n{status.err}"
     else:
-        reason = status.get("Err") or status.get("Message", "")
-    lines = [f"{subject} ({status['State']}): {reason}"]
-    if status["State"] in {"starting", "running", "complete", "failed"}:
-        lines += _log(api, task)
-    return lines
+        reason = status.err or status.message
+    first, *rest = reason.splitlines() or [""]
+    return [f"{subject} ({status.state.name.lower()}): {first}", *(f"  {line}" for line in rest)]
 
 
-def _log(api: Api, task: Json) -> list[str]:
-    target = path("tasks", task["ID"], "logs", stdout=1, stderr=1, tail=LOG_LINES)
-    tty = task["Spec"]["ContainerSpec"].get("TTY", False)
+def _log(api: Api, task_id: str) -> list[str]:
+    target = path("tasks", task_id, "logs", stdout=1, stderr=1, tail=LOG_LINES)
     try:
+        tty = api.get(path("tasks", task_id))["Spec"]["ContainerSpec"].get("TTY", False)
         with api.stream(target) as response:
             data = b"".join(text for _, text in log_lines(response, tty=tty))
     except (SwarmError, OSError) as error:

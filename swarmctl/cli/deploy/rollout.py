@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass, field
-from datetime import datetime
 from typing import Final
 
 import click
@@ -13,12 +12,15 @@ from swarm.api.docker.swarmkit.objects_pb2 import Service
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.docker.convert import Json, from_json
 from swarm.errors import PreconditionError, StaleError, SwarmError, UnavailableError
+from swarm.model import TaskState
 from swarm.process.daemon_socket import DaemonUnreachableError
+from swarm.reports.rollout import RolloutPhase, RolloutReport, SlotPhase
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.deploy.failure import describe_task
 from swarmctl.cli.deploy.submit import Submitter
-from swarmctl.cli.deploy.watch import Watch, is_live
-from swarmctl.cli.services.wait import MONITOR, POLL_INTERVAL
+from swarmctl.cli.deploy.watch import Watch
+from swarmctl.cli.services.rollouts import read_rollout
+from swarmctl.cli.services.wait import POLL_INTERVAL
 from swarmctl.deploy.plan import Action, Step
 from swarmctl.text import printable
 
@@ -71,43 +73,32 @@ class Rollout:
         return name in self._watches and self._watches[name].is_ready
 
     def _find(self, name: str) -> Json | None:
-        services = self.api.get(path("services", status=1, filters={"name": [name]}))
+        services = self.api.get(path("services", filters={"name": [name]}))
         return next((service for service in services if service["Spec"]["Name"] == name), None)
 
     def _start(self, step: Step) -> None:
         name = step.service.name
         deployed = self._find(name)
-        tasks = []
         must_submit = self.submitter.is_needed(step)
-        if deployed is not None:
-            tasks = self.api.get(path("tasks", filters={"service": [deployed["ID"]]}))
         if deployed is not None and step.action is Action.RUN:
             # Updating a job would stop its run, perhaps in the middle of a migration.
-            live = [task for task in tasks if is_live(task)]
-            if live and self.submitter.is_stored(step, from_json(ServiceSpec, deployed["Spec"])):
+            report = read_rollout(self.api, deployed["ID"])
+            is_same = self.submitter.is_stored(step, from_json(ServiceSpec, deployed["Spec"]))
+            if is_same and report.phase is RolloutPhase.CONVERGING:
                 must_submit = False
-            elif any(task["Status"]["State"] in {"starting", "running"} for task in live):
+            elif _runs_command(report):
                 self._show(name, f"waiting for its earlier run; 'swarm service rm {name}' stops it")
                 return
         if must_submit:
             self.submitter.submit(step, None if deployed is None else from_json(Service, deployed))
         stored = self.api.get(path("services", name))
-        self._watches[name] = Watch(stored, tasks, is_settled=_is_settled(stored, tasks))
+        self._watches[name] = Watch(stored)
         if not self.submitter.is_stored(step, from_json(ServiceSpec, stored["Spec"])):
             raise PreconditionError("the service was rolled back or changed during the deployment")
 
     def _poll(self, name: str) -> bool:
         watch = self._watches[name]
-        selection = {"service": [watch.service_id]}
-        current, tasks = self.api.get(
-            path("tasks", filters=selection | {"_up-to-date": ["true"]}),
-            path("tasks", filters=selection),
-        )
-        # Read the service last: a rollback in between would make the old tasks look up to date.
-        service = self._find(name)
-        if service is None:
-            raise PreconditionError("the service was removed")
-        watch.observe(service, current, tasks, time.monotonic())
+        watch.poll(self.api)
         self._show(name, watch.text)
         return watch.is_done
 
@@ -120,7 +111,8 @@ class Rollout:
         lines = [f"{name}: {reason}"]
         watch = self._watches.get(name)
         if watch is not None and watch.suspect is not None:
-            lines += describe_task(self.api, self.submitter.cluster, watch.suspect)
+            hostname = self.submitter.cluster.hostname(watch.suspect.node_id)
+            lines += describe_task(self.api, watch.suspect, hostname)
         changing = [step.service.name for step in self.steps if step.action is not Action.KEEP]
         others = [other for other in changing if other != name]
         if submitted := [other for other in others if other in self._watches]:
@@ -130,8 +122,8 @@ class Rollout:
         return PreconditionError("\n".join(lines))
 
 
-def _is_settled(service: Json, tasks: list[Json]) -> bool:
-    """Return whether no task of a service has changed its state within the monitoring period."""
-    monitor = (service["Spec"].get("UpdateConfig", {}).get("Monitor") or MONITOR) / 1e9
-    changes = [datetime.fromisoformat(task["UpdatedAt"]).timestamp() for task in tasks]
-    return time.time() - max(changes, default=0) >= monitor
+def _runs_command(job: RolloutReport) -> bool:
+    """Return whether the command of a job is running on some node."""
+    phases = {SlotPhase.STARTING, SlotPhase.RUNNING}
+    tasks = [slot.task for slot in job.slots if slot.task is not None and slot.phase in phases]
+    return any(task.status.state in {TaskState.STARTING, TaskState.RUNNING} for task in tasks)

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Final
 
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.api.docker.swarmkit.objects_pb2 import Config, Secret, Service
 from swarm.client import Client
 from swarm.docker.convert import Json
+from swarm.errors import NotFoundError
+from swarm.reports.rollout import RolloutReport
 from swarm.settings.policy import STACK_LABEL
 from swarmctl.cli.api import Api, path
+from swarmctl.cli.services.rollouts import read_rollout
 from swarmctl.deploy.model import ClusterState, Container, FileName, TaskCounts
 from swarmctl.deploy.specs import stack_of
 
@@ -42,6 +46,7 @@ def read_state(api: Api, client: Client, stack: str) -> ClusterState:
         nodes={node.id: node for node in client.nodes()},
         services={service.spec.annotations.name: service for service in services},
         counts=_counts(client, own),
+        rollouts=_rollouts(api, own),
         tasks=control.ListTasks(control_pb2.ListTasksRequest(filters=filters)).tasks,
         homes=homes,
         networks={network.spec.annotations.name: network for network in networks},
@@ -62,6 +67,14 @@ def _counts(client: Client, services: list[Service]) -> dict[str, TaskCounts]:
             numbers = TaskCounts(status.running_tasks, status.desired_tasks, status.completed_tasks)
             counts[names[status.service_id]] = numbers
     return counts
+
+
+def _rollouts(api: Api, services: list[Service]) -> dict[str, RolloutReport]:
+    reports = {}
+    for service in services:
+        with contextlib.suppress(NotFoundError):  # it has just been removed
+            reports[service.spec.annotations.name] = read_rollout(api, service.id)
+    return reports
 
 
 def _files(client: Client) -> dict[FileName, Secret | Config]:

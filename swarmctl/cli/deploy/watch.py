@@ -2,128 +2,176 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 from swarm.contract import SCHEDULE_LABEL
 from swarm.docker.convert import Json
-from swarm.errors import PreconditionError
-from swarmctl.cli.services.wait import MONITOR, progress
+from swarm.errors import NotFoundError, PreconditionError
+from swarm.model import TaskState
+from swarm.reports.rollout import (
+    RolloutKind,
+    RolloutPhase,
+    RolloutReport,
+    SlotPhase,
+    SlotReport,
+    TaskReport,
+    latest,
+    monitoring,
+    most_important,
+)
+from swarm.specs import DEFAULT_MONITOR
+from swarmctl.cli.api import Api, path
+from swarmctl.cli.services.rollouts import check_viable, describe_progress, read_rollout
 
 MAX_FAILURES: Final = 4
 """Failures of one replica that fail a deployment. Applications often exit until a peer is up."""
-STALL_SECONDS: Final = 3.0
-"""Time that the scheduler gets to replace a failed task, before the failure counts as final."""
-
-
-def is_live(task: Json) -> bool:
-    """Return whether a task runs or is going to."""
-    has_ended = task["Status"]["State"] in {
-        "complete",
-        "failed",
-        "rejected",
-        "shutdown",
-        "orphaned",
-    }
-    return not has_ended and task["DesiredState"] not in {"shutdown", "remove"}
 
 
 class Watch:
-    """Follows one service during a deployment.
+    """Follows the scheduler's reports on one service during a deployment.
 
     Args:
         submitted: the service as it was stored by the deployment, or found unchanged.
-        earlier: its tasks before that. Their past failures do not count.
-        is_settled: whether its running tasks have already outlasted the monitoring period.
 
     Attributes:
         text: the service's progress.
-        is_ready: whether all its tasks run the new version, or its job has completed.
+        is_ready: whether all its tasks run the new version, or have completed.
         is_done: whether it has also been ready for its monitoring period.
         suspect: the task that best explains a failure or a delay, if any.
     """
 
-    def __init__(self, submitted: Json, earlier: Sequence[Json], *, is_settled: bool) -> None:
-        self.service_id: str = submitted["ID"]
+    def __init__(self, submitted: Json) -> None:
         self.text = ""
         self.is_ready = False
         self.is_done = False
-        self.suspect: Json | None = None
+        self.suspect: TaskReport | None = None
+        self._service_id: str = submitted["ID"]
         self._spec = submitted["Spec"]
-        self._is_job = any(mode.endswith("Job") for mode in self._spec["Mode"])
-        self._past = {task["ID"] for task in earlier if not is_live(task)}
-        self._earlier = {task["ID"] for task in earlier}
-        self._failures: dict[str, Json] = {}
-        self._running_since: dict[str, float] = {}
-        self._stalled_since: float | None = None
-        if is_settled:
-            for task in earlier:
-                if task["Status"]["State"] == "running":
-                    self._running_since[task["ID"]] = float("-inf")
+        self._past: set[str] | None = None
+        """The IDs of the tasks that had failed before the first report. They do not count."""
+        self._failures: dict[tuple[int, str], dict[str, TaskReport]] = {}
+        """The failed tasks of each slot, by ID."""
 
-    def observe(
-        self, service: Json, current: Sequence[Json], tasks: Sequence[Json], now: float
-    ) -> None:
-        """Take in a service, its up-to-date tasks, and all its tasks. ``now`` is in seconds.
+    def poll(self, api: Api) -> None:
+        """Read the service's state. Raises as :meth:`observe`."""
+        try:
+            report = read_rollout(api, self._service_id)
+            spec = api.get(path("services", self._service_id))["Spec"]
+            if spec != self._spec:  # The change may be newer than the report.
+                report = read_rollout(api, self._service_id)
+        except NotFoundError:
+            raise PreconditionError("the service was removed") from None
+        self.observe(report, spec)
+
+    def observe(self, report: RolloutReport, spec: Json) -> None:
+        """Take in a report, and the spec that it is about.
 
         Raises:
             PreconditionError: the new version has failed.
         """
         self.is_ready = self.is_done = False
-        if self._is_job and SCHEDULE_LABEL in self._spec["Labels"]:
+        if report.is_job and SCHEDULE_LABEL in self._spec["Labels"]:
             self.text = "scheduled"
             self.is_ready = self.is_done = True
             return
-        live = [task for task in current if is_live(task)]
-        # After a rollback, the tasks that caused it are no longer up to date.
-        new = [task for task in tasks if task["ID"] not in self._earlier]
-        self._record_failures([*current, *new])
-        waiting = [task for task in live if task["Status"]["State"] != "running"]
-        self.suspect = next(iter([*reversed(self._failures.values()), *waiting, *live]), None)
-        state = service.get("UpdateStatus", {}).get("State", "")
-        if service["Spec"] != self._spec:
-            self._handle_other_spec(state)
+        if spec != self._spec:
+            self._handle_other_spec(report)
             return
         # The spec is the wanted one, even if an earlier rollback has restored it.
-        status = progress(service, current if self._is_job else live, is_rollback=True)
-        self.text = status.text
-        for task_id in status.running:
-            self._running_since.setdefault(task_id, now)
-        self.is_ready = status.is_done
-        monitor = (self._spec.get("UpdateConfig", {}).get("Monitor") or MONITOR) / 1e9
-        ages = [now - self._running_since[task_id] for task_id in status.running]
-        self.is_done = self.is_ready and all(age >= monitor for age in ages)
-        wanted = 1 if self._is_job else max(1, service["ServiceStatus"]["DesiredTasks"])
-        is_stalled = not self.is_ready and len(live) < wanted and state != "updating"
-        self._check_failures(now, is_stalled=is_stalled)
+        if not spec.get("EndpointSpec", {}).get("Ports"):  # Otherwise, clients expect a server.
+            monitor = spec.get("UpdateConfig", {}).get("Monitor") or DEFAULT_MONITOR
+            report = _accept_finished(report, monitor)
+        is_finished = not report.is_job and 0 < report.wanted == _count(report, SlotPhase.COMPLETED)
+        self.text = "finished" if is_finished else describe_progress(report)
+        self.suspect = _find_suspect(report)
+        check_viable(report)
+        if not report.is_job:  # A job's restart policy has a limit.
+            self._count_failures(report)
+        self.is_ready = report.phase in {RolloutPhase.SETTLING, RolloutPhase.COMPLETE}
+        self.is_done = report.phase is RolloutPhase.COMPLETE
 
-    def _record_failures(self, tasks: Sequence[Json]) -> None:
-        for task in tasks:
-            state = task["Status"]["State"]
-            has_exited = state == "complete" and not self._is_job
-            if task["ID"] not in self._past and (has_exited or state in {"failed", "rejected"}):
-                self._failures[task["ID"]] = task
-
-    def _handle_other_spec(self, state: str) -> None:
-        if state == "rollback_started":
-            self.text = "rolling back"
-        elif state == "rollback_completed":
-            raise PreconditionError("the update failed, and was rolled back")
-        elif state == "rollback_paused":
-            raise PreconditionError("the update failed, and so did its rollback")
-        else:
+    def _handle_other_spec(self, report: RolloutReport) -> None:
+        if report.kind is not RolloutKind.ROLLBACK:
+            self.suspect = None
             raise PreconditionError("something else changed the service during the deployment")
+        # The tasks that caused the rollback are no longer current.
+        failures = [slot.failure for slot in report.slots]
+        causes = [task for task in failures if task is not None and not task.is_current]
+        self.suspect = latest(causes) or self.suspect
+        if report.phase is RolloutPhase.PAUSED:
+            raise PreconditionError("the update failed, and so did its rollback")
+        if report.phase is not RolloutPhase.UPDATING:
+            raise PreconditionError("the update failed, and was rolled back")
+        self.text = "rolling back"
 
-    def _check_failures(self, now: float, *, is_stalled: bool) -> None:
-        slots = Counter(task.get("Slot") or task.get("NodeID") for task in self._failures.values())
-        if not self._is_job and max(slots.values(), default=0) >= MAX_FAILURES:
-            raise PreconditionError(f"a replica has stopped {MAX_FAILURES} times")
-        if not (is_stalled and self._failures):
-            self._stalled_since = None
-        elif self._stalled_since is None:
-            self._stalled_since = now
-        elif now - self._stalled_since >= STALL_SECONDS:
-            if self._is_job:
-                raise PreconditionError("the job failed")
-            raise PreconditionError("a task has stopped, and its restart policy starts no other")
+    def _count_failures(self, report: RolloutReport) -> None:
+        if self._past is None:
+            self._past = {slot.failure.id for slot in report.slots if slot.failure is not None}
+        for slot in report.slots:
+            task = slot.failure
+            if task is None or not task.is_current or task.id in self._past:
+                continue
+            failures = self._failures.setdefault((slot.number, slot.node_id), {})
+            failures[task.id] = task
+            if len(failures) >= MAX_FAILURES:
+                self.suspect = task
+                states = {failure.status.state for failure in failures.values()}
+                verb = "failed to start" if states == {TaskState.REJECTED} else "stopped"
+                raise PreconditionError(f"a replica has {verb} {MAX_FAILURES} times")
+
+
+def _count(report: RolloutReport, phase: SlotPhase) -> int:
+    return sum(slot.phase is phase for slot in report.slots)
+
+
+def _has_finished(slot: SlotReport) -> bool:
+    """Return whether a slot's new version has exited with status 0, and is not restarted."""
+    task = slot.task
+    has_succeeded = task is not None and task.is_current and task.status.state is TaskState.COMPLETE
+    return has_succeeded and slot.phase is SlotPhase.GIVEN_UP
+
+
+def _accept_finished(report: RolloutReport, monitor: int) -> RolloutReport:
+    """Count the slots that have finished as ready, because Compose allows one-off services.
+
+    To the scheduler they are failures, which may even have paused the update.
+    """
+    if report.is_job or not any(map(_has_finished, report.slots)):
+        return report
+    slots = tuple(
+        replace(slot, phase=SlotPhase.COMPLETED, failure=None) if _has_finished(slot) else slot
+        for slot in report.slots
+    )
+    report = replace(report, slots=slots)
+    report = replace(report, ready=report.ready + _count(report, SlotPhase.COMPLETED))
+    if report.phase is RolloutPhase.UPDATING or report.has_given_up:
+        return report
+    if report.phase is RolloutPhase.PAUSED:
+        has_failed = any(slot.failure and slot.failure.is_current for slot in slots)
+        if has_failed or _count(report, SlotPhase.OUTDATED):
+            return report
+    if report.ready < report.wanted:
+        wait = most_important(slot.wait for slot in slots)
+        return replace(report, phase=RolloutPhase.CONVERGING, wait=wait)
+    running = [slot for slot in slots if slot.phase is SlotPhase.RUNNING]
+    wait = monitoring(running, monitor, report.time)
+    phase = RolloutPhase.COMPLETE if wait is None else RolloutPhase.SETTLING
+    return replace(report, phase=phase, wait=wait)
+
+
+def _find_suspect(report: RolloutReport) -> TaskReport | None:
+    """Return the task that best explains why a service is not complete."""
+
+    def tasks_in(*phases: SlotPhase) -> list[TaskReport]:
+        return [slot.task for slot in report.slots if slot.task and slot.phase in phases]
+
+    failures = [slot.failure for slot in report.slots if slot.failure and slot.failure.is_current]
+    return (
+        latest(tasks_in(SlotPhase.GIVEN_UP))
+        or report.last_failure
+        or (latest(failures) if report.phase is RolloutPhase.PAUSED else None)
+        or latest(tasks_in(SlotPhase.BLOCKED, SlotPhase.RETRYING, SlotPhase.STARTING))
+        or latest(failures)
+        or latest(tasks_in(SlotPhase.RUNNING))
+    )

@@ -20,12 +20,16 @@ import pytest
 from swarm.api.docker.swarmkit import dispatcher_pb2, dispatcher_pb2_grpc, types_pb2
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.contract import DOCKER_SOCKET, MANAGER_SOCKET, SCHEDULER_LABEL, SWARM_HOST
+from swarm.errors import NotFoundError
 from swarm.net.sockets import listen_unix
+from swarm.reports.rollout import WaitCause
 from swarm.scheduler import TaskPlacement, connect_local
 from swarm.specs import resources_of, restart_policy_of
 from swarmctl.cli.admin import node_drain
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.main import invoke
+from swarmctl.cli.services.compat_rollout import read_guess
+from swarmctl.cli.services.rollouts import read_rollout
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.server import ApiServer
 
@@ -283,6 +287,26 @@ async def test_requests_that_once_ran_are_accepted(swarm: Any, api: None) -> Non
     made = await post("/networks/create", {"Name": "blue", **network})
     assert re.fullmatch("--config-from has no .*; --ipv4=false has no .*", made["Warning"])
     assert swarm.view.networks.find("blue").spec.network is None
+
+
+async def test_a_rollout_is_reported_through_the_docker_api(swarm: Any, api: None) -> None:
+    await swarm.use_scheduler()
+    client = Api(f"unix://{swarm.run_dir / MANAGER_SOCKET}")
+    task = {"ContainerSpec": {"Image": "app"}, "Placement": {"Constraints": ["node.id==none"]}}
+    spec = {"Name": "web", "TaskTemplate": task}
+    service_id = (await asyncio.to_thread(client.call, "POST", "/services/create", spec))["ID"]
+    async with asyncio.timeout(60):
+        while not swarm.view.tasks.by_service(service_id):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+    document = await asyncio.to_thread(client.get, path("services", "web", "rollout"))
+    assert (document["phase"], document["ready"]) == ("ROLLOUT_PHASE_CONVERGING", "0")
+    for read in (read_rollout, read_guess):
+        report = await asyncio.to_thread(read, client, service_id)
+        assert (report.wanted, report.wait.cause) == (1, WaitCause.PLACEMENT)
+        assert report.wait.text.startswith("no suitable node")
+    await asyncio.to_thread(client.call, "DELETE", path("services", "web"))
+    with pytest.raises(NotFoundError):
+        await asyncio.to_thread(read_rollout, client, service_id)
 
 
 @pytest.mark.long

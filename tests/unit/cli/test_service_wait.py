@@ -1,61 +1,138 @@
-"""When ``--detach=false`` considers a service converged."""
+"""When ``--detach=false`` considers a service converged. The real scheduler drives it."""
+
+from dataclasses import replace
+from functools import partial
 
 import pytest
+from support.managers.scheduling import clients
+from support.managers.scheduling.queries import deploy, running, status, tasks
+from support.managers.scheduling.runs import RARELY
+from support.managers.scheduling.services import labelled, scaled
+from support.managers.scheduling.simulated_swarm import running_world
 
+from manager.cluster.services import roll_back_service
+from swarm.contract import ENGINE_WARNING, FETCHING_PREFIX, SCHEDULE_LABEL
 from swarm.errors import PreconditionError
-from swarmctl.cli.services.wait import progress
+from swarm.model import TaskState
+from swarmctl.cli.services.rollouts import describe_progress, has_converged
 
 
-def service(desired, mode=None, update=None, completed=0):
-    return {
-        "Spec": {"Mode": mode or {"Replicated": {}}},
-        "ServiceStatus": {"DesiredTasks": desired, "CompletedTasks": completed},
-        "UpdateStatus": update and {"State": update, "Message": "task x failed"},
-    }
+@pytest.fixture
+def world():
+    with running_world() as made:
+        yield made
 
 
-def tasks(*states):
-    return [
-        {"ID": str(number), "NodeID": str(number), "Status": {"State": state}}
-        for number, state in enumerate(states)
-    ]
+@pytest.fixture(params=[clients.reported, clients.guessed])
+def read(request, world):
+    return partial(request.param, world)
 
 
-@pytest.mark.parametrize(
-    ("current", "states", "is_done"),
-    [
-        (service(2), ["running", "starting"], False),
-        (service(2), ["running", "running", "shutdown"], True),
-        (service(0), ["running"], False),
-        (service(0), [], True),
-        (service(1, update="updating"), ["running"], False),
-        (service(1, update="completed"), ["running"], True),
-        (service(0, {"Global": {}}), [], False),
-        (service(1, {"ReplicatedJob": {"TotalCompletions": 2}}, completed=1), ["running"], False),
-        (service(0, {"ReplicatedJob": {"TotalCompletions": 2}}, completed=2), [], True),
-        (service(2, {"GlobalJob": {}}, completed=1), ["complete", "running"], False),
-        (service(2, {"GlobalJob": {}}, completed=2), ["complete", "complete"], True),
-    ],
-)
-def test_convergence(current, states, is_done):
-    assert progress(current, tasks(*states)).is_done is is_done
+@pytest.fixture
+def wait(world, read):
+    def run(seconds=120, *, is_rollback=False):
+        return clients.poll(world, lambda: has_converged(read(), is_rollback=is_rollback), seconds)
+
+    return run
 
 
-@pytest.mark.parametrize("state", ["paused", "rollback_paused", "rollback_completed"])
-def test_a_failed_update_is_an_error(state):
-    with pytest.raises(PreconditionError, match="task x failed"):
-        progress(service(1, update=state), tasks("running"))
+def report_message(world, task, state, message):
+    changed = replace(task.status, state=state, message=message)
+    world.call(lambda tx: tx.update(replace(tx.tasks.require(task.id), status=changed)))
 
 
-def test_a_requested_rollback_is_a_success():
-    assert progress(
-        service(1, update="rollback_completed"), tasks("running"), is_rollback=True
-    ).is_done
+@pytest.mark.parametrize("mode", ["replicated", "global"])
+def test_a_new_service_must_outlast_its_monitoring_period(world, read, wait, mode):
+    world.create(world.spec("web", mode, 3))
+    assert not wait(seconds=5)
+    assert wait(seconds=2)
+    assert describe_progress(read()) == "3 of 3 tasks running"
 
 
-def test_a_task_on_a_node_that_is_down_does_not_count():
-    current = service(2, update="updating")
-    current["ServiceStatus"]["RunningTasks"] = 1
-    current["UpdateStatus"]["Message"] = "update in progress; waiting for db.2"
-    text = progress(current, tasks("running", "running")).text
-    assert text == "1 of 2 tasks running (waiting for db.2)"
+@pytest.mark.parametrize("mode", ["job", "global job"])
+def test_a_job_must_complete(world, read, wait, mode):
+    world.create(world.spec("web", mode, 3))
+    assert wait()
+    assert len(tasks(world, TaskState.COMPLETE)) == 3
+    assert describe_progress(read()) == "3 of 3 tasks completed"
+
+
+def test_a_global_service_without_a_node_does_not_converge(world, wait):
+    for node in world.store.view.nodes:
+        world.set_label(node.id, "no")
+    world.create(world.spec("web", "global", constraints=["node.labels.ok==yes"]))
+    assert not wait(seconds=10)
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_surplus_tasks_must_stop(world, wait, replicas):
+    deploy(world, world.spec("web", replicas=3, behaviour="slow"))
+    assert wait()
+    world.update("web", lambda spec: scaled(spec, replicas))
+    assert wait()
+    assert len(running(world)) == replicas
+
+
+def test_an_update_must_complete(world, wait):
+    deploy(world, world.spec("web", replicas=2))
+    deploy(world, world.spec("web", replicas=2, update_delay=4))
+    assert wait()
+    assert status(world) == "completed"
+
+
+@pytest.mark.parametrize(("action", "outcome"), [("pause", "paused"), ("rollback", "rolled back")])
+def test_a_failed_update_is_an_error(world, wait, action, outcome):
+    deploy(world, world.spec("web"))
+    deploy(world, world.spec("web", behaviour="crashes", action=action))
+    with pytest.raises(PreconditionError, match=f"service update {outcome}: "):
+        wait()
+
+
+def test_a_requested_rollback_is_a_success(world, wait):
+    deploy(world, world.spec("web"))
+    deploy(world, world.spec("web"))
+    world.write(lambda tx: roll_back_service(tx, tx.services.resolve("web")))
+    assert wait(is_rollback=True)
+    assert status(world) == "rollback_completed"
+
+
+def test_the_wait_lasts_while_tasks_are_retried_and_no_longer(world, wait):
+    world.create(world.spec("web", behaviour="rejected", attempts=5))
+    assert not wait(seconds=20)
+    with pytest.raises(PreconditionError, match="its restart policy starts no other"):
+        wait()
+
+
+def test_a_scheduled_job_is_awaited_only_if_it_is_forced_to_run(world, read, wait):
+    def job():
+        spec = world.spec("web", "job", behaviour="crashes", condition="none")
+        return labelled(spec, {SCHEDULE_LABEL: RARELY})
+
+    world.create(job())
+    assert wait(seconds=1)
+    assert describe_progress(read()) == "the job runs on its schedule"
+    world.update("web", lambda _: job())
+    with pytest.raises(PreconditionError, match="the run failed: 0 of 1 tasks completed: "):
+        wait()
+
+
+def test_the_progress_names_what_holds_up_an_update(world, read):
+    deploy(world, world.spec("web", "global"))
+    world.impair("n2")
+    deploy(world, world.spec("web", "global"))
+    world.run(30)
+    text = "2 of 3 tasks running (waiting for node n2: its address is gone)"
+    assert describe_progress(read()) == text
+
+
+def test_the_progress_shows_a_download_and_each_warning_once(world, read):
+    world.agents.cut_off.update(node.id for node in world.store.view.nodes)
+    deploy(world, world.spec("web", replicas=2))
+    download = f"{FETCHING_PREFIX}1MB of 9MB"
+    for task in tasks(world):
+        report_message(world, task, TaskState.PREPARING, download)
+    assert describe_progress(read()) == f"0 of 2 tasks running ({download})"
+    for task in tasks(world):
+        report_message(world, task, TaskState.RUNNING, f"started{ENGINE_WARNING}No limit.")
+    world.run(10)
+    assert describe_progress(read()) == "2 of 2 tasks running; the engine warns: No limit."

@@ -10,6 +10,7 @@ from swarm.api.docker.swarmkit.objects_pb2 import Service, Task
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.docker.convert import from_json, to_json
 from swarm.model import Node, NodeDescription, NodeState, NodeStatus
+from swarm.reports.rollout import RolloutPhase, RolloutReport
 from swarmctl.cli.deploy.compose import Compose, Selection
 from swarmctl.deploy.model import ClusterState, TaskCounts
 
@@ -57,8 +58,12 @@ def deployed(cluster):
             if service.spec.annotations.labels.get("overswarm.sticky") == "true":
                 homes[name] = {node}
         counts = dict.fromkeys(services, TaskCounts(running=1, desired=1, completed=1))
+        rollouts = {
+            name: RolloutReport(service_id=name, name=name, time=0, phase=RolloutPhase.COMPLETE)
+            for name in services
+        }
         return dataclasses.replace(
-            cluster, services=services, counts=counts, homes=homes, tasks=tasks
+            cluster, services=services, counts=counts, rollouts=rollouts, homes=homes, tasks=tasks
         )
 
     return describe

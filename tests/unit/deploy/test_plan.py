@@ -1,11 +1,13 @@
 """What a later deployment restarts, and what its plan reveals."""
 
 import copy
+import dataclasses
 
 import pytest
 
 from swarm.api.docker.swarmkit import types_pb2
-from swarmctl.deploy.model import FileName, TaskCounts
+from swarm.reports.rollout import RolloutPhase
+from swarmctl.deploy.model import FileName
 from swarmctl.deploy.plan import describe, plan
 from swarmctl.deploy.translate import translate
 
@@ -71,7 +73,8 @@ def test_a_change_affects_only_what_it_must(project, running, key, change, expec
 
 
 def test_a_failed_deployment_is_taken_up_again(project, running):
-    running.counts["shop_migrate"] = TaskCounts(completed=0)
+    job = running.rollouts["shop_migrate"]
+    running.rollouts["shop_migrate"] = dataclasses.replace(job, phase=RolloutPhase.FAILED)
     running.services["shop_pool"].update_status.state = types_pb2.UPDATE_STATE_PAUSED
     assert actions(project, running) == ["run migrate", "restart pool"]
 

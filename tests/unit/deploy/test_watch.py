@@ -1,65 +1,164 @@
-"""A deployment succeeds only if the new version keeps running."""
+"""A deployment succeeds only if the new version keeps running. The real scheduler drives it."""
+
+from dataclasses import replace
 
 import pytest
+from support.managers.scheduling import clients
+from support.managers.scheduling.queries import deploy, end, running, seconds_until, tasks
+from support.managers.scheduling.runs import RARELY
+from support.managers.scheduling.services import labelled
+from support.managers.scheduling.simulated_swarm import running_world
 
+from swarm.contract import SCHEDULE_LABEL
 from swarm.errors import PreconditionError
-from swarmctl.cli.deploy.watch import MAX_FAILURES, STALL_SECONDS, Watch
-
-SPEC = {"Labels": {}, "Mode": {"Replicated": {"Replicas": 1}}}
-JOB = {"Labels": {}, "Mode": {"ReplicatedJob": {"TotalCompletions": 1}}}
-
-
-def service(spec=SPEC, update=None):
-    counts = {"DesiredTasks": 1, "RunningTasks": 1, "CompletedTasks": 0}
-    status = {"State": update} if update else {}
-    return {"ID": "web", "Spec": spec, "ServiceStatus": counts, "UpdateStatus": status}
+from swarm.model import TaskState, TaskStatus
+from swarm.reports.rollout import TaskReport
+from swarmctl.cli.deploy.failure import describe_status
+from swarmctl.cli.deploy.watch import MAX_FAILURES, Watch
 
 
-def task(name, state):
-    return {"ID": name, "Slot": 1, "DesiredState": "running", "Status": {"State": state}}
+class Deployment:
+    """Submits ``web`` and watches it, as ``swarm deploy`` does."""
+
+    def __init__(self, world, read):
+        self.world = world
+        self._read = read
+        self.watch = None
+
+    def submit(self, spec=None, **settings):
+        spec = spec or self.world.spec("web", **settings)
+        if "web" in self.world.store.view.services:
+            self.world.update("web", lambda _: spec)
+        else:
+            self.world.create(spec)
+        self.world.run(0.001)
+        self.keep()
+
+    def keep(self):
+        self.watch = Watch(clients.service_json(self.world))
+
+    def step(self):
+        self.watch.observe(self._read(self.world), clients.service_json(self.world)["Spec"])
+        return self.watch.is_done
+
+    def finish(self, seconds=120):
+        return clients.poll(self.world, self.step, seconds)
 
 
-def test_a_crash_restarts_the_monitoring_period():
-    watch = Watch(service(), [], is_settled=False)
-    first = [task("a", "running")]
-    second = [task("a", "failed"), task("b", "running")]
-    for now, tasks, is_done in [(0, first, False), (6, second, False), (11, second, True)]:
-        watch.observe(service(), tasks, tasks, now)
-        assert (watch.is_ready, watch.is_done) == (True, is_done)
+@pytest.fixture(params=[clients.reported, clients.guessed])
+def deployment(request):
+    with running_world() as world:
+        yield Deployment(world, request.param)
 
 
-def test_an_old_task_that_still_runs_is_no_success():
-    old = [task("old", "running")]
-    watch = Watch(service(), old, is_settled=True)
-    watch.observe(service(update="completed"), [], old, 100)
-    assert not watch.is_ready
+@pytest.mark.parametrize("mode", ["replicated", "global", "job", "global job"])
+def test_a_failed_pull_is_retried(deployment, mode):
+    deployment.submit(mode=mode, behaviour="rejected", delay=20, attempts=3)
+    assert not deployment.finish(seconds=15)
+    assert not deployment.watch.is_ready
+    deployment.world.agents.is_calm = True
+    assert deployment.finish()
 
 
-@pytest.mark.parametrize("state", ["failed", "rejected", "complete"])
-def test_only_new_failures_count(state):
-    tasks = [task(str(number), state) for number in range(MAX_FAILURES)]
-    Watch(service(), tasks, is_settled=False).observe(service(), tasks, tasks, 0)
-    with pytest.raises(PreconditionError, match="has stopped"):
-        Watch(service(), [], is_settled=False).observe(service(), tasks, tasks, 0)
+def test_a_failed_pull_of_an_update_that_continues_is_retried(deployment):
+    deploy(deployment.world, deployment.world.spec("web"))
+    deployment.submit(behaviour="rejected", delay=20, action="continue")
+    assert not deployment.finish(seconds=15), "the update is completed, but the old task runs"
+    deployment.world.agents.is_calm = True
+    assert deployment.finish()
 
 
 @pytest.mark.parametrize(
-    ("update", "message"), [("rollback_completed", "rolled back"), (None, "something else")]
+    ("settings", "reason", "attempts"),
+    [
+        ({"behaviour": "rejected"}, f"has failed to start {MAX_FAILURES} times", MAX_FAILURES),
+        ({"behaviour": "crashes"}, f"has stopped {MAX_FAILURES} times", MAX_FAILURES),
+        ({"behaviour": "exits"}, f"has stopped {MAX_FAILURES} times", MAX_FAILURES),
+        ({"behaviour": "rejected", "attempts": 1}, "could not start, and its restart policy", 2),
+        ({"behaviour": "crashes", "condition": "none"}, "has stopped, and its restart policy", 1),
+        ({"behaviour": "exits", "condition": "none", "host_port": 80}, "has stopped, and its", 1),
+        ({"behaviour": "rejected", "mode": "job", "attempts": 2}, "the job failed", 3),
+        ({"behaviour": "crashes", "mode": "job", "attempts": 4}, "the job failed", 5),
+        ({"behaviour": "crashes", "mode": "global job", "condition": "none"}, "the job failed", 3),
+    ],
 )
-def test_another_spec_is_a_failure_although_it_runs(update, message):
-    old = [task("old", "running")]
-    watch = Watch(service(), old, is_settled=True)
-    other = service(SPEC | {"Labels": {"version": "1"}}, update)
-    with pytest.raises(PreconditionError, match=message):
-        watch.observe(other, old, [*old, task("new", "failed")], 0)
-    assert watch.suspect["ID"] == "new"
+def test_a_deployment_that_cannot_succeed_ends(deployment, settings, reason, attempts):
+    deployment.submit(**settings)
+    with pytest.raises(PreconditionError, match=reason):
+        deployment.finish()
+    ended = [task.id for task in tasks(deployment.world) if task.status.state > TaskState.RUNNING]
+    assert len(ended) == attempts
+    assert deployment.watch.suspect.id in ended
 
 
-def test_a_job_fails_once_no_retry_is_left():
-    watch = Watch(service(JOB), [], is_settled=False)
-    retrying = [task("a", "failed"), task("b", "ready")]
-    failed = [task("a", "failed"), task("b", "failed")]
-    for now, tasks in [(0, retrying), (60, retrying), (61, failed)]:
-        watch.observe(service(JOB), tasks, tasks, now)
-    with pytest.raises(PreconditionError, match="the job failed"):
-        watch.observe(service(JOB), failed, failed, 61 + STALL_SECONDS)
+@pytest.mark.parametrize(("mode", "action"), [("replicated", "pause"), ("global", "continue")])
+def test_a_one_off_service_may_finish(deployment, mode, action):
+    for _ in ("created", "updated"):
+        deployment.submit(mode=mode, behaviour="exits", condition="on_failure", action=action)
+        assert deployment.finish()
+        assert deployment.watch.text == "finished"
+        assert clients.reported(deployment.world).has_given_up, "the next deployment repeats it"
+
+
+def test_a_one_off_service_whose_exit_pauses_the_other_replicas_fails(deployment):
+    deploy(deployment.world, deployment.world.spec("web", replicas=2))
+    deployment.submit(replicas=2, behaviour="exits", condition="on_failure", update_delay=20)
+    with pytest.raises(PreconditionError, match="update paused"):
+        deployment.finish()
+
+
+def test_a_crash_restarts_the_monitoring_period(deployment):
+    world = deployment.world
+    deployment.submit(delay=2, monitor=10)
+    assert not deployment.finish(seconds=8)
+    assert deployment.watch.is_ready
+    end(world, running(world)[0])
+    assert not deployment.finish(seconds=11)
+    assert deployment.finish(seconds=3)
+
+
+def test_an_unchanged_service_is_done_at_once_despite_earlier_failures(deployment):
+    world = deployment.world
+    deploy(world, world.spec("web", behaviour="crashes", delay=1))
+    seconds_until(world, lambda: len(tasks(world, TaskState.FAILED)) == MAX_FAILURES)
+    world.agents.is_calm = True
+    world.run(30)
+    deployment.keep()
+    assert deployment.step()
+
+
+@pytest.mark.parametrize(
+    ("action", "reason"), [("rollback", "was rolled back"), ("pause", "update paused")]
+)
+def test_a_failed_update_names_its_task_although_the_old_version_runs(deployment, action, reason):
+    world = deployment.world
+    deploy(world, world.spec("web", replicas=2))
+    deployment.submit(replicas=2, behaviour="rejected", action=action)
+    with pytest.raises(PreconditionError, match=reason):
+        deployment.finish()
+    assert len(running(world)) == 2
+    assert deployment.watch.suspect.id == tasks(world, TaskState.REJECTED)[0].id
+
+
+def test_a_change_by_somebody_else_is_a_failure(deployment):
+    deployment.submit()
+    deployment.world.update("web", lambda spec: labelled(spec, {"version": "2"}))
+    with pytest.raises(PreconditionError, match="something else changed"):
+        deployment.finish()
+
+
+def test_a_scheduled_job_is_not_awaited(deployment):
+    job = deployment.world.spec("web", mode="job")
+    deployment.submit(labelled(job, {SCHEDULE_LABEL: RARELY}))
+    assert deployment.step()
+    assert deployment.watch.text == "scheduled"
+
+
+@pytest.mark.parametrize("state", [TaskState.STARTING, TaskState.FAILED])
+def test_the_output_of_a_health_check_is_shown(state):
+    task = TaskReport(id="t", status=TaskStatus(state=state, err="unhealthy: 503\ndb is missing"))
+    lines = describe_status(task, "m1")
+    assert lines[0].startswith(f"Task t on m1 ({state.name.lower()}): ")
+    assert lines[-2].endswith("unhealthy: 503")
+    assert lines[-1] == "  db is missing"
+    assert len(describe_status(replace(task, status=TaskStatus(state=state)), "")) == 1

@@ -3,7 +3,6 @@
 from swarm import model
 from swarm.contract import ENGINE_WARNING
 from swarm.model import TaskState, TaskStatus
-from swarmctl.cli.services.wait import progress
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.diagnose.services import judge_services
 
@@ -25,11 +24,3 @@ def test_the_doctor_names_the_nodes_of_current_tasks():
     )
     (text,) = [check.text for check in judge_services(facts) if check.fault == "engine-warning"]
     assert text == "the engine on pi-a, pi-b warns about db: Limitation discarded."
-
-
-def test_a_command_that_waits_shows_each_warning_once():
-    service = {"Spec": {"Mode": {"Replicated": {}}}, "ServiceStatus": {"DesiredTasks": 2}}
-    tasks = [{"ID": key, "Status": {"State": "running", "Message": MESSAGE}} for key in "ab"]
-    current = progress(service, tasks)
-    assert current.text == "2 of 2 tasks running; the engine warns: Limitation discarded."
-    assert current.is_done

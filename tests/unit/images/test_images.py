@@ -15,7 +15,6 @@ from swarm.images import config, reference
 from swarm.images.reference import IMAGES_LABEL, Reference
 from swarm.model import EngineDescription, NodeDescription
 from swarmctl.cli.services.images import resolve
-from swarmctl.cli.services.wait import progress
 
 WEB = Reference("shop/web", "amd64", "db" * 32)
 CURRENT = {AGENT_VERSION_LABEL: "0.5.0", FEATURES_LABEL: SUPPORTED, IMAGES_LABEL: "amd64"}
@@ -90,7 +89,7 @@ def test_only_active_transfers_count_towards_the_limits(receivers):
         stack.enter_context(limiter.admit("w1"))
 
 
-def test_a_download_is_reported_at_growing_intervals_and_shown(monkeypatch):
+def test_a_download_is_reported_at_growing_intervals(monkeypatch):
     now = 0
     monkeypatch.setattr(fetch_progress, "time", SimpleNamespace(monotonic=lambda: now, time_ns=int))
     messages = []
@@ -99,7 +98,3 @@ def test_a_download_is_reported_at_growing_intervals_and_shown(monkeypatch):
     for now in range(10):
         reporter.update(now * 10**6, 9 * 10**6)
     assert messages == [f"fetching the image: {done}MB of 9MB" for done in (1, 3, 7, 9)]
-
-    service = {"Spec": {"Mode": {"Replicated": {}}}, "ServiceStatus": {"DesiredTasks": 1}}
-    task = {"ID": "task", "Status": {"State": "preparing", "Message": messages[0]}}
-    assert progress(service, [task]).text == f"0 of 1 tasks running ({messages[0]})"

@@ -1,0 +1,96 @@
+"""Reads the scheduler's report on a service, and puts it into words."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any, Final
+
+from google.protobuf.json_format import ParseDict
+
+from swarm.api import codec
+from swarm.api.overswarm.v1 import rollouts_pb2
+from swarm.contract import ENGINE_WARNING
+from swarm.errors import NotFoundError, PreconditionError, UnimplementedError
+from swarm.model import TaskState
+from swarm.reports.rollout import RolloutKind, RolloutPhase, RolloutReport, SlotPhase, WaitCause
+from swarmctl.cli.api import Api, path
+from swarmctl.cli.services.compat_rollout import read_guess
+
+_ROUTINE: Final = frozenset({WaitCause.SCHEDULER, WaitCause.TURN, WaitCause.SCHEDULE})
+"""Waits that are not worth a line of progress."""
+
+
+def read_rollout(api: Api, service_id: str) -> RolloutReport:
+    """Return the report on a service. Raise NotFoundError if it does not exist."""
+    try:
+        document = api.get(path("services", service_id, "rollout"))
+    except (NotFoundError, UnimplementedError):
+        # Compatibility with Docker, and with 0.5 and earlier: the daemon or the leader has none.
+        return read_guess(api, service_id)
+    return parse_report(document)
+
+
+def parse_report(document: dict[str, Any]) -> RolloutReport:
+    """Convert a report from protobuf's JSON form."""
+    message = ParseDict(document, rollouts_pb2.RolloutReport(), ignore_unknown_fields=True)
+    return codec.decode(RolloutReport, message)
+
+
+def describe_progress(report: RolloutReport) -> str:
+    """Return one line such as ``1 of 2 tasks running (waiting for the restart delay)``."""
+    if report.kind is RolloutKind.SCHEDULE:
+        return report.message
+    details = []
+    wait = report.wait
+    if wait is not None and wait.cause not in _ROUTINE:
+        details.append(wait.text + _until(wait.until))
+    failure = report.last_failure
+    if failure is not None and failure.status.err:
+        details.append(f"last error: {failure.status.err.splitlines()[0]}")
+    verb = "completed" if report.is_job else "running"
+    text = f"{report.ready} of {report.wanted} tasks {verb}"
+    if details:
+        text += f" ({'; '.join(details)})"
+    return ENGINE_WARNING.join((text, *report.warnings))
+
+
+def check_viable(report: RolloutReport) -> None:
+    """Raise PreconditionError if a service cannot converge until it is updated again."""
+    if report.phase is RolloutPhase.PAUSED:
+        raise PreconditionError(f"service update paused: {report.message}")
+    if report.phase is RolloutPhase.FAILED:
+        raise PreconditionError(_why_failed(report))
+
+
+def has_converged(report: RolloutReport, *, is_rollback: bool) -> bool:
+    """Return whether the latest change of a service has taken full effect.
+
+    Raises:
+        PreconditionError: it has failed, or was rolled back although ``is_rollback`` is false.
+    """
+    if report.kind is RolloutKind.SCHEDULE:
+        return True
+    is_over = report.phase not in {RolloutPhase.UPDATING, RolloutPhase.PAUSED}
+    if report.kind is RolloutKind.ROLLBACK and is_over and not is_rollback:
+        raise PreconditionError(f"service update rolled back: {report.message}")
+    check_viable(report)
+    return report.phase is RolloutPhase.COMPLETE
+
+
+def _why_failed(report: RolloutReport) -> str:
+    if report.is_job and report.message:
+        return report.message
+    if report.is_job and not report.has_given_up:
+        return "the job starts no task, because MaxConcurrent is 0"
+    if report.is_job:
+        return "the job failed, and its restart policy allows no further attempt"
+    ended = [slot.task for slot in report.slots if slot.phase is SlotPhase.GIVEN_UP]
+    if any(task is not None and task.status.state is TaskState.REJECTED for task in ended):
+        return "a task could not start, and its restart policy starts no other"
+    return "a task has stopped, and its restart policy starts no other"
+
+
+def _until(time: int | None) -> str:
+    if time is None:
+        return ""
+    return f" until {datetime.fromtimestamp(time // 10**9).astimezone():%H:%M:%S}"

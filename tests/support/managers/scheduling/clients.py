@@ -1,0 +1,49 @@
+"""What the command line sees of a simulated swarm, from a current and from an older manager."""
+
+from __future__ import annotations
+
+from google.protobuf.json_format import MessageToDict
+
+from manager.cluster.service_status import count_tasks
+from manager.cluster.tasks import is_current
+from manager.scheduler.report import report_rollout
+from swarm.api import codec
+from swarm.docker.convert import to_json
+from swarmctl.cli.services.compat_rollout import guess_report
+from swarmctl.cli.services.rollouts import parse_report
+
+
+def service_json(world, name="web"):
+    counts = count_tasks(world.store.view, name)
+    status = {"DesiredTasks": counts.desired, "RunningTasks": counts.running}
+    return to_json(codec.encode(world.store.view.services.require(name))) | {
+        "ServiceStatus": status
+    }
+
+
+def reported(world, name="web"):
+    """Return the scheduler's report, after its trip through protobuf and JSON."""
+    view = world.store.view
+    report = report_rollout(view, view.services.require(name), world.now())
+    received = parse_report(MessageToDict(codec.encode(report)))
+    assert repr(received) == repr(report)  # an enumeration equals its number
+    return received
+
+
+def guessed(world, name="web"):
+    """Return what the command line guesses from the service and its tasks."""
+    view = world.store.view
+    service = view.services.require(name)
+    tasks = view.tasks.by_service(name)
+    current = [task for task in tasks if is_current(service, task, view.nodes.get(task.node_id))]
+    lists = [[to_json(codec.encode(task)) for task in chosen] for chosen in (current, tasks)]
+    return guess_report(service_json(world, name), *lists, world.now())
+
+
+def poll(world, step, seconds=120):
+    """Call ``step`` five times a second until it returns true. Return whether it has."""
+    for _ in range(seconds * 5):
+        world.run(0.2)
+        if step():
+            return True
+    return False
