@@ -20,6 +20,7 @@ from swarm.model import (
 )
 from swarm.presence import meaning_of
 from swarm.reports.facts import NodeFacts, ProbeFacts
+from swarm.reports.rollout import RolloutReport
 from swarm.settings.local_data import is_sticky
 from swarmctl.policy.findings import Finding
 
@@ -55,6 +56,7 @@ class ClusterFacts:
         encrypts_networks: whether new overlay networks are encrypted by default.
         services: all services, by ID.
         tasks: the tasks of all services and standalone containers.
+        rollouts: the scheduler's reports, by service ID. Managers before 0.6 have none.
         homes: the nodes to which sticky slots are bound.
         spec_findings: the findings of ``swarm policy check``, or None if the specs were not read.
         now: the time of the snapshot, in nanoseconds since the epoch.
@@ -75,6 +77,7 @@ class ClusterFacts:
     encrypts_networks: bool = False
     services: Mapping[str, Service] = field(default_factory=dict)
     tasks: Collection[Task] = ()
+    rollouts: Mapping[str, RolloutReport] = field(default_factory=dict)
     homes: Sequence[SlotHome] = ()
     spec_findings: Sequence[Finding] | None = None
     now: int

@@ -6,9 +6,13 @@ import time
 from dataclasses import replace
 from typing import Final
 
+from swarm.api import codec
+from swarm.api.overswarm.v1 import rollouts_pb2
 from swarm.client import Client
+from swarm.errors import UnimplementedError
 from swarm.model import NodeState
 from swarm.reports.facts import NodeFacts, NodeQuestion, Question
+from swarm.reports.rollout import RolloutReport
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.diagnose.nodes import Nodes
 from swarmctl.text import natural
@@ -30,6 +34,15 @@ def read_cluster(client: Client, nodes: Nodes) -> ClusterFacts:
         homes=cluster.slot_homes if cluster else (),
         now=time.time_ns(),
     )
+
+
+def read_rollouts(client: Client) -> dict[str, RolloutReport]:
+    """Read the scheduler's reports on all services, by service ID."""
+    try:
+        response = client.rollouts.ListRollouts(rollouts_pb2.ListRolloutsRequest())
+    except UnimplementedError:  # Compatibility with 0.5 and earlier: their leader has no reports.
+        return {}
+    return {report.service_id: codec.decode(RolloutReport, report) for report in response.reports}
 
 
 def with_answers(facts: ClusterFacts, nodes: Nodes) -> ClusterFacts:

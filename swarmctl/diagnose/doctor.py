@@ -27,7 +27,7 @@ from swarm.settings.label_values import is_on
 from swarmctl.diagnose.check import Check, failed, passed, warning
 from swarmctl.diagnose.cluster import judge_cluster
 from swarmctl.diagnose.cluster_facts import ClusterFacts, Connection
-from swarmctl.diagnose.collect import QUICK_TIMEOUT, read_cluster, with_answers
+from swarmctl.diagnose.collect import QUICK_TIMEOUT, read_cluster, read_rollouts, with_answers
 from swarmctl.diagnose.compat_problems import (
     local_engine_problem,
     local_status_problem,
@@ -140,6 +140,7 @@ def _collect(client: Client, nodes: Nodes, progress: Callable[[str], None]) -> C
             facts,
             services={service.id: service for service in client.services()},
             tasks=client.tasks(),
+            rollouts=read_rollouts(client),
             networks=client.networks(),
             encrypts_networks=is_on(
                 client.cluster().spec.annotations.labels, ENCRYPT_NETWORKS_LABEL

@@ -7,8 +7,8 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 
+from swarm.compat_messages import split_warnings, was_unhealthy
 from swarm.contract import (
-    ENGINE_WARNING,
     PAUSED_LABEL,
     SCHEDULER_LABEL,
     STICKY_LABEL,
@@ -18,6 +18,7 @@ from swarm.features import FEATURES_LABEL, Feature
 from swarm.model import JobStatus, Service, Task, TaskState, UpdateState
 from swarm.reports.homes import status_of
 from swarm.reports.job_health import failure_of, is_scheduled, last_success
+from swarm.reports.rollout import OBSTACLES, RolloutPhase, RolloutReport, SlotPhase, WaitCause
 from swarm.reports.writers import two_writers
 from swarm.settings.addressing import DISCOVERY
 from swarm.settings.allowlists import effective_key
@@ -33,6 +34,8 @@ MAX_DELAY: Final = 120 * SECOND
 
 SLOW_START: Final = 30 * SECOND
 """Time in nanoseconds after which a starting task may be waiting for its peers."""
+
+_WORTH_NAMING: Final = OBSTACLES | {WaitCause.RESTART_DELAY, WaitCause.EXTERNAL_SCHEDULER}
 
 
 def judge_services(facts: ClusterFacts) -> Iterator[Check]:
@@ -59,14 +62,12 @@ def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> It
     update = service.update_status
     running, wanted = facts.count_tasks(service)
     if running + explained < wanted:
-        errors = [task.status for task in facts.tasks_of(service) if task.status.err]
-        text = f"{name} has {running} of {wanted} tasks running"
-        if errors:
-            latest = max(errors, key=lambda status: status.timestamp or 0)
-            text += f": last error: {latest.err}"
-        yield _see_tasks("services", text, name, "incomplete")
+        yield _judge_missing(facts, service, f"{name} has {running} of {wanted} tasks running")
         if not running and wanted > 1:
             yield from _judge_discovery(facts, service)
+    report = facts.rollouts.get(service.id)
+    if report is not None and report.phase is RolloutPhase.UPDATING:
+        yield from _judge_waiting_update(report)
     if update and update.state is UpdateState.PAUSED and service.previous_spec:
         command = f"swarm service rollback {name}"
         yield warning(
@@ -78,6 +79,37 @@ def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> It
     elif update and update.state in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}:
         text = f"the rollback of {name} is paused: {update.message}"
         yield warning("services", text, "deploy a version that works", "update-paused")
+
+
+def _judge_missing(facts: ClusterFacts, service: Service, text: str) -> Check:
+    """Explain why a service lacks tasks, and whether the scheduler is going to start them."""
+    name = service.spec.annotations.name
+    errors = [task.status for task in facts.tasks_of(service) if task.status.err]
+    latest = max(errors, key=lambda status: status.timestamp or 0, default=None)
+    report = facts.rollouts.get(service.id)
+    has_failed = report is not None and report.phase is RolloutPhase.FAILED
+    details = [] if latest is None else [f"last error: {latest.err}"]
+    if has_failed:
+        details.append("its restart policy starts no other task")
+    elif report is not None and report.phase is RolloutPhase.CONVERGING and report.wait:
+        # A pending task's error is the text of its wait.
+        is_repeated = latest is not None and latest.state is TaskState.PENDING
+        if report.wait.cause in _WORTH_NAMING and not is_repeated:
+            details.append(report.wait.text)
+    if details:
+        text += f": {'; '.join(details)}"
+    check = _see_tasks("services", text, name, "incomplete")
+    if not has_failed:
+        return check
+    command = f"swarm service update --force {name}"
+    fix = f"see 'swarm service ps --no-trunc {name}', remove the cause, and run '{command}'"
+    return replace(check, fix=fix).cured_by(command)
+
+
+def _judge_waiting_update(report: RolloutReport) -> Iterator[Check]:
+    if report.wait is not None and report.wait.cause in OBSTACLES:
+        text = f"the {report.kind.name.lower()} of {report.name} is held up: {report.wait.text}"
+        yield _see_tasks("services", text, report.name, "update-waiting")
 
 
 def _judge_discovery(facts: ClusterFacts, service: Service) -> Iterator[Check]:
@@ -103,7 +135,7 @@ def _misses_health_check(task: Task, now: int) -> bool:
     status = task.status
     if status.state is TaskState.STARTING:
         return now - (status.timestamp or now) > SLOW_START
-    return "unhealthy container" in status.err
+    return was_unhealthy(status)
 
 
 def _judge_clients(facts: ClusterFacts, service: Service) -> Iterator[Check]:
@@ -135,7 +167,8 @@ def _judge_engine_warnings(facts: ClusterFacts, service: Service) -> Iterator[Ch
     nodes: dict[str, set[str]] = {}
     for task in facts.tasks_of(service):
         if task.desired_state < TaskState.SHUTDOWN:
-            for text in task.status.message.split(ENGINE_WARNING)[1:]:
+            _, warnings = split_warnings(task.status.message)
+            for text in warnings:
                 nodes.setdefault(text, set()).add(task.node_id)
     name = service.spec.annotations.name
     for text, node_ids in nodes.items():
@@ -224,6 +257,9 @@ def _judge_job(facts: ClusterFacts, job: Service, status: JobStatus) -> Iterator
     tasks = facts.tasks_of(job)
     if failure := failure_of(job, tasks):
         text = f"job {name} has failed: {failure}"
+        report = facts.rollouts.get(job.id)
+        if report is not None and any(slot.phase is SlotPhase.RETRYING for slot in report.slots):
+            text += ". It will be retried"
         if is_scheduled(status):
             success = last_success(status)
             success_time = _time(success) if success else "none recorded"

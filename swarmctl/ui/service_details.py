@@ -1,4 +1,4 @@
-"""Data for a service's detail panel: task history, sticky replicas' nodes and job runs."""
+"""Data for a service's detail panel: rollout, task history, homes and job runs."""
 
 from __future__ import annotations
 
@@ -8,11 +8,15 @@ from swarm.contract import SCHEDULE_LABEL, TIMEZONE_LABEL
 from swarm.model import JobStatus, Service, Task, TaskState
 from swarm.reports.homes import status_of
 from swarm.reports.job_health import failure_of, is_scheduled, last_success
+from swarm.reports.rollout import RolloutKind, RolloutPhase, RolloutReport, RolloutWait, SlotPhase
 from swarm.settings.cron import SECOND
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 
 MAX_TASKS: Final = 20
-"""Number of a service's most recent tasks that its detail panel shows."""
+"""Number of a service's most recent tasks that its detail panel shows, and of waiting slots."""
+
+_READY: Final = frozenset({SlotPhase.RUNNING, SlotPhase.COMPLETED})
+_UPDATES: Final = frozenset({RolloutKind.UPDATE, RolloutKind.ROLLBACK, RolloutKind.REBALANCE})
 
 
 def details_of(facts: ClusterFacts, service: Service) -> dict[str, Any]:
@@ -22,6 +26,7 @@ def details_of(facts: ClusterFacts, service: Service) -> dict[str, Any]:
     homes = [(home, status_of(home, facts.nodes.values())) for home in facts.homes_of(service)]
     return _without_empty(
         tasks={task.id: _task(facts, task) for task in latest},
+        rollout=_rollout(facts.rollouts.get(service.id)),
         olderTasks=len(tasks) - len(latest),
         homes=[
             {"slot": home.slot, "host": status.hostname, "problem": status.problem}
@@ -46,6 +51,30 @@ def _task(facts: ClusterFacts, task: Task) -> dict[str, Any]:
         created=(task.meta.created_at or 0) / SECOND,
         time=0 if is_unknown else _seconds(task.status.timestamp),
     )
+
+
+def _rollout(report: RolloutReport | None) -> dict[str, Any] | None:
+    """Describe a rollout that is not complete, with the slots that it waits for."""
+    if report is None or report.phase is RolloutPhase.COMPLETE:
+        return None
+    unready = [slot for slot in report.slots if slot.phase not in _READY]
+    unready.sort(key=lambda slot: slot.phase is SlotPhase.OUTDATED)
+    slots = [
+        _without_empty(number=slot.number, host=slot.node_id, wait=_wait(slot.wait))
+        | {"phase": slot.phase.name.lower().replace("_", " ")}
+        for slot in unready[:MAX_TASKS]
+    ]
+    return {"ready": report.ready, "wanted": report.wanted} | _without_empty(
+        kind=report.kind.name.lower() if report.kind in _UPDATES else "",
+        phase=report.phase.name.lower(),
+        wait=_wait(report.wait),
+        slots=slots,
+        moreSlots=len(unready) - len(slots),
+    )
+
+
+def _wait(wait: RolloutWait | None) -> dict[str, Any] | None:
+    return None if wait is None else _without_empty(text=wait.text, until=_seconds(wait.until))
 
 
 def _job(facts: ClusterFacts, service: Service, status: JobStatus) -> dict[str, Any]:

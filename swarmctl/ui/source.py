@@ -14,9 +14,10 @@ import structlog
 from swarm.client import connect
 from swarm.errors import NotFoundError, SwarmError
 from swarm.reports.facts import Question, StatusFacts, StatusQuestion
+from swarm.reports.rollout import RolloutPhase, RolloutReport
 from swarm.scheduler import ClusterState, connect_local
 from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.collect import read_cluster, with_answers
+from swarmctl.diagnose.collect import read_cluster, read_rollouts, with_answers
 from swarmctl.diagnose.nodes import Nodes
 from swarmctl.diagnose.output import as_json
 from swarmctl.diagnose.trace import trace
@@ -34,9 +35,15 @@ NODES_SECONDS: Final = 5.0
 HEALTH_SECONDS: Final = 15.0
 """Interval at which the nodes' disks, clocks and certificates are checked, in seconds."""
 
+ROLLOUT_SECONDS: Final = 2.0
+"""Interval at which the scheduler's reports are read while they can change, in seconds."""
+
 ANSWER_SECONDS: Final = 4.0
 STATE_SECONDS: Final = 0.5
 """Minimum interval between updates to the web page, in seconds."""
+
+_TIMED: Final = frozenset({RolloutPhase.UPDATING, RolloutPhase.SETTLING})
+"""Phases whose reports change with time alone."""
 
 log = structlog.get_logger(component="ui")
 
@@ -57,6 +64,7 @@ class Source:
         self._outage = ""
         """The reason why the managers are unavailable, or empty if they respond."""
         self._reports: dict[str, NodeReport] = {}
+        self._rollouts: dict[str, RolloutReport] = {}
         self._received: dict[tuple[str, str], tuple[float, int]] = {}
         self._collector = Collector()
         self._observed = Observed()
@@ -76,6 +84,7 @@ class Source:
             group.create_task(self._repeat(self._ask, NODES_SECONDS))
             group.create_task(self._repeat(self._ask_for_flows, NODES_SECONDS))
             group.create_task(self._repeat(self._ask_for_health, HEALTH_SECONDS))
+            group.create_task(self._follow_rollouts())
             group.create_task(self._find_causes())
             group.create_task(self._read_logs())
             while True:
@@ -195,6 +204,28 @@ class Source:
                 if self._cluster.version:
                     self._changed.set()
 
+    async def _follow_rollouts(self) -> None:
+        """Read the scheduler's reports, but spare the leader while nothing changes."""
+
+        def read() -> dict[str, RolloutReport]:
+            with connect(f"unix://{self._path}") as client:
+                return read_rollouts(client)
+
+        read_version = 0
+        while True:
+            version = self._cluster.version
+            is_timed = any(report.phase in _TIMED for report in self._rollouts.values())
+            if version != read_version or is_timed:
+                try:
+                    self._rollouts = await asyncio.to_thread(read)
+                    read_version = version
+                except SwarmError as error:
+                    log.warning("ui.rollouts.unknown", reason=str(error))
+                    self._rollouts = {}
+                    read_version = 0
+                self._changed.set()
+            await asyncio.sleep(ROLLOUT_SECONDS)
+
     async def _repeat(self, ask: Callable[[], None], seconds: float) -> None:
         while True:
             try:
@@ -272,6 +303,7 @@ class Source:
             skews=self._health.skews,
             services=self._cluster.services,
             tasks=self._cluster.tasks.values(),
+            rollouts=self._rollouts,
             spec_findings=self._spec_findings.of(self._cluster),
             now=time.time_ns(),
         )

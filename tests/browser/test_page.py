@@ -452,6 +452,16 @@ async def test_a_service_shows_its_history_homes_runs_and_live_log(
     now, task = state["time"], {"name": "api.1", "host": "h2"}
     state["services"]["api"] |= {
         "job": {"schedule": "@daily", "last": now - 600, "next": now + 300, "result": "failed"},
+        "rollout": {
+            "kind": "update",
+            "phase": "updating",
+            "ready": 0,
+            "wanted": 1,
+            "wait": {"text": "waiting for <b>h2"},
+            "slots": [
+                {"number": 1, "phase": "retrying", "wait": {"text": "x", "until": now + 300}}
+            ],
+        },
         "homes": [{"slot": 1, "host": "h2", "problem": "is down"}],
         "tasks": {
             "old": task | {"state": "complete", "created": 1},
@@ -463,6 +473,8 @@ async def test_a_service_shows_its_history_homes_runs_and_live_log(
     page = await browser.open(source, "#select=api")
     runs = ["@daily", "10 minutes ago", "none recorded", "in 5 minutes"]
     await expect(page.locator(".runs dd")).to_contain_text(runs)
+    rollout = ["updating waiting for <b>h2", "retrying x, ends in 5 minutes"]
+    await expect(page.locator(".rollout dd")).to_have_text(rollout)
     await expect(page.locator(".homes dd")).to_have_text("h2 is down")
     await expect(page.locator(".tasks tbody tr")).to_contain_text(["failed", "<img", "complete"])
     log = page.get_by_role("log")

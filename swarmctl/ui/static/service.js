@@ -1,4 +1,4 @@
-// The panel of a service: its findings, runs, homes, task history, log and rules.
+// The panel of a service: its findings, rollout, runs, homes, task history, log and rules.
 
 import { shortName } from './model.js'
 import { command, duration, html, moment, plural } from './text.js'
@@ -7,13 +7,26 @@ const TONES = { running: 'good', failed: 'warn', rejected: 'warn', orphaned: 'wa
 
 export const servicePanel = (model, service) => [
   model.findings.filter(each => each.service === service.id).map(finding),
-  runs(model, service), homes(service), history(model, service), failure(model, service),
+  rollout(model, service), runs(model, service), homes(service), history(model, service), failure(model, service),
   log(model, service), rules(model, service)]
 
 export const finding = each => html`<div class="finding ${each.severity !== 'note' && 'problem'}"><b>${each.title}</b>${
   each.effect && html`<p>${each.effect}</p>`}${each.fix && html`<p class="soft">${each.fix}</p>`}${each.command && command(each.command)}</div>`
 
 const relative = (model, time) => time > model.time ? `in ${duration(time - model.time)}` : `${duration(model.time - time)} ago`
+
+const STUCK = new Set(['paused', 'failed', 'blocked', 'given up'])
+
+function rollout(model, { rollout }) {
+  if (!rollout) return ''
+  const phase = text => html`<b class="${STUCK.has(text) ? 'warn' : ''}">${text}</b>`
+  const wait = each => each && html` <span class="soft">${each.text}${(each.until ?? 0) > model.time && `, ends ${relative(model, each.until)}`}</span>`
+  const slot = each => each.host ? model.host.get(each.host)?.name ?? 'removed' : `Slot ${each.number ?? 0}`
+  return html`<div class="part rollout"><h3>Rollout <span class="soft">${rollout.kind}</span></h3><dl class="facts">
+    <dt>${`${rollout.ready} of ${rollout.wanted} ready`}</dt><dd>${phase(rollout.phase)}${wait(rollout.wait)}</dd>${(rollout.slots ?? []).map(each =>
+    html`<dt>${slot(each)}</dt><dd>${phase(each.phase)}${wait(each.wait)}</dd>`)}</dl>${
+    rollout.moreSlots && html`<p class="soft">And ${plural(rollout.moreSlots, 'more slot')}.</p>`}</div>`
+}
 
 function runs(model, { job }) {
   if (!job) return ''

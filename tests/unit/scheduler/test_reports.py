@@ -1,0 +1,184 @@
+"""What a rollout's report says about each kind of wait, and what the doctor makes of it."""
+
+from dataclasses import replace
+
+import pytest
+from support.managers.scheduling.clients import reported
+from support.managers.scheduling.queries import deploy, running, seconds_until, status, tasks
+from support.managers.scheduling.runs import RARELY
+from support.managers.scheduling.services import SECOND, constrained, labelled
+
+from swarm.api.overswarm.v1 import rollouts_pb2
+from swarm.contract import SCHEDULE_LABEL, SCHEDULER_LABEL, STICKY_LABEL
+from swarm.model import NodeAvailability, TaskState
+from swarm.reports.rollout import RolloutKind, RolloutPhase, SlotPhase, WaitCause
+from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.services import judge_services
+from swarmctl.ui.service_details import details_of
+
+
+def summary(world):
+    report = reported(world)
+    return report.phase, report.wait and report.wait.cause, [slot.phase for slot in report.slots]
+
+
+def facts_of(world):
+    view = world.store.view
+    return ClusterFacts(
+        nodes={node.id: node for node in view.nodes},
+        services={service.id: service for service in view.services},
+        tasks=view.tasks.all(),
+        rollouts={"web": reported(world)},
+        now=world.now(),
+    )
+
+
+def findings(world):
+    return {check.fault: check for check in judge_services(facts_of(world))}
+
+
+@pytest.mark.parametrize("kind", [RolloutKind, RolloutPhase, SlotPhase, WaitCause])
+def test_the_enumerations_match_the_protocol(kind):
+    values = getattr(rollouts_pb2, kind.__name__).items()
+    assert [(name.split("_", 2)[2], number) for name, number in values] == [
+        (member.name, member.value) for member in kind
+    ]
+
+
+def test_a_task_waits_for_its_image_its_health_and_its_monitor(world):
+    world.create(world.spec("web", behaviour="slow"))
+    causes = []
+    while (report := reported(world) if tasks(world) else None) is None or report.wait:
+        assert world.clock.now < 60_000
+        if report and report.wait.cause not in causes:
+            causes.append(report.wait.cause)
+        world.run(0.1)
+    assert causes == [WaitCause.IMAGE, WaitCause.HEALTH, WaitCause.MONITOR]
+    assert (report.kind, report.phase) == (RolloutKind.NONE, RolloutPhase.COMPLETE)
+    assert "rollout" not in details_of(facts_of(world), world.store.view.services.require("web"))
+
+
+@pytest.mark.parametrize("behaviour", ["rejected", "fails to start"])
+def test_a_retry_has_a_time(world, behaviour):
+    deploy(world, world.spec("web", behaviour=behaviour, delay=20))
+    assert summary(world) == (
+        RolloutPhase.CONVERGING,
+        WaitCause.RESTART_DELAY,
+        [SlotPhase.RETRYING],
+    )
+    report = reported(world)
+    assert report.wait.until == report.last_failure.time + 20 * SECOND
+    assert findings(world)["incomplete"].text.endswith(": waiting for the restart delay")
+    shown = details_of(facts_of(world), world.store.view.services.require("web"))["rollout"]
+    wait = {"text": report.wait.text, "until": report.wait.until // SECOND}
+    assert shown["slots"] == [{"number": 1, "phase": "retrying", "wait": wait}]
+
+
+def test_the_doctor_s_command_revives_a_slot_that_was_given_up(world):
+    deploy(world, world.spec("web", behaviour="fails to start", condition="none"))
+    assert summary(world) == (RolloutPhase.FAILED, None, [SlotPhase.GIVEN_UP])
+    assert findings(world)["incomplete"].command == "swarm service update --force web"
+    deploy(world, world.spec("web", condition="none"))
+    world.run(10)
+    assert summary(world) == (RolloutPhase.COMPLETE, None, [SlotPhase.RUNNING])
+
+
+def test_an_update_waits_for_its_delay(world):
+    deploy(world, world.spec("web", replicas=2))
+    deploy(world, world.spec("web", replicas=2, update_delay=20))
+    world.run(5)
+    slots = [SlotPhase.RUNNING, SlotPhase.OUTDATED]
+    assert summary(world) == (RolloutPhase.UPDATING, WaitCause.UPDATE_DELAY, slots)
+    assert "update-waiting" not in findings(world)
+
+
+def test_an_update_waits_for_a_disconnected_node(world):
+    deploy(world, world.spec("web", "global"))
+    world.stop_daemon("n2", grace=300)
+    deploy(world, world.spec("web", "global"))
+    world.run(30)
+    report = reported(world)
+    assert (report.wait.cause, report.wait.node_id) == (WaitCause.NODE, "n2")
+    assert report.message == f"update in progress; {report.wait.text}"
+    assert findings(world)["update-waiting"].text.endswith(report.wait.text)
+    seconds_until(world, lambda: status(world) == "completed")
+    assert summary(world) == (RolloutPhase.COMPLETE, None, [SlotPhase.RUNNING] * 2)
+
+
+def test_a_paused_node_with_the_old_version_is_awaited_after_the_update(world):
+    deploy(world, world.spec("web", "global"))
+    world.set_availability("n2", NodeAvailability.PAUSE)
+    deploy(world, world.spec("web", "global"))
+    seconds_until(world, lambda: status(world) == "completed")
+    report = reported(world)
+    assert (report.phase, report.ready, report.wanted) == (RolloutPhase.CONVERGING, 2, 3)
+    assert report.wait.text == "waiting for node n2: it is paused"
+
+
+def test_a_task_on_a_node_that_is_down_is_not_given_up(world):
+    deploy(world, world.spec("web", condition="none"))
+    node_id = running(world)[0].node_id
+    world.cut_off(node_id)
+    world.run(10)
+    assert summary(world) == (RolloutPhase.CONVERGING, WaitCause.NODE, [SlotPhase.BLOCKED])
+    world.reconnect(node_id)
+    world.run(1)
+    assert summary(world) == (RolloutPhase.COMPLETE, None, [SlotPhase.RUNNING])
+
+
+def test_a_sticky_slot_waits_for_its_home(world):
+    deploy(world, labelled(world.spec("web", volume="data"), {STICKY_LABEL: "true"}))
+    home = running(world)[0].node_id
+    world.set_availability(home, NodeAvailability.DRAIN)
+    world.run(10)
+    assert summary(world) == (RolloutPhase.CONVERGING, WaitCause.HOME, [SlotPhase.BLOCKED])
+    wait = reported(world).wait
+    assert (wait.node_id, wait.text) == (home, tasks(world, TaskState.PENDING)[0].status.err)
+
+
+def test_a_new_service_waits_for_the_volume_of_a_removed_one(world):
+    deploy(world, world.spec("old", volume="data"))
+    world.agents.cut_off.add(running(world, "old")[0].node_id)
+    world.remove("old")
+    deploy(world, world.spec("web", volume="data"))
+    assert summary(world) == (RolloutPhase.CONVERGING, WaitCause.VOLUME, [SlotPhase.BLOCKED])
+
+
+def test_a_replica_without_room_waits_for_a_node(world):
+    deploy(world, world.spec("web", replicas=4, gpus=1))
+    slots = [*[SlotPhase.RUNNING] * 3, SlotPhase.BLOCKED]
+    assert summary(world) == (RolloutPhase.CONVERGING, WaitCause.PLACEMENT, slots)
+    assert findings(world)["incomplete"].text.count("insufficient resources") == 1
+
+
+def test_a_rebalance_is_named(world):
+    deploy(world, constrained(world.spec("web", replicas=3), ["Node.ID!=n1"]))
+    world.update("web", lambda spec: constrained(spec, []))
+    world.run(1)
+    world.rebalance("web")
+    world.run(0.1)
+    report = reported(world)
+    assert (report.kind, report.phase) == (RolloutKind.REBALANCE, RolloutPhase.UPDATING)
+
+
+def test_a_scheduled_job_waits_for_its_next_run(world):
+    deploy(world, labelled(world.spec("web", "job"), {SCHEDULE_LABEL: RARELY}))
+    assert summary(world) == (RolloutPhase.COMPLETE, WaitCause.SCHEDULE, [])
+    job = world.store.view.services.require("web").job_status
+    assert reported(world).wait.until == job.next_execution
+
+
+def test_an_external_scheduler_s_service_is_judged_by_its_tasks(world):
+    deploy(world, world.spec("web", replicas=2))
+    world.update("web", lambda spec: labelled(spec, {SCHEDULER_LABEL: "mine"}))
+    world.run(10)
+    assert summary(world) == (RolloutPhase.COMPLETE, None, [SlotPhase.RUNNING] * 2)
+    world.agents.end(world.agents.containers[running(world)[0].id])
+    world.run(10)
+    slots = [SlotPhase.BLOCKED, SlotPhase.RUNNING]
+    assert summary(world) == (RolloutPhase.CONVERGING, WaitCause.EXTERNAL_SCHEDULER, slots)
+    new = world.spec("web", replicas=2)
+    world.update("web", lambda spec: replace(new, annotations=spec.annotations))
+    world.run(10)
+    slots = [SlotPhase.BLOCKED, SlotPhase.OUTDATED]
+    assert summary(world) == (RolloutPhase.UPDATING, WaitCause.EXTERNAL_SCHEDULER, slots)
