@@ -273,6 +273,30 @@ class NetlinkSocket:
             results += [answers.get(first + i, (0, "")) for i in range(len(batch))]
         return results
 
+    def transact(self, begin: Message, messages: Sequence[Message], end: Message) -> None:
+        """Send a netfilter batch, which the kernel executes completely or not at all.
+
+        Raises:
+            NetlinkError: the batch was rejected.
+        """
+        first = self._sequence + 1
+        last = first + len(messages)
+        self._sequence = last + 1
+        packed = []
+        for sequence, message in enumerate((begin, *messages, end), first):
+            acknowledge = NLM_F_ACK if sequence == last else 0
+            packed.append(pack(message, sequence, NLM_F_REQUEST | acknowledge))
+        self._socket.send(b"".join(packed))
+        while True:  # Any error precedes the acknowledgement.
+            for kind, flags, sequence, body in split(self._socket.recv(DATAGRAM)):
+                if kind != _NLMSG_ERROR or sequence < first:
+                    continue
+                number, text = _error(kind, flags, body)
+                if number:
+                    raise NetlinkError(text, number)
+                if sequence == last:
+                    return
+
     def get(self, message: Message) -> bytes | None:
         """Request one object, and return the reply's body, or None if it does not exist.
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -170,18 +170,26 @@ def _kind(types: str) -> str:
     return "map" if " : " in types else "set"
 
 
+def missing_elements(elements: Elements, others: Elements) -> Elements:
+    """Return the ``elements`` that ``others`` lack or give another value, without empty sets."""
+    missing = {}
+    for name, items in elements.items():
+        present = others.get(name, {})
+        if different := {key: value for key, value in items.items() if present.get(key) != value}:
+            missing[name] = different
+    return missing
+
+
 def _element_commands(table: str, before: Elements, after: Elements) -> list[str]:
-    commands: dict[str, list[str]] = {"delete": [], "add": []}
-    for name in sorted({*before, *after}):
-        old = before.get(name, {})
-        new = after.get(name, {})
-        deleted = [key for key, value in old.items() if new.get(key) != value]
-        added = []
-        for key, value in new.items():
-            if old.get(key) != value:
-                added.append(f"{key} : {value}" if value else key)
-        for verb, elements in (("delete", deleted), ("add", added)):
-            for start in range(0, len(elements), CHUNK):
-                chunk = ", ".join(elements[start : start + CHUNK])
-                commands[verb].append(f"{verb} element {table} {name} {{ {chunk} }}")
-    return commands["delete"] + commands["add"]
+    commands: list[str] = []
+    for name, items in sorted(missing_elements(before, after).items()):
+        commands += _chunks(f"delete element {table} {name}", list(items))
+    for name, items in sorted(missing_elements(after, before).items()):
+        added = [f"{key} : {value}" if value else key for key, value in items.items()]
+        commands += _chunks(f"add element {table} {name}", added)
+    return commands
+
+
+def _chunks(command: str, elements: Sequence[str]) -> Iterator[str]:
+    for start in range(0, len(elements), CHUNK):
+        yield f"{command} {{ {', '.join(elements[start : start + CHUNK])} }}"

@@ -5,24 +5,22 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
 
 import structlog
 
-from agent.linux.netlink import NETLINK_NETFILTER, Message, NetlinkSocket, attributes
-from agent.nft import compare
-from agent.nft.table import Elements, Table, change_commands, replace_commands
+from agent.linux.netlink import NETLINK_NETFILTER, NetlinkSocket
+from agent.nft import compare, direct
+from agent.nft.table import Elements, Table, change_commands, missing_elements, replace_commands
 from agent.nft.user_rules import UserRules
 from agent.places import Place
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.linux.nftables import Nftables, NftablesError
 
-_GETGEN = 10 << 8 | 16  # netfilter/nf_tables.h
-_GEN_ID = 1
-_NFGENMSG: Final = bytes(4)
+LogKeys = Mapping[str, Collection[str]]
+"""Elements of the sets that the kernel fills, by the name of the set."""
 
 log = structlog.get_logger(component="nftables")
 
@@ -45,6 +43,7 @@ class TableWriter:
             the namespace is gone.
         state_dir: where the rules that users add to a table are saved.
         companion: returns the table, if any, that a namespace needs as long as it has other tables.
+        use_netlink: whether small changes bypass the context; see :mod:`agent.nft.direct`.
 
     Attributes:
         repairs: the number of table repairs, keyed by the component that owns the table.
@@ -56,7 +55,10 @@ class TableWriter:
         run: Callable[[Place, Callable[[Nftables], object]], object],
         state_dir: Path | None = None,
         companion: Callable[[Place], Table | None] = lambda _: None,
+        *,
+        use_netlink: bool = True,
     ) -> None:
+        self._use_netlink = use_netlink
         self._companion = companion
         self._user_rules = UserRules(state_dir)
         self._run = run
@@ -102,6 +104,14 @@ class TableWriter:
                 before.setdefault(name, {}).update((k, present[k]) for k in keys if k in present)
 
         def change(nft: Nftables) -> None:
+            if has_same_layout and self._use_netlink:
+                netlink = direct.socket_of(nft)
+                if direct.change_elements(netlink, table, before, elements):
+                    self._note_transaction(place, lambda: direct.generation(netlink))
+                    return
+            commands = "\n".join(change_commands(kept.table, table, before, elements))
+            if not commands:
+                return
             try:
                 nft.run(commands)
                 self.note_own_transaction(place)
@@ -113,8 +123,9 @@ class TableWriter:
                 else:
                     raise
 
-        commands = "\n".join(change_commands(kept.table, table, before, elements))
-        if commands:
+        has_same_layout = table is kept.table or table == kept.table
+        is_changed = missing_elements(before, elements) or missing_elements(elements, before)
+        if is_changed or not has_same_layout:
             self._run(place, change)
         kept.table = table
         for name, keys in before.items():
@@ -125,16 +136,43 @@ class TableWriter:
             if not present:
                 del kept.elements[name]
 
+    def find_in_logs(self, place: Place, table: Table, keys: LogKeys) -> set[str] | None:
+        """Return the ``keys`` that are in a table's logs, or None if a log is missing."""
+        found: list[list[str] | None] = []
+
+        def find(nft: Nftables) -> None:
+            netlink = direct.socket_of(nft)
+            for name, wanted in keys.items():
+                found.append(direct.find_elements(netlink, table, name, wanted))
+
+        self._run(place, find)
+        return None if None in found else set().union(*filter(None, found))
+
+    def prune_logs(self, place: Place, table: Table, keys: LogKeys) -> None:
+        """Delete elements that the kernel has added to a table's sets, unless one is gone."""
+        logged = {name: dict.fromkeys(elements, "") for name, elements in keys.items()}
+        commands = "\n".join(change_commands(table, table, logged, {}))
+
+        def delete(nft: Nftables) -> None:
+            with contextlib.suppress(NftablesError):  # the table was deleted in the meantime
+                nft.run(commands)
+                self.note_own_transaction(place)
+
+        self._run(place, delete)
+
     def note_own_transaction(self, place: Place) -> None:
         """Keep tables verified if ours was the only transaction, as listing large ones is slow.
 
         Call this inside the namespace, right after the transaction.
         """
+        self._note_transaction(place, _generation)
+
+    def _note_transaction(self, place: Place, read_generation: Callable[[], int]) -> None:
         tables = self._places.get(place, {}).values()
         verified = [kept for kept in tables if kept.verified is not None]
         if not verified:
             return
-        generation = _generation()
+        generation = read_generation()
         for kept in verified:
             kept.verified = generation if kept.verified == generation - 1 else None
 
@@ -234,7 +272,5 @@ class TableWriter:
 
 
 def _generation() -> int:
-    """Return this namespace's nftables generation, which every transaction increments."""
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
-        answer = netlink.get(Message(_GETGEN, 0, _NFGENMSG)) or b""
-    return int.from_bytes(attributes(answer, len(_NFGENMSG)).get(_GEN_ID, b""), "big")
+        return direct.generation(netlink)

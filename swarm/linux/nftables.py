@@ -51,12 +51,16 @@ class Nftables:
 
     Creating one takes 0.15 ms. Not thread-safe.
 
+    Attributes:
+        resources: closed together with the context.
+
     Raises:
         HostError: the library is missing, or the process has too many open files.
     """
 
     def __init__(self) -> None:
         self._library = _load()
+        self.resources = contextlib.ExitStack()
         lowest = _lowest_free_descriptor()
         if lowest > LAST_DESCRIPTOR - _MARGIN:
             raise HostError(
@@ -84,9 +88,8 @@ class Nftables:
         context = self._context
         self._context = None
         if context is not None:
-            threading.Thread(
-                target=self._library.nft_ctx_free, args=(context,), name="nft-close", daemon=True
-            ).start()
+            self.resources.callback(self._library.nft_ctx_free, context)
+            threading.Thread(target=self.resources.close, name="nft-close", daemon=True).start()
 
     def run(self, commands: str) -> None:
         """Run nft commands as one transaction.

@@ -1,10 +1,11 @@
 """The writer of nftables tables, with a real kernel."""
 
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
-from agent.nft import Chain, Table, compare
+from agent.nft import Chain, Table, compare, direct
 from agent.nft.writer import TableWriter
 from agent.places import HOST
 from swarm.linux.netns import in_netns
@@ -107,6 +108,40 @@ def test_a_change_of_a_damaged_table_restores_it_and_a_rejected_one_is_forgotten
         writer.put(HOST, TABLE, {"s": {"1 . 2": ""}}, ELEMENTS)
     assert writer.check(HOST) == (0, [])
     assert "10.0.0.1, 10.0.0.2" in nft.text("list set inet t s")
+
+
+@pytest.mark.parametrize(
+    ("types", "old", "new"),
+    [
+        ("ipv6_addr", {"fd00::1": ""}, {"fd00::2": ""}),
+        ("inet_service : mark", {"80": "1"}, {"80": "65537"}),
+        ("ipv4_addr . mark : ipv4_addr", {}, {"10.0.0.1 . 258": "10.0.0.2"}),
+        ("inet_proto . inet_service : verdict", {}, {"sctp . 80": "goto other"}),
+        (
+            "ipv6_addr . inet_proto . inet_service . mark : ipv6_addr . inet_service",
+            {"fd00::1 . tcp . 80 . 0": "fd00::2 . 8080"},
+            {"fd00::1 . udp . 80 . 1": "fd00::3 . 8080"},
+        ),
+    ],
+)
+def test_a_small_change_needs_no_library(nft, writer, monkeypatch, types, old, new):
+    table = replace(TABLE, sets={**TABLE.sets, "m": types})
+    writer.put(HOST, table, {"m": old})
+    with monkeypatch.context() as patch:
+        patch.delattr(Nftables, "run")
+        writer.put(HOST, table, {"m": new})
+    assert writer.check(HOST) == (0, [])
+
+
+@pytest.mark.parametrize("extra", [0, 1])
+def test_a_large_change_takes_the_library(nft, writer, extra):
+    addresses = {f"fd00::{number + 1:x}": "" for number in range(direct.MAX_ELEMENTS + extra)}
+    table = replace(TABLE, sets={**TABLE.sets, "m": "ipv6_addr"})
+    writer.put(HOST, table, {})
+    with mock.patch.object(nft, "run", wraps=nft.run) as run:
+        writer.put(HOST, table, {"m": addresses})
+    assert run.call_count == extra
+    assert writer.check(HOST) == (0, [])
 
 
 def test_a_table_that_cannot_be_restored_is_a_problem_until_it_is(nft, writer):

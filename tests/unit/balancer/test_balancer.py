@@ -25,7 +25,7 @@ class FakeDataplane:
 
     def __init__(self) -> None:
         self.accepted: list[str] = []
-        self.keeper = TableWriter(lambda _, step: step(self))
+        self.keeper = TableWriter(lambda _, step: step(self), use_netlink=False)
         self.vips: set[IPAddress] = set()
 
     def watch(self, callback: Callable[[str], None]) -> None:

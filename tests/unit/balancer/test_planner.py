@@ -38,7 +38,7 @@ class FakeKernel:
         self.elements = {name: dict(found) for name, found in (elements or {}).items()}
         self.chains: set[str] = set()
         self.commands = ""
-        self.keeper = TableWriter(lambda _, step: step(self))
+        self.keeper = TableWriter(lambda _, step: step(self), use_netlink=False)
 
     def write(self, update: Update | None) -> str:
         """Pass an update to a keeper; return its commands."""
