@@ -70,6 +70,8 @@ from agent.linux.subscription import (
     OVERWRITES,
     ROUTE_GROUPS,
     TC_GROUP,
+    Clause,
+    Field,
     accept,
     receive,
     subscribe,
@@ -103,7 +105,16 @@ _CHANGES: Final = (
     ),
     *OVERWRITES,
 )
-_ROUTER_FILTERS: Final = {NETLINK_ROUTE: _CHANGES, NETLINK_NETFILTER: accept(_NEWGEN)}
+_PROC_NAME_OFFSET: Final = 40
+"""Position of the thread's name in a NEWGEN message, after the generation and the thread's ID."""
+_HAS_OWN_NAME: Final = [
+    Field(_PROC_NAME_OFFSET + 4 * index, "I", word)
+    for index, word in enumerate(struct.unpack("=4I", THREAD_NAME.encode().ljust(16, b"\0")))
+]
+_ROUTER_FILTERS: Final = {
+    NETLINK_ROUTE: _CHANGES,
+    NETLINK_NETFILTER: (Clause(accept=False, fields=_HAS_OWN_NAME), *accept(_NEWGEN)),
+}
 _HOST_FILTERS: Final = {
     NETLINK_ROUTE: (*_CHANGES, *accept(NEWADDR, NEWROUTE, NEWQDISC)),
     NETLINK_NETFILTER: (),  # all: most tables are not ours, so their names matter
