@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from typing import Final
 
 import structlog
 
 from agent.watched import wait_for
 from swarm.errors import InvariantError, SwarmError, first_error
 from swarm.util.backoff import Backoff
+
+WORK_SHARE: Final = 0.25
+"""Share of the time that paced loops may work while changes keep arriving."""
+PAUSE_ALLOWANCE: Final = 1.0
+"""Seconds of pause that paced loops may skip, so that occasional changes never wait."""
+MAX_PAUSE: Final = 2.0
+"""Longest time for which pacing delays a change, in seconds."""
 
 log = structlog.get_logger(component="member")
 
@@ -50,6 +58,30 @@ async def supervise(
         await wait_for(retry, backoff.failed())
 
 
+class Throttle:
+    """Spaces out the rounds of some loops by how long their last rounds took.
+
+    Changes that arrive during a pause are merged into one round of each loop, so a burst costs a
+    few large updates instead of many small ones. Durations include any wait for the CPU, so an
+    overloaded node merges more. All times are those of the event loop.
+    """
+
+    def __init__(self) -> None:
+        self._last_end = 0.0
+        self._rested_at = 0.0  # when the work so far has fallen to its share of the time
+
+    def pause(self, now: float) -> float:
+        """Return the seconds that a round must wait before it begins."""
+        return max(0.0, self._rested_at - PAUSE_ALLOWANCE - now)
+
+    def record(self, start: float, end: float) -> None:
+        """Account for a round that has just ended. Time in which rounds overlap counts once."""
+        start = max(start, self._last_end)
+        self._last_end = end
+        rested_at = max(self._rested_at, start) + (end - start) / WORK_SHARE
+        self._rested_at = min(rested_at, end + PAUSE_ALLOWANCE + MAX_PAUSE)
+
+
 class RetryLoop(asyncio.Event):
     """An event that runs a work function whenever it is set, and retries after failures.
 
@@ -61,6 +93,7 @@ class RetryLoop(asyncio.Event):
 
     Attributes:
         error: the latest failure; empty once a whole round has succeeded.
+        throttle: paces the rounds, together with those of other loops. None for no pacing.
     """
 
     def __init__(self, subject: str, event: str, pause: float, *, eager: bool = False) -> None:
@@ -71,10 +104,15 @@ class RetryLoop(asyncio.Event):
         self._eager = eager
         self._has_failed = False
         self.error = ""
+        self.throttle: Throttle | None = None
 
     async def run(self, work: Callable[[], Awaitable[float | None]]) -> None:
         """Run until cancelled. ``work`` may return a delay in seconds until its next run."""
+        now = asyncio.get_running_loop().time
         while True:
+            if self.throttle and (pause := self.throttle.pause(now())):
+                await asyncio.sleep(pause)
+            start = now()
             self.clear()
             self._has_failed = False
             due = None
@@ -82,6 +120,8 @@ class RetryLoop(asyncio.Event):
                 due = await work()
             except SwarmError as error:
                 self.failed(error)
+            if self.throttle:
+                self.throttle.record(start, now())
             if not self._has_failed:
                 self.error = ""
                 await wait_for(self, due)

@@ -18,10 +18,11 @@ import base64
 import contextlib
 import dataclasses
 import json
+import operator
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 import structlog
 
@@ -41,6 +42,9 @@ The file must also have more than ``COMPACT_FACTOR`` lines per entry.
 """
 
 T = TypeVar("T")
+
+Scheduler: TypeAlias = Callable[[Callable[[], None]], object]
+"""A function that arranges for its argument to be called soon."""
 
 log = structlog.get_logger(component="networks")
 
@@ -98,8 +102,8 @@ class NetworkFiles:
             self._read_each(self._networks, lambda path: codec.loads(Network, path.read_bytes()))
         )
 
-    def gossip_cache(self, network_id: str) -> GossipCache:
-        return GossipCache(self._memory / network_id)
+    def gossip_cache(self, network_id: str, schedule: Scheduler = operator.call) -> GossipCache:
+        return GossipCache(self._memory / network_id, schedule)
 
     def _read_each(self, directory: Path, read: Callable[[Path], T]) -> Iterator[T]:
         for path in sorted(directory.glob("*")):
@@ -138,13 +142,17 @@ class GossipCache:
     A restarted agent has to know them before gossip has synchronised: without them it would remove
     the remote endpoints from the kernel, and interrupt connections.
 
+    ``schedule`` decides when changes are written. All that happen until then take one write.
+
     Attributes:
         entries: by table and key.
         unconfirmed: the entries that were read from the file and not received again since.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, schedule: Scheduler = operator.call) -> None:
         self._path = path
+        self._schedule = schedule
+        self._unwritten: list[str] = []
         self._lines = 0
         self.entries: dict[tuple[str, str], CachedEntry] = {}
         self.unconfirmed: set[tuple[str, str]] = set()
@@ -177,7 +185,17 @@ class GossipCache:
             self._append(_line(table, key, None))
 
     def _append(self, line: str) -> None:
-        self._lines += 1
+        self._unwritten.append(line)
+        if len(self._unwritten) == 1:
+            self._schedule(self.flush)
+
+    def flush(self) -> None:
+        """Write the changes that are still waiting."""
+        unwritten = self._unwritten
+        if not unwritten:
+            return
+        self._unwritten = []
+        self._lines += len(unwritten)
         with contextlib.suppress(OSError, HostError):  # a full disk must not stop the data plane
             if self._lines > max(COMPACT_MIN, COMPACT_FACTOR * len(self.entries)):
                 lines = (_line(*key, entry) for key, entry in self.entries.items())
@@ -185,7 +203,7 @@ class GossipCache:
                 self._lines = len(self.entries)
             else:
                 with self._path.open("a", encoding="ascii") as file:
-                    file.write(line)
+                    file.write("".join(unwritten))
 
 
 def _line(table: str, key: str, entry: CachedEntry | None) -> str:

@@ -28,7 +28,7 @@ from agent.networks.service_names import ServiceNames
 from agent.policy import Policies
 from agent.ports.mesh import RoutingMesh
 from agent.session.service import Session
-from agent.supervision import RetryLoop
+from agent.supervision import RetryLoop, Throttle
 from swarm.errors import InvalidArgumentError, NotFoundError, SwarmError
 from swarm.model import Network, Node
 from swarm.reports.facts import PolicyFacts
@@ -79,6 +79,9 @@ class LocalNetworks:
         self.ingress = Ingress(mesh, self.exchange, self.use, node)
         self._routes = RouteUpdater(self.by_id, self.exchange, self._update_routes)
         dataplane.liveness.watch(self._update_path_state)
+        throttle = Throttle()
+        for part in (self, self.policy, balancer, mesh):  # all that follow other nodes' endpoints
+            part.updates.throttle = throttle
 
     def errors(self) -> Iterator[str]:
         """Yield each component's current error message, which is empty if it is healthy."""
@@ -169,7 +172,7 @@ class LocalNetworks:
         local = self.by_id[network.id] = LocalNetwork(
             network,
             vtep=self.vtep,
-            cache=self.files.gossip_cache(network.id),
+            cache=self.files.gossip_cache(network.id, asyncio.get_running_loop().call_soon),
             routes_changed=self._routes.updates.set,
         )
         self._names.set_network(local.id, local.name, ingress=network.spec.ingress)
@@ -194,6 +197,7 @@ class LocalNetworks:
         self.service_names.remove_network(network.id)
         self._names.remove_network(network.id)
         self.balancer.remove_network(network.id)
+        network.cache.flush()  # or it would create the file again
         self.files.delete_network(network.id)
         try:
             await self._dataplane.remove_network(network.id)

@@ -51,3 +51,15 @@ def test_the_file_is_compacted(path: Path) -> None:
         cache.put("t", "a", entry(str(index).encode()))
     assert len(path.read_text().splitlines()) <= COMPACT_MIN
     assert load(path).entries == {("t", "a"): entry(str(3 * COMPACT_MIN - 1).encode())}
+
+
+def test_a_burst_of_changes_takes_one_write(path: Path) -> None:
+    scheduled = []
+    cache = GossipCache(path, scheduled.append)
+    for number in range(100):
+        cache.put("table", f"{number}", entry(b"value"))
+    cache.remove("table", "0")
+    assert not path.exists()
+    (flush,) = scheduled
+    flush()
+    assert load(path).entries == cache.entries
