@@ -15,11 +15,12 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections import Counter
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
+from agent.balancer.slots import Share, SlotList
 from agent.dataplane import PathState
 from agent.gossip.records import EndpointRecord
 from swarm.settings.balancing import MAX_WEIGHT, Balancing
@@ -103,6 +104,7 @@ class Backend:
             one, and most clients move when the targets change.
         released: whether the backend only preserves established connections. A frontend that has
             no other backends neither translates nor refuses new ones.
+        local: whether the target is on this node, where other nodes' connections reach it too.
         gateway: the gateway of the target's subnet, if the target is on this node. It becomes the
             source address of hairpin connections, because the target would drop packets from its
             own address.
@@ -117,6 +119,7 @@ class Backend:
     sticky: bool = False
     has_buckets: bool = True
     released: bool = False
+    local: bool = False
     gateway: IPAddress | None = None
 
 
@@ -152,6 +155,7 @@ def backend_of_record(
         lost=path_state is PathState.LOST,
         weight=balancing.weight,
         sticky=balancing.sticky,
+        local=local,
         gateway=gateway,
     )
 
@@ -167,6 +171,31 @@ class Slots:
     sticky: bool = False
 
 
+@dataclass(slots=True)
+class _Shares:
+    """A service's slots, and the number of its backends that have each of three properties."""
+
+    slots: SlotList[Target] = field(default_factory=SlotList)
+    released: int = 0
+    sticky: int = 0
+    without_buckets: int = 0
+
+    def add(self, key: str, backend: Backend) -> None:
+        self._count(backend, 1)
+        if backend.serving:
+            share = Share(backend.tier, min(backend.weight, MAX_WEIGHT))
+            self.slots.put(key, backend.target, share)
+
+    def remove(self, key: str, backend: Backend) -> None:
+        self._count(backend, -1)
+        self.slots.put(key, backend.target, None)
+
+    def _count(self, backend: Backend, step: int) -> None:
+        self.released += step * backend.released
+        self.sticky += step * backend.sticky
+        self.without_buckets += step * (not backend.has_buckets)
+
+
 class BackendTable:
     """The backends of one network's services, or of this host's published ports.
 
@@ -174,23 +203,36 @@ class BackendTable:
         changed: frontends whose slots may have changed. The caller clears this set.
         removed: targets that no service uses any more. The caller clears this set.
         gateways: the subnet gateway of each target on this node.
+        untracked: addresses that may have connections of which the kernel's sets of used backends
+            know nothing; see :mod:`agent.balancer.usage`.
     """
 
     def __init__(self) -> None:
         self.changed: set[Frontend] = set()
         self.removed: set[Target] = set()
         self.gateways: dict[Target, IPAddress] = {}
+        self.untracked: set[IPAddress] = set()
         self._backends: dict[str, Backend] = {}
         self._services: dict[Frontend, dict[str, Backend]] = {}
-        self._slots: dict[Frontend, list[Target]] = {}
+        self._shares: dict[Frontend, _Shares] = {}
         self._expiry: dict[Frontend, float] = {}
         self._uses: Counter[Target] = Counter()
+        self._addresses: Counter[IPAddress] = Counter()
         self._unresponsive: dict[str, Backend] = {}
 
     @property
     def frontends(self) -> Iterable[Frontend]:
         """All services, including those that refuse connections because they have no backend."""
         return self._services.keys()
+
+    @property
+    def addresses(self) -> Collection[IPAddress]:
+        """The addresses of all backends."""
+        return self._addresses.keys()
+
+    def lose_history(self, others: Iterable[Target]) -> None:
+        """Count all present and removed targets, and ``others``, as :attr:`untracked`."""
+        self.untracked.update(self._addresses, map(address_of, (*self.removed, *others)))
 
     def put(self, key: str, backend: Backend, now: float) -> None:
         """Add or replace a backend. Several backends may share a target."""
@@ -200,7 +242,12 @@ class BackendTable:
         self._backends[key] = backend
         self._services.setdefault(backend.frontend, {})[key] = backend
         self._expiry.pop(backend.frontend, None)
+        if shares := self._shares.get(backend.frontend):
+            shares.add(key, backend)
         self._uses[backend.target] += 1
+        self._addresses[address_of(backend.target)] += 1
+        if backend.local:
+            self.untracked.add(address_of(backend.target))
         if backend.tier >= SILENT:
             self._unresponsive[key] = backend
         if backend.gateway is not None:
@@ -224,6 +271,12 @@ class BackendTable:
         self._unresponsive.pop(key, None)
         if not others:
             self._expiry[backend.frontend] = now + linger
+        if shares := self._shares.get(backend.frontend):
+            shares.remove(key, backend)
+        address = address_of(backend.target)
+        self._addresses[address] -= 1
+        if not self._addresses[address]:
+            del self._addresses[address]
         self._uses[backend.target] -= 1
         if not self._uses[backend.target]:
             del self._uses[backend.target]
@@ -249,7 +302,7 @@ class BackendTable:
 
     def _remove_service(self, frontend: Frontend) -> None:
         del self._expiry[frontend], self._services[frontend]
-        self._slots.pop(frontend, None)
+        self._shares.pop(frontend, None)
         self.changed.add(frontend)
 
     def uses(self, target: Target) -> bool:
@@ -264,6 +317,8 @@ class BackendTable:
 
     def avoided(self, frontend: Frontend) -> list[Backend]:
         """Return a service's unreachable backends, if another one can take their connections."""
+        if not self._unresponsive:
+            return []
         backends = self._services.get(frontend, {}).values()
         unreachable = [backend for backend in backends if backend.tier == UNREACHABLE]
         reachable = [backend for backend in backends if backend.tier != UNREACHABLE]
@@ -278,60 +333,29 @@ class BackendTable:
         backends = self._services.get(frontend)
         if backends is None:
             return None
-        if backends and all(backend.released for backend in backends.values()):
-            return None
-        if len(backends) == 1:  # a shortcut for the host's ports, of which there can be thousands
+        shares = self._shares.get(frontend)
+        if shares is None and len(backends) == 1:
+            # A shortcut for the host's ports, of which there can be thousands.
             (only,) = backends.values()
+            if only.released:
+                return None
             if only.weight == 1 and not only.sticky:
-                slots = self._slots[frontend] = [only.target] if only.serving else []
-                return Slots(tuple(slots))
-        tiers: dict[Target, int] = {}
-        weights: Counter[Target] = Counter()
-        for backend in backends.values():
-            if backend.serving:
-                tiers[backend.target] = min(backend.tier, tiers.get(backend.target, backend.tier))
-                weights[backend.target] = max(
-                    weights[backend.target], min(backend.weight, MAX_WEIGHT)
-                )
-        lowest = min(tiers.values(), default=None)
-        for target, tier in tiers.items():
-            if tier != lowest:
-                del weights[target]
-        if weights and any(backend.sticky for backend in backends.values()):
-            if not all(backend.has_buckets for backend in backends.values()):
-                return Slots(tuple(sorted(weights, key=str)), sticky=True)
-            return Slots(sticky_slots(weights), sticky=True)
-        slots = self._slots[frontend] = _update_slots(self._slots.get(frontend, []), weights)
-        return Slots(tuple(slots[:MAX_SLOTS]))
+                return Slots((only.target,) if only.serving else ())
+        if shares is None:
+            shares = self._shares[frontend] = _Shares()
+            for key, backend in backends.items():
+                shares.add(key, backend)
+        targets = shares.slots.update()
+        if backends and shares.released == len(backends):
+            return None
+        if not (targets and shares.sticky):
+            return Slots(tuple(targets[:MAX_SLOTS]))
+        if shares.without_buckets:
+            return Slots(tuple(sorted(shares.slots.weights, key=str)), sticky=True)
+        return Slots(sticky_slots(shares.slots.weights), sticky=True)
 
 
-def _update_slots(slots: list[Target], weights: Counter[Target]) -> list[Target]:
-    """Adjust a target list to new weights, moving as few entries as possible."""
-    missing = weights.copy()
-    updated: list[Target | None] = []
-    for target in slots:
-        if missing[target] > 0:
-            missing[target] -= 1
-            updated.append(target)
-        else:
-            updated.append(None)
-    # New targets fill the gaps first. Entries from the end of the list fill any that remain.
-    added = list(missing.elements())
-    for position, occupant in enumerate(updated):
-        if occupant is None and added:
-            updated[position] = added.pop()
-    updated.extend(added)
-    free = [number for number, target in enumerate(updated) if target is None]
-    while free:
-        last = updated.pop()
-        if last is None:
-            free.pop()
-        else:
-            updated[free.pop(0)] = last
-    return [target for target in updated if target is not None]
-
-
-def sticky_slots(weights: Counter[Target]) -> tuple[Target, ...]:
+def sticky_slots(weights: Mapping[Target, int]) -> tuple[Target, ...]:
     """Assign the hash buckets of a service with session affinity to its targets.
 
     The targets take turns claiming their most preferred free bucket. A target's weight is the

@@ -117,7 +117,9 @@ class Balancer:
 
     def __init__(self, dataplane: Dataplane) -> None:
         self._dataplane = dataplane
-        connections = Connections(dataplane, HOST, None, HOST_PATIENCE)
+        connections = Connections(
+            dataplane, HOST, table=None, reset_table=None, patience=HOST_PATIENCE
+        )
         host = _Network(ServiceTable(PUBLISHED_PORTS), connections)
         self._networks: dict[Scope, _Network] = {HOST: host}
         self._endpoints: dict[RouterOrHost, EndpointTable] = {}
@@ -318,7 +320,10 @@ class Balancer:
         if removed and place is not HOST:
             await dataplane.change_vips(place, (), removed)
             network.routed -= removed
+        was_unknown = network.table.exists is None
         rejected = await self._write(place, network, services)
+        if was_unknown or not network.table.exists:
+            network.connections.lose_history(backends)
         if rejected == services.keys() and rejected:
             raise HostError("the kernel rejected all changed services")
         # The router accepts packets for an address only when there are rules for it.
@@ -326,7 +331,11 @@ class Balancer:
         if added and place is not HOST:
             await dataplane.change_vips(place, added, ())
             network.routed |= added
-        await self._move_connections(place, backends, services.keys() - rejected)
+        avoided = []
+        for frontend in services.keys() - rejected:
+            avoided += backends.avoided(frontend)
+        if avoided:
+            await network.connections.move(avoided, backends)
         await self._forget_connections(place, network, services)
         log.debug("balancer.updated", network=str(place), services=len(services))
 
@@ -360,20 +369,6 @@ class Balancer:
             return first | await self._write(place, network, dict(items[middle:]))
         return set()
 
-    async def _move_connections(
-        self, place: RouterOrHost, backends: BackendTable, frontends: Iterable[Frontend]
-    ) -> None:
-        """Rebalance the connections that lead to these services' unreachable backends."""
-        avoided = []
-        for frontend in frontends:
-            avoided += backends.avoided(frontend)
-        if not avoided:
-            return
-        count = await self._dataplane.run_in(
-            place, lambda _: stale_connections.delete_stranded(avoided)
-        )
-        log.info("backends.avoided", network=str(place), backends=len(avoided), connections=count)
-
     async def _forget_connections(
         self, place: RouterOrHost, network: _Network, services: Mapping[Frontend, Slots | None]
     ) -> None:
@@ -403,9 +398,17 @@ class Balancer:
         if place not in self._networks:
             is_mesh = isinstance(place, MeshPorts)
             resets = f"inet {PORT_RESETS_TABLE if is_mesh else SERVICE_RESETS_TABLE}"
+            layout = MESH_PORTS if is_mesh else VIRTUAL_ADDRESSES
+            connections = Connections(
+                self._dataplane,
+                _place(place),
+                table=layout.table,
+                reset_table=resets,
+                patience=PATIENCE,
+            )
             self._networks[place] = _Network(
-                connections=Connections(self._dataplane, _place(place), resets, PATIENCE),
-                table=ServiceTable(MESH_PORTS if is_mesh else VIRTUAL_ADDRESSES),
+                connections=connections,
+                table=ServiceTable(layout),
                 held=is_mesh and self._networks[HOST].held,
             )
         return self._networks[place]

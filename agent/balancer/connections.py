@@ -9,11 +9,12 @@ from typing import Final
 import structlog
 
 from agent.balancer import challenges, reset_rules, stale_connections
-from agent.balancer.backends import BackendTable
+from agent.balancer.backends import Backend, BackendTable, Target, address_of
 from agent.balancer.established import Absence, Routes, Verdict, judge
+from agent.balancer.usage import Usage
 from agent.dataplane import Dataplane
 from agent.linux.conntrack import TcpTuple
-from agent.nft import Elements
+from agent.nft import Elements, Table
 from agent.nft.writer import TableWriter
 from agent.places import RouterOrHost
 
@@ -29,15 +30,23 @@ class Connections:
     Args:
         dataplane: runs the changes.
         place: the namespace of the table.
+        table: its layout, or None if it does not record which backends it has used.
         reset_table: the name for the table of :mod:`agent.balancer.reset_rules`, or None for none.
         patience: seconds for which an absent backend keeps its connections.
     """
 
     def __init__(
-        self, dataplane: Dataplane, place: RouterOrHost, reset_table: str | None, patience: float
+        self,
+        dataplane: Dataplane,
+        place: RouterOrHost,
+        *,
+        table: Table | None,
+        reset_table: str | None,
+        patience: float,
     ) -> None:
         self._dataplane = dataplane
         self._place = place
+        self._usage = Usage(dataplane, place, table)
         self._reset_table = reset_table
         self._patience = patience
         self._verdict = Verdict()
@@ -68,6 +77,22 @@ class Connections:
         doubted = {*self._verdict.doubted, *absent}
         self._verdict = replace(self._verdict, absent=absent, doubted=doubted)
 
+    def lose_history(self, backends: BackendTable) -> None:
+        """Count all known targets as used, because the table may have missed connections."""
+        backends.lose_history(self._verdict.absent)
+
+    async def move(self, avoided: Collection[Backend], backends: BackendTable) -> None:
+        """Rebalance the connections that lead to unreachable backends."""
+        used = await self._used({backend.target for backend in avoided}, backends)
+        stranded = [backend for backend in avoided if backend.target in used]
+        count = 0
+        if stranded:
+            count = await self._dataplane.run_in(
+                self._place, lambda _: stale_connections.delete_stranded(stranded)
+            )
+        counts = {"backends": len(avoided), "connections": count}
+        log.info("backends.avoided", network=str(self._place), **counts)
+
     async def update(self, backends: BackendTable, routes: Routes | None, now: float) -> None:
         """Act on the backends' current state. Call this after writing their changes."""
         await self._apply(backends, routes, now)
@@ -80,21 +105,36 @@ class Connections:
         run = self._dataplane.run_in
         verdict = judge(self._verdict, backends, routes, now, self._patience)
         removed = set(backends.removed)
-        if absent := removed & verdict.absent.keys():
-            await run(self._place, lambda _: stale_connections.delete_unestablished(absent))
+        absent = removed & verdict.absent.keys()
+        used = await self._used({*absent, *verdict.ended, *verdict.returned}, backends)
+        if waited_for := used & absent:
+            await run(self._place, lambda _: stale_connections.delete_unestablished(waited_for))
+        if absent:
             log.info("backends.absent", network=str(self._place), backends=len(absent))
-        if verdict.ended:
-            clients = await run(self._place, lambda _: stale_connections.delete_to(verdict.ended))
+        if ended := used.intersection(verdict.ended):
+            clients = await run(self._place, lambda _: stale_connections.delete_to(ended))
             self._challenge(clients, now)
-            counts = {"backends": len(verdict.ended), "connections": len(clients)}
+            counts = {"backends": len(ended), "connections": len(clients)}
             log.info("backends.removed", network=str(self._place), **counts)
-        if verdict.returned:
-            clients = await run(self._place, lambda _: stale_connections.clients(verdict.returned))
+        if returned := used.intersection(verdict.returned):
+            clients = await run(self._place, lambda _: stale_connections.clients(returned))
             self._challenge(clients, now)
         self._verdict = verdict
         if not backends.changed:  # Otherwise the kernel's rules may still lead to these targets.
             backends.removed -= removed
+            await self._release(verdict.ended, backends)
         await self._write(reset_rules.elements(verdict.watched, verdict.lost))
+
+    async def _used(self, targets: Collection[Target], backends: BackendTable) -> set[Target]:
+        return await self._usage.select(targets, backends, self._verdict.absent)
+
+    async def _release(self, ended: Collection[Target], backends: BackendTable) -> None:
+        """Count the addresses of ended targets as unused, unless another port still needs them."""
+        if not ended:
+            return
+        unused = {ip for ip in map(address_of, ended) if ip not in backends.addresses}
+        unused.difference_update(map(address_of, (*self._verdict.absent, *backends.removed)))
+        await self._usage.release(unused, backends)
 
     def _challenge(self, clients: Collection[TcpTuple], now: float) -> None:
         if clients:

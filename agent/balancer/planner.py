@@ -1,12 +1,15 @@
 """Computes incremental updates of a load-balancing table. This module does no I/O.
 
-Changing one service touches only a few set elements, because all services with the same number of
+Changing one backend touches only a few set elements, because all services with the same number of
 slots share a chain.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import itertools
+import operator
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -30,6 +33,15 @@ class Update(NamedTuple):
     replaced: Elements | None
 
 
+class _Undo(NamedTuple):
+    """What an update has replaced. ``services`` has only those that it has changed."""
+
+    services: Mapping[Frontend, Slots | None]
+    gateways: Mapping[Target, IPAddress]
+    table: Table
+    exists: bool | None
+
+
 class ServiceTable:
     """Tracks the services that are installed in one nftables table."""
 
@@ -41,12 +53,7 @@ class ServiceTable:
         self._table = layout.table
         self.exists: bool | None = None
         """Whether the kernel's table contains any service, or None if that is unknown."""
-        self._before = self._contents()
-
-    def _contents(
-        self,
-    ) -> tuple[dict[Frontend, Slots], Mapping[Target, IPAddress], Table, bool | None]:
-        return dict(self._services), self._gateways, self._table, self.exists
+        self._undo = _Undo({}, {}, self._table, None)
 
     def forget(self) -> None:
         """Make the next :meth:`update` rewrite the whole table. It must be given all services."""
@@ -64,33 +71,42 @@ class ServiceTable:
             services: the slots of each service that may have changed, or None if it was removed.
             gateways: the subnet gateway of every backend on this node.
         """
-        self._before = self._contents()
-        replaced = self._elements(services) if self.exists else None
+        before = {frontend: self._services.get(frontend) for frontend in services}
+        undo = self._undo = _Undo(before, self._gateways, self._table, self.exists)
         self._gateways = dict(gateways)
         if not self.exists:
             self._table = self._layout.table
+        self._put(services)
         for frontend, slots in services.items():
-            if slots is None:
-                self._services.pop(frontend, None)
-                continue
-            self._services[frontend] = slots
-            if not (self._layout.balances and slots.targets):
+            if slots is None or not (self._layout.balances and slots.targets):
                 continue
             name = _chain_name(frontend, slots)
             if name not in self._table.chains:
                 chains = {**self._table.chains, name: self._chain(frontend, slots)}
                 self._table = replace(self._table, chains=chains)
-        existed = self.exists
         self.exists = bool(self._services)
-        if self.exists:
-            return Update(self._table, self._elements(services), replaced)
-        # Remove an unused table, because its connection tracking slows down every packet.
-        empty = self._layout.table if self._layout.table.user_chain else None
-        return None if existed is False else Update(empty, {}, None)
+        if not self.exists:
+            # Remove an unused table, because its connection tracking slows down every packet.
+            empty = self._layout.table if self._layout.table.user_chain else None
+            return None if undo.exists is False else Update(empty, {}, None)
+        if not undo.exists:
+            return Update(self._table, self._elements(services, before, gateways), None)
+        has_new_gateways = self._gateways != undo.gateways
+        elements = self._elements(services, before, gateways if has_new_gateways else {})
+        replaced = self._elements(before, services, undo.gateways if has_new_gateways else {})
+        return None if elements == replaced else Update(self._table, elements, replaced)
 
     def undo(self) -> None:
         """Revert the last :meth:`update` after the kernel has rejected it."""
-        self._services, self._gateways, self._table, self.exists = self._before
+        services, self._gateways, self._table, self.exists = self._undo
+        self._put(services)
+
+    def _put(self, services: Mapping[Frontend, Slots | None]) -> None:
+        for frontend, slots in services.items():
+            if slots is None:
+                self._services.pop(frontend, None)
+            else:
+                self._services[frontend] = slots
 
     def _chain(self, frontend: Frontend, slots: Slots) -> Chain:
         """Return the nftables chain that picks a backend for a new connection."""
@@ -103,11 +119,15 @@ class ServiceTable:
         mark = f"meta mark set {select}"
         return Chain(rules=(mark, f"dnat {group.ip} to {group.key} . meta mark map @slots{suffix}"))
 
-    def _elements(self, frontends: Iterable[Frontend]) -> Elements:
-        """Return the nftables set elements for the given services and for hairpin NAT."""
-        elements: dict[str, dict[str, str]] = {name: {} for name in self._table.sets}
-        for frontend in frontends:
-            slots = self._services.get(frontend)
+    def _elements(
+        self,
+        services: Mapping[Frontend, Slots | None],
+        others: Mapping[Frontend, Slots | None],
+        gateways: Mapping[Target, IPAddress],
+    ) -> Elements:
+        """Return the set elements for services and hairpin NAT, but not the slots in ``others``."""
+        elements: dict[str, dict[str, str]] = defaultdict(dict)
+        for frontend, slots in services.items():
             if slots is None:
                 continue
             suffix = _suffix(frontend)
@@ -121,11 +141,21 @@ class ServiceTable:
                 chain = _chain_name(frontend, slots)
                 elements[f"vips{suffix}"][key] = f"goto {chain}"
             targets = elements[f"slots{suffix}"]
-            for mark, target in enumerate(slots.targets):
-                targets[f"{key} . {mark}"] = f"{target}"
-        for target, gateway in self._gateways.items():
+            other = others[frontend] or Slots()
+            for mark in _differences(slots.targets, other.targets):
+                targets[f"{key} . {mark}"] = f"{slots.targets[mark]}"
+        for target, gateway in gateways.items():
             elements[f"self{gateway.version}"][f"{target} . {target}"] = f"{gateway}"
         return elements
+
+
+def _differences(targets: Sequence[Target], others: Sequence[Target]) -> list[int]:
+    """Return the positions at which ``targets`` may differ from ``others``.
+
+    A slot that has not changed holds the same object, which is far quicker to test than equality.
+    """
+    changed = itertools.compress(itertools.count(), map(operator.is_not, targets, others))
+    return [*changed, *range(len(others), len(targets))]
 
 
 def _chain_name(frontend: Frontend, slots: Slots) -> str:

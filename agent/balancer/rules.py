@@ -11,7 +11,8 @@
 ``inet overswarm-ports`` on the host has one target for each port: the routing mesh, or a container
 in host mode. So it needs no packet mark, which on the host belongs to other programs.
 
-The set ``known`` also has the services without backends, which refuse connections.
+The set ``known`` also has the services without backends, which refuse connections. The kernel fills
+the set ``used`` with the backends that it has picked (:mod:`agent.balancer.usage`).
 
 Source: nft(8). Priorities are numbers because older versions of nft reject names for output.
 """
@@ -30,7 +31,9 @@ from agent.dataplane.names import (
     SERVICES_TABLE,
     TUNNEL_ZONE,
 )
+from agent.dataplane.plan.matches import IP
 from agent.nft.table import Chain, Table, with_rules
+from swarm.reports.mesh import MESH_ADDRESSES
 
 CLEAR_MARK: Final = "meta mark set 0"
 """The nftables statement that clears the mark of packets that leave a router.
@@ -38,6 +41,10 @@ CLEAR_MARK: Final = "meta mark set 0"
 Otherwise the host's routing rules would apply to the mark when VXLAN sends the packet.
 """
 
+USED_SETS: Final = {4: "used4", 6: "used6"}
+"""The names of the sets of backend addresses that have had a connection, by IP version."""
+
+_USED: Final = {name: f"ipv{version}_addr; flags dynamic" for version, name in USED_SETS.items()}
 _PORT: Final = "meta l4proto . th dport"
 
 
@@ -80,6 +87,20 @@ def _sets(groups: Mapping[str, Group]) -> dict[str, str]:
     return sets
 
 
+def _record_use(*, of_ports: bool) -> Chain:
+    """Return the chain that records the backend of each new connection to a table's services.
+
+    It precedes the chains that translate the source, because a packet skips the rest after that.
+    """
+    comparison = "==" if of_ports else "!="
+    rules = []
+    for version, ip in IP.items():
+        is_ours = f"ct original {ip} daddr {comparison} {MESH_ADDRESSES[version]}"
+        record = f"add @{USED_SETS[version]} {{ {ip} daddr }}"
+        rules.append(f"ct status dnat meta nfproto ipv{version} {is_ours} {record}")
+    return Chain("postrouting priority 99", tuple(rules), "nat")
+
+
 def _virtual_addresses() -> Layout:
     groups = {}
     sets = {}
@@ -106,12 +127,14 @@ def _virtual_addresses() -> Layout:
         "prerouting": Chain("prerouting priority -100", type="nat"),
         "postrouting": Chain("postrouting priority 100", type="nat"),
         "input": Chain("input priority 0"),
+        "record": _record_use(of_ports=False),
     }
     table = Table(
         name=f"inet {SERVICES_TABLE}",
         owner="balancer",
         chains=with_rules(chains, rules),
         sets=sets | _sets(groups),
+        logs=_USED,
     )
     return Layout(table=table, groups=groups)
 
@@ -135,9 +158,13 @@ def _mesh_ports() -> Layout:
     table = Table(
         name=f"inet {MESH_TABLE}",
         owner="balancer",
-        # Ahead of the router's other NAT chains, which a translated packet then skips.
-        chains={"prerouting": Chain("prerouting priority -101", rules, "nat")},
+        chains={
+            # Ahead of the router's other NAT chains, which a translated packet then skips.
+            "prerouting": Chain("prerouting priority -101", rules, "nat"),
+            "record": _record_use(of_ports=True),
+        },
         sets=_sets(groups),
+        logs=_USED,
     )
     return Layout(table=table, groups=groups)
 

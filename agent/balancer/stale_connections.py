@@ -63,8 +63,7 @@ def _entries(targets: Collection[Target]) -> list[conntrack.Connection]:
         # The ingress router has both kinds of services, and each has its own connections.
         return entry.backend in targets and entry.destination not in _MESH
 
-    hints = {address_of(target).packed for target in targets}
-    return list(filter(leads_to_target, conntrack.find(hints)))
+    return list(filter(leads_to_target, conntrack.find_to(set(map(address_of, targets)))))
 
 
 def _clients(entries: Collection[conntrack.Connection]) -> list[conntrack.TcpTuple]:

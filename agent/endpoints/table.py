@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
+from functools import cached_property
 from ipaddress import ip_address
 
 from agent.dataplane import OverlayNetwork, PathState, RemoteEndpoint
@@ -13,7 +14,7 @@ from swarm.errors import WireError
 from swarm.util.ip import IPAddress
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Endpoint:
     """One address of a container, with its names and service information.
 
@@ -31,7 +32,7 @@ class Endpoint:
     path_state: PathState = PathState.REACHABLE
     vip: IPAddress | None = None
 
-    @property
+    @cached_property
     def ip(self) -> IPAddress:
         return ip_address(self.record.endpoint_ip)
 

@@ -7,7 +7,10 @@ Source: Linux ``include/uapi/linux/netfilter/nfnetlink_conntrack.h``.
 
 from __future__ import annotations
 
+import functools
 import ipaddress
+import platform
+import re
 import struct
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
@@ -29,6 +32,8 @@ from swarm.util.ip import IPAddress
 _NEW = 1 << 8
 _GET = 1 << 8 | 1
 _DELETE = 1 << 8 | 2
+_GET_STATS = 1 << 8 | 5
+_STATS_ENTRIES = 1
 _TUPLE_ORIG = 1
 _TUPLE_REPLY = 2
 _STATUS = 3
@@ -36,6 +41,9 @@ _PROTOINFO = 4
 _MARK = 8
 _ID = 12
 _ZONE = 18
+_FILTER = 25
+_FILTER_REPLY_FLAGS = 2
+_FILTER_IP_SRC = 1 << 0
 _TUPLE_IP = 1
 _TUPLE_PROTO = 2
 _PROTO_NUM = 1
@@ -49,6 +57,8 @@ _SEEN_REPLY = 1 << 1
 _SRC_NAT = 1 << 4
 _DST_NAT = 1 << 5
 _MAX_HINTS: Final = 32
+_MAX_FILTERS: Final = 4
+"""Maximum number of addresses that the kernel searches for. Each takes a pass over its table."""
 _PROTOINFO_TCP = 1
 _TCP_STATE = 1
 _TCP_FLAGS = (4, 5)
@@ -163,7 +173,7 @@ class Connection:
 
 def count_open(backends: Collection[IPAddress], ignored_marks: Collection[int] = ()) -> int:
     """Count the open TCP connections to these addresses, except those with certain marks."""
-    entries = (entry for entry in find({ip.packed for ip in backends}) if entry.open)
+    entries = (entry for entry in find_to(backends) if entry.open)
     return sum(entry.backend in backends and entry.mark not in ignored_marks for entry in entries)
 
 
@@ -171,7 +181,7 @@ def any_redirected_to(backends: Collection[IPAddress]) -> bool:
     """Return whether any live connection was DNATed to one of ``backends``."""
     return any(
         entry.redirected and entry.backend in backends and (entry.open or entry.protocol != _TCP)
-        for entry in find({ip.packed for ip in backends})
+        for entry in find_to(backends)
     )
 
 
@@ -289,10 +299,43 @@ def find(hints: Collection[bytes]) -> Iterator[Connection]:
     if not hints:
         return iter(())
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
+        if _is_empty(netlink):
+            return iter(())
         bodies = netlink.dump(Message(_GET, 0, _NFGENMSG.pack(0, 0, 0)))
     if len(hints) <= _MAX_HINTS:
         bodies = [body for body in bodies if any(hint in body for hint in hints)]
     return filter(None, map(parse, bodies))
+
+
+def find_to(backends: Collection[IPAddress]) -> Iterator[Connection]:
+    """Return the entries whose actual destination is one of ``backends``, and perhaps others.
+
+    If possible, the kernel selects them, which is many times faster than listing all.
+    """
+    # The kernel's filter compares IPv6 addresses the wrong way round.
+    is_ipv4 = all(ip.version == 4 for ip in backends)
+    if not (is_ipv4 and len(backends) <= _MAX_FILTERS and _can_filter_replies()):
+        return find({ip.packed for ip in backends})
+    flags = nested(_FILTER, attribute(_FILTER_REPLY_FLAGS, _FILTER_IP_SRC))
+    header = _NFGENMSG.pack(_FAMILIES[4], 0, 0)
+    bodies = []
+    with NetlinkSocket(NETLINK_NETFILTER) as netlink:
+        for ip in () if _is_empty(netlink) else set(backends):
+            source = nested(_TUPLE_REPLY, nested(_TUPLE_IP, attribute(_IP_V4_SRC, ip)))
+            bodies += netlink.dump(Message(_GET, 0, header + source + flags))
+    return filter(None, map(parse, bodies))
+
+
+@functools.cache
+def _can_filter_replies() -> bool:
+    """Return whether dumps can select by the reply tuple. Before Linux 5.16, they miss entries."""
+    return tuple(map(int, re.findall(r"\d+", platform.release())[:2])) >= (5, 16)
+
+
+def _is_empty(netlink: NetlinkSocket) -> bool:
+    """Return whether a namespace has no entries. A dump would walk the table that all share."""
+    answer = netlink.get(Message(_GET_STATS, 0, _NFGENMSG.pack(0, 0, 0))) or b""
+    return attributes(answer, _NFGENMSG.size).get(_STATS_ENTRIES) == bytes(4)
 
 
 def parse(body: bytes) -> Connection | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from ipaddress import ip_network
@@ -62,6 +62,31 @@ class MeshTask(NamedTuple):
     is_routed: bool = True
     is_on_engine: bool = False
 
+    @property
+    def service_id(self) -> str:
+        return self.endpoint.record.service_id
+
+    @property
+    def kind(self) -> Hashable:
+        """Everything about the task that matters to :meth:`MeshService.claims`."""
+        record = self.endpoint.record
+        ports = record.ingress_ports, record.restricted_ports
+        version = self.endpoint.ip.version
+        return ports, version, record.service_disabled, self.is_routed, self.is_on_engine
+
+    def target_port(self, config: PortConfig) -> int:
+        """Return the port to which the router sends a published port's connections, or 0."""
+        if not (self.is_routed and config.published_port):
+            return 0
+        return config.published_port if self.is_on_engine else config.target_port
+
+
+class TaskBackends(NamedTuple):
+    """A task's service, and the task as a backend of the ingress router for each of its ports."""
+
+    service_id: str
+    ports: Mapping[Port, Sequence[Backend]]
+
 
 @dataclass(slots=True, kw_only=True)
 class Claim:
@@ -71,7 +96,8 @@ class Claim:
         prefixes: the ranges of host addresses on which it wants the port, or empty for all.
         is_current: false if only tasks of an earlier spec have the port.
         has_sockets: whether sockets keep other programs from binding the port.
-        backends: its tasks, as backends of the ingress router.
+        versions: the IP versions in which the router can reach its tasks.
+        serving_versions: those in which a task accepts new connections.
     """
 
     service_id: str
@@ -79,20 +105,18 @@ class Claim:
     is_current: bool = True
     has_allowlist: bool = False
     has_sockets: bool = True
-    backends: list[Backend] = field(default_factory=list)
+    versions: set[int] = field(default_factory=set)
+    serving_versions: set[int] = field(default_factory=set)
 
     @property
     def is_serving(self) -> bool:
-        return any(backend.serving for backend in self.backends)
+        return bool(self.serving_versions)
 
-    @property
-    def versions(self) -> set[int]:
-        """The IP versions in which the service has tasks."""
-        return {backend.frontend.version for backend in self.backends}
-
-    @property
-    def serving_versions(self) -> set[int]:
-        return {backend.frontend.version for backend in self.backends if backend.serving}
+    def limit(self, backend: Backend) -> Backend:
+        """Return a backend of this port. Beyond :data:`MAX_HELD` ports, it has only one slot."""
+        if not self.has_sockets and (backend.sticky or backend.weight > 1):
+            return replace(backend, weight=1, has_buckets=False)
+        return backend
 
 
 class MeshService(NamedTuple):
@@ -136,19 +160,13 @@ class MeshService(NamedTuple):
         _limit_reservations(claims)
         return claims
 
-    def _add_claims(self, task: MeshTask, claims: dict[Port, Claim]) -> None:
+    def backends_of(self, task: MeshTask) -> TaskBackends:
+        """Return a task's backends for the ports that may open."""
         endpoint = task.endpoint
         ip = endpoint.ip
-        for port, config, prefixes in self.ports_of(task):
-            if not port.number:
-                continue
-            if port not in claims:
-                claims[port] = Claim(service_id=self.id, is_current=not self.needs_description)
-            claim = claims[port]
-            # During a rolling update, one task's restriction applies to unrestricted tasks too.
-            claim.prefixes += tuple(prefix for prefix in prefixes if prefix not in claim.prefixes)
-            target = port.number if task.is_on_engine else config.target_port
-            if task.is_routed and target:
+        backends: dict[Port, list[Backend]] = {}
+        for port, config, _ in self.ports_of(task):
+            if target := task.target_port(config):
                 backend = backend_of_record(
                     endpoint.record,
                     PublishedPort(ip.version, *port, MESH_ADDRESSES[ip.version]),
@@ -157,7 +175,23 @@ class MeshService(NamedTuple):
                     silent=endpoint.silent,
                     path_state=endpoint.path_state,
                 )
-                claim.backends.append(backend)
+                backends.setdefault(port, []).append(backend)
+        return TaskBackends(self.id, backends)
+
+    def _add_claims(self, task: MeshTask, claims: dict[Port, Claim]) -> None:
+        endpoint = task.endpoint
+        for port, config, prefixes in self.ports_of(task):
+            if not port.number:
+                continue
+            if port not in claims:
+                claims[port] = Claim(service_id=self.id, is_current=not self.needs_description)
+            claim = claims[port]
+            # During a rolling update, one task's restriction applies to unrestricted tasks too.
+            claim.prefixes += tuple(prefix for prefix in prefixes if prefix not in claim.prefixes)
+            if task.target_port(config):
+                claim.versions.add(endpoint.ip.version)
+                if not endpoint.record.service_disabled:
+                    claim.serving_versions.add(endpoint.ip.version)
 
 
 def consecutive(ports: Iterable[Port]) -> list[list[Port]]:
@@ -178,15 +212,7 @@ def _limit_reservations(claims: Mapping[Port, Claim]) -> None:
         if total <= MAX_HELD:
             continue
         for port in ports:
-            claim = claims[port]
-            claim.has_sockets = False
-            claim.backends = list(map(_with_one_slot, claim.backends))
-
-
-def _with_one_slot(backend: Backend) -> Backend:
-    if backend.sticky or backend.weight > 1:
-        return replace(backend, weight=1, has_buckets=False)
-    return backend
+            claims[port].has_sockets = False
 
 
 @lru_cache(maxsize=256)

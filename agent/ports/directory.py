@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 
 import structlog
 
-from agent.ports.claims import MeshService, MeshTask, Port, ServicePort
+from agent.ports.claims import Port, ServicePort
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.errors import HostError, SwarmError
 from swarm.model import PublishMode, Task
@@ -130,17 +130,6 @@ class PortDirectory:
 
     def services_in_host_mode(self, port: Port) -> list[str]:
         return [described.service_id for described in self.in_host_mode(port)]
-
-    def mesh_services(self, tasks: Iterable[MeshTask]) -> dict[str, MeshService]:
-        """Combine the tasks on the ingress network with the ports of their services."""
-        by_service: dict[str, list[MeshTask]] = {service_id: [] for service_id in self.services}
-        for task in tasks:
-            by_service.setdefault(task.endpoint.record.service_id, []).append(task)
-        services = {}
-        for service_id, own_tasks in by_service.items():
-            described = self.services.get(service_id, {})
-            services[service_id] = MeshService(service_id, own_tasks, described, self.is_required)
-        return services
 
 
 def _decode(service_id: str, service: pb.ServicePorts, before: Ports) -> Iterator[ServicePort]:

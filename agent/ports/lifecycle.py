@@ -150,15 +150,17 @@ class Status:
                 backends.append(Backend(frontend=frontend, target=target, serving=serving))
         return backends
 
-    def router_backends(self) -> list[Backend]:
-        """Return the tasks behind the port. Only those of its owner get new connections."""
-        backends: list[Backend] = []
-        for claim in self.claims:
-            if claim is self.owner and self.state is State.SERVING:
-                backends += claim.backends
-            elif self._keeps_connections(claim):
-                backends += (replace(backend, serving=False) for backend in claim.backends)
-        return backends
+    def router_backends(self, service_id: str, backends: Iterable[Backend]) -> list[Backend]:
+        """Return what the router gets of a service's backends. Only the owner's are serving."""
+        claim = next((claim for claim in self.claims if claim.service_id == service_id), None)
+        if claim is None:
+            return []
+        limited = map(claim.limit, backends)
+        if claim is self.owner and self.state is State.SERVING:
+            return list(limited)
+        if self._keeps_connections(claim):
+            return [replace(backend, serving=False) for backend in limited]
+        return []
 
     def _keeps_connections(self, claim: Claim) -> bool:
         """Return whether a service's established connections may continue.

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv4Interface, IPv6Interface
 from pathlib import Path
+from typing import Final
 
 import structlog
 
@@ -20,8 +21,8 @@ from agent.balancer.balancer import RETRY_DELAY, Balancer, MeshPorts
 from agent.balancer.rules import PUBLISHED_PORTS
 from agent.dataplane import Dataplane, names
 from agent.dataplane.kernel.features import has_egress_hook
-from agent.dataplane.model import OverlayNetwork, RemoteEndpoint
-from agent.endpoints import Endpoint, EndpointTable
+from agent.dataplane.model import OverlayNetwork
+from agent.endpoints import EndpointTable
 from agent.gossip.records import PeerRecord
 from agent.linux import conntrack
 from agent.nft import Elements
@@ -29,10 +30,11 @@ from agent.nft.writer import TableWriter
 from agent.places import HOST
 from agent.ports import compat_connections, mesh_links, mesh_rules
 from agent.ports.allowlist_filter import ClientFilter
-from agent.ports.claims import MeshService, MeshTask, Port
+from agent.ports.claims import Port
 from agent.ports.compat_connections import EarlierConnections
 from agent.ports.held_ports import HeldPorts
 from agent.ports.host_listeners import INTERVAL, POLL
+from agent.ports.mesh_members import BATCH, NODES, MeshMembers
 from agent.ports.mesh_rules import MeshNode
 from agent.ports.owners import PortOwners
 from agent.supervision import RetryLoop
@@ -41,20 +43,30 @@ from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.reports.problems import Problem
 from swarm.util.ip import IPAddress, IPNetwork
 
+_OWN_ADDRESSES: Final = "own"
+"""The name of the part of the router's elements that has the local tasks' other addresses."""
+
 log = structlog.get_logger(component="mesh")
 
 
-@dataclass(frozen=True, slots=True)
-class _RouterContents:
-    """The services in the ingress router's table, and the elements that belong to none of them."""
+@dataclass(slots=True)
+class _RouterElements:
+    """The set elements of the ingress router's table, in parts that change separately.
 
-    shared: Elements
-    services: Mapping[str, MeshService]
+    Attributes:
+        parts: the wanted elements.
+        replaced: the kernel's version of each changed part, or None if its table is unknown.
+    """
 
-    def elements(self, service_ids: Iterable[str]) -> Elements:
-        """Return the shared elements and those of the given services."""
-        services = [self.services[key] for key in service_ids if key in self.services]
-        return mesh_rules.merged([self.shared, *map(mesh_rules.task_elements, services)])
+    parts: dict[Hashable, Elements] = field(default_factory=dict)
+    replaced: dict[Hashable, Elements] | None = None
+
+    def put(self, name: Hashable, elements: Elements) -> None:
+        before = self.parts.pop(name, {})
+        if elements:
+            self.parts[name] = elements
+        if elements != before and self.replaced is not None:
+            self.replaced.setdefault(name, before)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -64,7 +76,10 @@ class _Ingress:
     Attributes:
         addresses: this node's ingress addresses, IPv4 first.
         endpoints: the network's tasks and nodes.
-        written: the contents of the router's table, or None if they are unknown.
+        members: the state of ``endpoints`` that the current update works with.
+        elements: the contents of the router's table.
+        has_new_tasks: whether local tasks have changed since their addresses were read.
+        has_egress_hook: whether the kernel has the nftables egress hook.
         connected: the version of the network for which the host is linked to the router.
         nodes: the other nodes that are configured in the router.
         earlier: connections that began under an earlier release.
@@ -72,7 +87,10 @@ class _Ingress:
 
     addresses: tuple[IPv4Interface | IPv6Interface, ...]
     endpoints: EndpointTable
-    written: _RouterContents | None = None
+    members: MeshMembers
+    elements: _RouterElements = field(default_factory=_RouterElements)
+    has_new_tasks: bool = True
+    has_egress_hook: bool = False
     connected: OverlayNetwork | None = None
     nodes: frozenset[MeshNode] = frozenset()
     earlier: EarlierConnections = field(default_factory=EarlierConnections)
@@ -101,40 +119,6 @@ class _Ingress:
     @property
     def subnets(self) -> list[IPNetwork]:
         return [subnet.cidr for subnet in self.network.subnets]
-
-    def other_nodes(self, peers: Iterable[RemoteEndpoint]) -> Iterator[MeshNode]:
-        """Yield the peers that are Overswarm nodes, as opposed to tasks or Docker engines."""
-        for peer in peers:
-            subnet = self.network.subnet_of(peer.ip)
-            if subnet is None:
-                continue
-            if peer.mac != names.vxlan_mac(peer.vtep, self.network.vni_of(subnet)):
-                continue
-            yield MeshNode(
-                vtep=peer.vtep,
-                address=peer.ip,
-                number=mesh_rules.node_number(peer.ip, self.network.subnets.index(subnet)),
-                mac=peer.mac,
-                macs=tuple(names.vxlan_mac(peer.vtep, vni) for vni in sorted(self.network.vnis)),
-            )
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Snapshot:
-    """A consistent view of the ingress network, which gossip may change during an update.
-
-    Attributes:
-        nodes: the other Overswarm nodes.
-        tasks: the tasks of all services.
-        services: the services that have tasks or published ports, by ID.
-        has_egress_hook: whether the kernel has the nftables egress hook.
-    """
-
-    network: OverlayNetwork
-    nodes: frozenset[MeshNode]
-    tasks: Sequence[MeshTask]
-    services: Mapping[str, MeshService]
-    has_egress_hook: bool
 
 
 class RoutingMesh:
@@ -179,7 +163,6 @@ class RoutingMesh:
             has_container=taken,
             relay_address=relay_address,
         )
-        self._services: Mapping[str, MeshService] = {}
         self._next_poll = 0.0
 
     def join(
@@ -189,9 +172,22 @@ class RoutingMesh:
 
         ``addresses`` are this node's addresses on that network, IPv4 first.
         """
-        self._ingress = _Ingress(addresses=tuple(addresses), endpoints=endpoints)
-        endpoints.watch(lambda *_: self.updates.set())
-        endpoints.watch_peers(lambda _: self.updates.set())
+        members = MeshMembers(endpoints)
+        ingress = _Ingress(addresses=tuple(addresses), endpoints=endpoints, members=members)
+        self._ingress = ingress
+
+        def task_changed(key: str, _: object) -> None:
+            if self._ingress is ingress:
+                members.task_changed(key)
+                self.updates.set()
+
+        def addresses_changed(changed: Iterable[IPAddress]) -> None:
+            if self._ingress is ingress:
+                members.addresses_changed(changed)
+                self.updates.set()
+
+        endpoints.watch(task_changed)
+        endpoints.watch_members(addresses_changed)
         self.updates.set()
 
     async def leave(self) -> None:
@@ -225,7 +221,7 @@ class RoutingMesh:
                 text=f"another program uses published port {number}/{protocol}, so clients that"
                 " connect to it here do not reach the service",
                 remedy="publish another port, or stop the"
-                " container that publishes it ('docker ps', 'swarm ps') or the program that"
+                " container that publishes it ('docker ps', 'swarm process ps') or the program that"
                 f" listens on it ('ss -lnp --{protocol} sport {number}')",
             )
 
@@ -278,100 +274,93 @@ class RoutingMesh:
         """Bring the kernel in line with the ingress network's nodes, tasks and ports.
 
         The order matters for security. The rules must protect the host before it is linked to the
-        router, and a port's allowlist must be installed before the port opens.
+        router, and a port's allowlist must be installed before the port opens. A step does
+        nothing unless its inputs have changed.
         """
-        snapshot = await self._take_snapshot(ingress)
-        self._update_claims(snapshot.services)
-        await self._update_router_tables(ingress, snapshot)
-        await self._update_host_table(ingress, (task.endpoint for task in snapshot.tasks))
-        is_new_link = await self._update_link(ingress, snapshot)
-        await self._update_nodes(ingress, snapshot.nodes)
+        await self._collect_changes(ingress)
+        network = ingress.members.network
         now = asyncio.get_running_loop().time()
         is_poll_due = now >= self._next_poll
+        if ingress.connected is not network:
+            ingress.has_egress_hook = await self._dataplane.run_in(
+                HOST, lambda _: has_egress_hook()
+            )
+            ingress.elements.replaced = None
+        if ingress.has_new_tasks or is_poll_due:  # a task can also change its own addresses
+            addresses = await self._dataplane.task_addresses(network.id)
+            ingress.elements.put(_OWN_ADDRESSES, mesh_rules.own_elements(addresses))
+            ingress.has_new_tasks = False
+        await self._update_router_tables(ingress)
+        await self._update_host_table(ingress)
+        is_new_link = await self._update_link(ingress)
+        await self._update_nodes(ingress, ingress.members.nodes)
         if is_poll_due:
             self._next_poll = now + INTERVAL
-        await self._ports.update(MeshPorts(snapshot.network.id), poll=is_poll_due)
+        await self._ports.update(MeshPorts(network.id), poll=is_poll_due)
         if is_new_link:
-            self._balancer.add_network(MeshPorts(snapshot.network.id))
+            self._balancer.add_network(MeshPorts(network.id))
 
-    async def _take_snapshot(self, ingress: _Ingress) -> _Snapshot:
-        egress_hook = await self._dataplane.run_in(HOST, lambda _: has_egress_hook())
-        peers = list(ingress.endpoints.remote)
-        nodes = frozenset(ingress.other_nodes(peers))
-        vteps = {node.vtep for node in nodes}
-        routed = {peer.ip for peer in peers}
-        on_engines = {peer.ip for peer in peers if peer.vtep not in vteps}
-        tasks = []
-        for endpoint in ingress.endpoints.rows.values():
-            if endpoint.local:
-                tasks.append(MeshTask(endpoint))
-            else:
-                ip = endpoint.ip
-                tasks.append(MeshTask(endpoint, ip in routed, ip in on_engines))
-        return _Snapshot(
-            network=ingress.network,
-            nodes=nodes,
-            tasks=tasks,
-            services=self._clients.directory.mesh_services(tasks),
-            has_egress_hook=egress_hook,
-        )
+    async def _collect_changes(self, ingress: _Ingress) -> None:
+        """Turn the changes of nodes, tasks and ports into the inputs of the other steps."""
+        directory = self._clients.directory
+        steps = ingress.members.changes(directory.services, needs_description=directory.is_required)
+        for change in steps:
+            for service_id, claims in change.claims.items():
+                self._ports.set_claims(service_id, claims)
+            for key, backends in change.backends.items():
+                self._ports.set_backends(key, backends)
+            for name, elements in change.elements.items():
+                ingress.elements.put(name, elements)
+            ingress.has_new_tasks |= change.is_local
+            if len(change.backends) == BATCH:
+                await asyncio.sleep(0)
 
-    def _update_claims(self, services: Mapping[str, MeshService]) -> None:
-        for service_id in _changed(self._services, services):
-            claims = services[service_id].claims() if service_id in services else {}
-            self._ports.set_claims(service_id, claims)
-        self._services = services
-
-    async def _update_router_tables(self, ingress: _Ingress, snapshot: _Snapshot) -> None:
-        network_id = snapshot.network.id
-        shared = {
-            **mesh_rules.node_elements(snapshot.nodes),
-            **mesh_rules.engine_elements(snapshot.tasks),
-            **mesh_rules.own_elements(await self._dataplane.task_addresses(network_id)),
-        }
-        devices = ingress.devices.values() if snapshot.has_egress_hook else ()
-        egress_table = mesh_rules.egress_table(devices)
-        egress_elements = mesh_rules.egress_elements(snapshot.nodes)
-        await self._dataplane.tables(TableWriter.put, network_id, egress_table, egress_elements)
+    async def _update_router_tables(self, ingress: _Ingress) -> None:
+        parts = ingress.elements.parts
+        changed = ingress.elements.replaced
+        if changed == {}:
+            return
+        ingress.elements.replaced = None  # until the kernel has answered
+        network_id = ingress.network.id
+        if changed is None or NODES in changed:
+            devices = ingress.devices.values() if ingress.has_egress_hook else ()
+            egress_table = mesh_rules.egress_table(devices)
+            macs = mesh_rules.egress_elements(ingress.members.nodes)
+            await self._dataplane.tables(TableWriter.put, network_id, egress_table, macs)
         addresses = [address.ip for address in ingress.addresses]
         table = mesh_rules.router_table(
-            ingress.subnets, addresses, egress_hook=snapshot.has_egress_hook
+            ingress.subnets, addresses, egress_hook=ingress.has_egress_hook
         )
-        before = ingress.written if ingress.connected is snapshot.network else None
-        after = _RouterContents(shared, snapshot.services)
-        if before is None:
-            elements = after.elements(after.services)
-            replaced = None
-        else:
-            changed = _changed(before.services, after.services)
-            elements = after.elements(changed)
-            replaced = before.elements(changed)
-        ingress.written = None
+        elements = mesh_rules.merged(parts.get(name, {}) for name in changed or parts)
+        replaced = None if changed is None else mesh_rules.merged(changed.values())
         await self._dataplane.tables(TableWriter.put, network_id, table, elements, replaced)
-        ingress.written = after
+        ingress.elements.replaced = {}
 
-    async def _update_link(self, ingress: _Ingress, snapshot: _Snapshot) -> bool:
+    async def _update_link(self, ingress: _Ingress) -> bool:
         """Link the host to the ingress router if necessary, and return whether the link is new."""
-        is_new = ingress.connected is not snapshot.network
+        network = ingress.members.network
+        is_new = ingress.connected is not network
         # Without the egress hook, each node needs its own route for replies.
-        routed_nodes = None if snapshot.has_egress_hook else snapshot.nodes
+        routed_nodes = None if ingress.has_egress_hook else ingress.members.nodes
         has_stale_routes = routed_nodes is not None and routed_nodes != ingress.nodes
         if is_new or has_stale_routes:
             await self._connect(ingress, routed_nodes)
         if is_new:
             addresses = [str(address) for address in ingress.addresses]
-            log.info("mesh.joined", network=snapshot.network.id, addresses=addresses)
-        ingress.connected = snapshot.network
+            log.info("mesh.joined", network=network.id, addresses=addresses)
+        ingress.connected = network
         return is_new
 
-    async def _update_host_table(self, ingress: _Ingress, tasks: Iterable[Endpoint]) -> None:
-        subnets = ingress.subnets
+    async def _update_host_table(self, ingress: _Ingress) -> None:
         earlier = ingress.earlier
+        if ingress.connected is ingress.members.network and earlier.exist is False:
+            return
+        subnets = ingress.subnets
         table = mesh_rules.host_table(subnets)
         elements: Elements = {}
         # Compatibility with 0.3 and earlier: keep the connections that began before the upgrade.
         if earlier.exist is not False:
-            addresses = frozenset(task.ip for task in tasks)
+            addresses = frozenset(ingress.members.task_addresses)
             now = asyncio.get_running_loop().time()
             await self._dataplane.run_in(HOST, lambda _: earlier.update(subnets, addresses, now))
             if earlier.exist:
@@ -386,6 +375,8 @@ class RoutingMesh:
         Their clients can then use another node. Established connections stay, because their node
         may return, and this one cannot tell their clients otherwise.
         """
+        if nodes is ingress.nodes:
+            return
         marks = {mesh_rules.NODE_MARK | node.number for node in nodes}
         departed = {mesh_rules.NODE_MARK | node.number for node in ingress.nodes} - marks
         if departed:
@@ -414,7 +405,6 @@ class RoutingMesh:
 
     async def _disconnect(self) -> None:
         await self._dataplane.disconnect_mesh()
-        self._services = {}
         await self._ports.release()
         await self._dataplane.tables(TableWriter.remove, HOST, mesh_rules.TABLE)
 
@@ -427,11 +417,3 @@ class RoutingMesh:
             await self._dataplane.tables(TableWriter.remove, HOST, PUBLISHED_PORTS.table.name)
             await self._clients.destroy()
             await self._dataplane.disable_forwarding()
-
-
-def _changed(before: Mapping[str, MeshService], after: Mapping[str, MeshService]) -> list[str]:
-    """Return the IDs of the services that differ.
-
-    Unchanged endpoints and descriptions are identical objects, so their ports are not compared.
-    """
-    return [key for key in before.keys() | after.keys() if before.get(key) != after.get(key)]

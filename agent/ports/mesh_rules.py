@@ -220,11 +220,11 @@ def egress_elements(nodes: Collection[MeshNode]) -> Elements:
 
 def engine_elements(tasks: Iterable[MeshTask]) -> Elements:
     """Return the nftables set elements for the tasks that run on Docker engines."""
-    elements: dict[str, dict[str, str]] = {"engines4": {}, "engines6": {}}
+    elements: dict[str, dict[str, str]] = {}
     for task in tasks:
         if task.is_on_engine:
             ip = task.endpoint.ip
-            elements[f"engines{ip.version}"][f"{ip}"] = ""
+            elements.setdefault(f"engines{ip.version}", {})[f"{ip}"] = ""
     return elements
 
 

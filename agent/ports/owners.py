@@ -1,7 +1,8 @@
 """Runs the state machine of each port (:mod:`agent.ports.lifecycle`), and applies its results.
 
 Only ports whose inputs have changed are visited, so the cost of an update does not depend on how
-many other ports are published.
+many other ports are published. Most changes of tasks leave their service's claims as they are, and
+only update those tasks' backends.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from agent.linux.sockets import listeners
 from agent.places import HOST
 from agent.ports import lifecycle
 from agent.ports.allowlist_filter import ClientFilter
-from agent.ports.claims import Claim, Port
+from agent.ports.claims import Claim, Port, TaskBackends
 from agent.ports.held_ports import HeldPorts
 from agent.ports.host_listeners import HostListeners
 from agent.ports.ipv6_relay import Ipv6Relay
@@ -39,12 +40,19 @@ log = structlog.get_logger(component="mesh")
 
 @dataclass(slots=True)
 class _Entry:
-    """A port's status, its latest claims by service ID, and the resources that it uses."""
+    """A port's status and inputs, and the resources that it uses.
+
+    Attributes:
+        claims: the latest claims, by service ID.
+        tasks: the gossip keys of the tasks that have the port.
+        backends: what the balancer has, by table and task key. The host's have an empty key.
+    """
 
     status: Status
     claims: dict[str, Claim] = field(default_factory=dict)
     sockets: dict[IPAddress, socket.socket | None] = field(default_factory=dict)
-    backend_counts: dict[Scope, int] = field(default_factory=dict)
+    tasks: set[str] = field(default_factory=set)
+    backends: dict[tuple[Scope, str], Sequence[Backend]] = field(default_factory=dict)
 
 
 class PortOwners:
@@ -75,7 +83,9 @@ class PortOwners:
         self._listeners = HostListeners()
         self._entries: dict[Port, _Entry] = {}
         self._claims: dict[str, Mapping[Port, Claim]] = {}
+        self._tasks: dict[str, TaskBackends] = {}
         self._outdated: set[Port] = set()
+        self._outdated_tasks: dict[Port, set[str]] = {}
         self._unconfirmed: set[Port] = set()  # the kernel may still have their earlier rules
         self._waiting: set[Port] = set()
         self._needs_scan = False
@@ -100,6 +110,21 @@ class PortOwners:
         for port, claim in claims.items():
             if claim != before.get(port):
                 self._edit(port).claims[service_id] = claim
+
+    def set_backends(self, key: str, task: TaskBackends) -> None:
+        """Replace a task's backends, after its service's claims. See :meth:`set_claims`."""
+        before = self._tasks.pop(key, TaskBackends("", {}))
+        if task.ports:
+            self._tasks[key] = task
+        for port in before.ports.keys() | task.ports.keys():
+            entry = self._entries.get(port)
+            if entry is None:  # its last claim was withdrawn earlier
+                continue
+            if port in task.ports:
+                entry.tasks.add(key)
+            else:
+                entry.tasks.discard(key)
+            self._outdated_tasks.setdefault(port, set()).add(key)
 
     def users_changed(self, ports: Iterable[Port]) -> None:
         """Note that host programs or host-mode tasks have started or stopped using ports."""
@@ -134,6 +159,7 @@ class PortOwners:
             self._is_restoring = False
             await self._confirm()
             await asyncio.sleep(0)
+        await self._update_remaining_tasks(router)
         if poll:
             self.relay.retry()
         self.is_waiting.set(bool(self._waiting or self._unconfirmed))
@@ -143,13 +169,15 @@ class PortOwners:
         await self.relay.close(self._entries)
         entries = self._entries
         self._entries = {}
-        for collection in (self._claims, self._outdated, self._unconfirmed, self._waiting):
-            collection.clear()
+        for ports in (self._outdated, self._unconfirmed, self._waiting):
+            ports.clear()
+        for mapping in (self._claims, self._tasks, self._outdated_tasks):
+            mapping.clear()
         self.is_waiting.set(False)
         for port, entry in entries.items():
             entry.status = Status(port=port)
-            for scope in entry.backend_counts:
-                self._set_backends(entry, scope, ())
+            for scope, key in tuple(entry.backends):
+                self._set_backends(entry, scope, key, ())
         self._update_sockets(entries.values())
         await self._clients.replace_lists({port: {} for port in entries})
 
@@ -232,8 +260,9 @@ class PortOwners:
         self._update_sockets(entries)
         for entry in entries:
             status = entry.status
-            self._set_backends(entry, HOST, status.host_backends())
-            self._set_backends(entry, router, status.router_backends())
+            self._set_backends(entry, HOST, "", status.host_backends())
+            keys = entry.tasks.union(self._outdated_tasks.pop(status.port, ()))
+            self._update_tasks(entry, router, keys)
             self.relay.open(status.port, status.relays())
             self._unconfirmed.add(status.port)
             if status.is_waiting or self._needs_retry(status.port):
@@ -254,18 +283,45 @@ class PortOwners:
                 self._outdated.add(port)
             elif status.state is State.FREE:
                 del self._entries[port]
+                self._outdated_tasks.pop(port, None)
         self._unconfirmed.clear()
         await self._clients.replace_lists(allowlists)
 
-    def _set_backends(self, entry: _Entry, scope: Scope, backends: Sequence[Backend]) -> None:
+    async def _update_remaining_tasks(self, router: MeshPorts) -> None:
+        """Pass on the changed tasks of the ports whose status stays the same."""
+        count = 0
+        while self._outdated_tasks:
+            if count >= _BATCH:
+                count = 0
+                await asyncio.sleep(0)
+            port, keys = self._outdated_tasks.popitem()
+            self._update_tasks(self._entries[port], router, keys)
+            count += len(keys)
+
+    def _update_tasks(self, entry: _Entry, router: MeshPorts, keys: Iterable[str]) -> None:
+        status = entry.status
+        for key in keys:
+            backends = []
+            if key in entry.tasks:
+                service_id, ports = self._tasks[key]
+                backends = status.router_backends(service_id, ports[status.port])
+            self._set_backends(entry, router, key, backends)
+
+    def _set_backends(
+        self, entry: _Entry, scope: Scope, key: str, backends: Sequence[Backend]
+    ) -> None:
+        before = entry.backends.pop((scope, key), ())
+        if backends:
+            entry.backends[scope, key] = backends
+        if backends == before:
+            return
         protocol, number = entry.status.port
-        prefix = f"mesh {protocol} {number}"
-        for index in range(entry.backend_counts.get(scope, 0)):
+        prefix = f"mesh {protocol} {number} {key}"
+        for index in range(len(before)):
             # A lingering reject rule would refuse the clients of the port's next owner.
             self._balancer.remove_backend(scope, f"{prefix} {index}", linger=0.0)
         for index, backend in enumerate(backends):
             self._balancer.put_backend(scope, f"{prefix} {index}", backend)
-        entry.backend_counts[scope] = len(backends)
 
     def _update_sockets(self, entries: Collection[_Entry]) -> None:
         for entry in entries:

@@ -87,7 +87,10 @@ async def _apply(data: bytes) -> None:
     texts.append(str(mesh_rules.task_elements(service).values()))
     for port, claim in service.claims().items():
         status = advance(Status(port=port), [claim], HostUse(), lambda _: ())
-        for backend in (*status.host_backends(), *status.router_backends()):
+        backends = status.host_backends()
+        for task in service.tasks:
+            backends += status.router_backends("", service.backends_of(task).ports.get(port, ()))
+        for backend in backends:
             balancer.put_backend(HOST, str(backend), backend)
     ports = balancer._networks[HOST].backends
     slots = {frontend: ports.slots(frontend) for frontend in ports.changed}

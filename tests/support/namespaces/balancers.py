@@ -178,4 +178,5 @@ def mesh_look_for_earlier_connections() -> None:
 
 def mesh_refresh() -> None:
     """Have the mesh look at everything again."""
+    _meshes[-1]._next_poll = 0.0
     _settled(_meshes[-1].updates.set)

@@ -52,13 +52,14 @@ def test_engines_get_connections_at_the_published_port_and_we_at_the_target_port
         for task in TASKS.values()
     ]
     service = MeshService("", tasks, {})
-    backends = service.claims()["udp", 30053].backends
+    ports = [service.backends_of(task).ports for task in tasks]
+    backends = [backend for each in ports for backend in each.get(("udp", 30053), ())]
     assert {each.target: (each.serving, each.tier == SILENT) for each in backends} == {
         PortTarget(IPS["a"], 53): (True, True),
         PortTarget(IPS["b"], 30053): (True, False),
         PortTarget(IPS["c"], 53): (False, False),
     }
-    assert mesh_rules.engine_elements(tasks) == {"engines4": {"10.0.1.11": ""}, "engines6": {}}
+    assert mesh_rules.engine_elements(tasks) == {"engines4": {"10.0.1.11": ""}}
     assert mesh_rules.task_elements(service) == {
         "targets4": {"10.0.1.12 . udp . 30053": "10.0.1.12 . 53"},
         "open4": {"10.0.1.12 . udp . 53": ""},

@@ -5,7 +5,7 @@ import pytest
 from agent.endpoints import Endpoint
 from agent.gossip.records import EndpointRecord
 from agent.ports.allowlist_filter import ClientFilter
-from agent.ports.claims import MeshTask
+from agent.ports.claims import MeshService, MeshTask
 from agent.ports.mesh_rules import task_elements
 from swarm.api.overswarm.v1.policy_pb2 import WatchPortsResponse
 from swarm.model import PortConfig
@@ -33,8 +33,9 @@ def started(run_dir, *, has_networks=False):
     return clients.directory
 
 
-def service(directory):
-    return directory.mesh_services([MeshTask(TASK)])["db"]
+def service(directory, tasks=(TASK,)):
+    described = directory.services.get("db", {})
+    return MeshService("db", list(map(MeshTask, tasks)), described, directory.is_required)
 
 
 def test_a_port_stays_closed_until_its_list_is_known(tmp_path):
@@ -45,7 +46,7 @@ def test_a_port_stays_closed_until_its_list_is_known(tmp_path):
     directory.update(message("none", in_mesh=True), {})
     restarted = started(tmp_path, has_networks=True)
     assert service(restarted).claims()[PORT].is_serving
-    assert restarted.mesh_services([])["db"].claims()[PORT].is_current
+    assert service(restarted, ()).claims()[PORT].is_current
     assert task_elements(service(restarted)).keys() == {"restricted4"}
 
 

@@ -56,6 +56,15 @@ def status_of(*services, before=FREE, programs=()):
     return advance(before, claims, HostUse(programs), partial(select, OWN))
 
 
+def backends_of(status, *services):
+    backends = status.host_backends()
+    for claimant in services:
+        for task in claimant.tasks:
+            service_id, ports = claimant.backends_of(task)
+            backends += status.router_backends(service_id, ports[status.port])
+    return backends
+
+
 def published(tasks):
     """Return the frontend addresses, and the relay's wildcard and specific addresses."""
     status = status_of(service(tasks))
@@ -105,9 +114,9 @@ def test_a_restricted_service_gets_no_clients_of_the_open_one_that_had_its_port(
     former = service(records({}, "10.0.0.8/24"), "former")
     restricted = service(records({"overswarm.publish": "10.1.0.0/16"}, "10.0.0.9/24"))
     closed = status_of(former, restricted, before=status_of(former))
-    assert not any(stage.serving for stage in closed.host_backends() + closed.router_backends())
+    assert not any(stage.serving for stage in backends_of(closed, former, restricted))
     status = status_of(former, restricted, before=closed)
-    stages = status.host_backends() + status.router_backends()
+    stages = backends_of(status, former, restricted)
     assert [f"{stage.frontend} : {stage.target}" for stage in stages if stage.serving] == [
         "10.1.0.5 . tcp . 30000 : 172.30.192.0 . 30000",
         "172.30.192.0 . tcp . 30000 : 10.0.0.9 . 80",
