@@ -261,6 +261,7 @@ class PathProber:
         self._device = device
         self._answers: dict[bytes, asyncio.Future[None]] = {}
         self.heard: dict[IPAddress, float] = {}
+        self._sound: dict[IPAddress, float] = {}  # the timeout of each path without a fault
         self._closed = False
         loop = asyncio.get_running_loop()
         loop.add_reader(device.echo, self._answer)
@@ -312,16 +313,18 @@ class PathProber:
         ``encrypted_mtu`` is the largest MTU of the encrypted networks shared with it, or 0.
         ``try_esp_in_udp`` also tests whether the link could switch to that format.
         """
-        start = time.monotonic()
-        if not await self.reaches(peer):
-            return None
-        elapsed = time.monotonic() - start
-        timeout = min(FIRST_TIMEOUT, max(MIN_TIMEOUT, TIMEOUT_FACTOR * elapsed))
+        mtu = self._device.mtu
+        timeout = self._sound.pop(peer, 0.0)
+        # One large probe confirms that a path still has neither a small MTU nor bad checksums.
+        offload = bool(timeout) and await self._arrives(peer, mtu, 1, timeout, kind="offloaded")
         try:
-            offload = await self._passes(peer, SMALL_SIZE, MANY_ATTEMPTS, timeout, kind="offloaded")
-            mtu = self._device.mtu
-            if not await self._passes(peer, mtu, MANY_ATTEMPTS, timeout):
-                mtu = await self._find_mtu(peer, timeout)
+            if not offload:
+                timeout = await self._find_timeout(peer)
+                offload = await self._passes(
+                    peer, SMALL_SIZE, MANY_ATTEMPTS, timeout, kind="offloaded"
+                )
+                if not await self._passes(peer, mtu, MANY_ATTEMPTS, timeout):
+                    mtu = await self._find_mtu(peer, timeout)
             if not mtu:
                 return None
             loss = await self._find_encrypted_loss(peer, encrypted_mtu, mtu, timeout)
@@ -332,12 +335,22 @@ class PathProber:
                 )
         except _InconclusiveError:
             return None
+        if offload and mtu == self._device.mtu and not loss:
+            self._sound[peer] = timeout
         return PathResult(
             mtu=mtu,
             checksum_offload=offload,
             encrypted_loss=loss,
             esp_in_udp_passes=esp_in_udp_passes,
         )
+
+    async def _find_timeout(self, peer: IPAddress) -> float:
+        """Return the seconds to wait for each of a peer's replies, or raise _InconclusiveError."""
+        start = time.monotonic()
+        if not await self.reaches(peer):
+            raise _InconclusiveError
+        elapsed = time.monotonic() - start
+        return min(FIRST_TIMEOUT, max(MIN_TIMEOUT, TIMEOUT_FACTOR * elapsed))
 
     async def _find_encrypted_loss(
         self, peer: IPAddress, encrypted_mtu: int, path_mtu: int, seconds: float
