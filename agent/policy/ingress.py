@@ -8,7 +8,7 @@ never have a task's address, so they are not affected. Each task's own node chec
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -60,7 +60,7 @@ class Isolation:
         protected: the addresses of local tasks that are on an enforcing network.
     """
 
-    tasks: Mapping[IPAddress, Identity] = field(default_factory=dict)
+    tasks: dict[IPAddress, Identity] = field(default_factory=dict)
     limited: frozenset[IPAddress] = frozenset()
     protected: frozenset[IPAddress] = frozenset()
 
@@ -70,3 +70,8 @@ class Isolation:
         for name, addresses in sets:
             elements += [(f"{name}{ip.version}", str(ip), "") for ip in addresses]
         return by_set(elements)
+
+
+def task_elements(addresses: Iterable[IPAddress]) -> Elements:
+    """Return the set elements that mark addresses as those of tasks."""
+    return by_set((f"tasks{ip.version}", str(ip), "") for ip in addresses)

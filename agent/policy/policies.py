@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Awaitable, Callable, Collection
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -71,6 +71,7 @@ class _Network(_Scope):
     table: NetworkTable | None = None
     mode: Mode = Mode.OPEN
     isolation: ingress.Isolation | None = None  # on the ingress network, in place of the table
+    described: Description | None = None  # the version from which the isolation was derived
 
 
 class Policies:
@@ -173,7 +174,7 @@ class Policies:
         self._networks[network_id] = network
 
         def changed(addresses: Collection[IPAddress]) -> None:
-            if network.table is not None:
+            if network.table is not None or is_ingress:
                 network.changed.update(addresses)
             if network.table is not None or network.written is not None or self._limited:
                 self.updates.set()
@@ -327,15 +328,26 @@ class Policies:
         adopted = any(self._networks[id_].unknown for id_ in undescribed)
         if adopted and network.unknown and not self._following:
             return  # keep the previous agent's table
-        wanted = self._isolation(network_id, network.endpoints)
+        changed = network.changed
+        network.changed = set()
+        described = self._directory.networks.get(network_id)
+        is_current = described is network.described and not network.unknown
+        network.described = described
+        wanted = self._local_isolation(network_id, network.endpoints)
+        if is_current and before.tasks and wanted == replace(before, tasks={}):
+            await self._change_isolated_tasks(network_id, network, before, changed)
+            return
+        if wanted.limited or wanted.protected:
+            tasks = self._identities(network_id, network.endpoints, network.endpoints.addresses())
+            wanted = replace(wanted, tasks=tasks)
         if wanted == before and not network.unknown:
             return
         if not wanted.tasks:
             await self._remove(network_id, network)
         else:
+            network.unknown = True  # until the kernel has answered
             if any(wanted.tasks.get(ip) != task for ip, task in before.tasks.items()):
                 await self._announce(network_id)
-            network.unknown = True  # until the kernel has answered
             await self._dataplane.tables(
                 TableWriter.put, network_id, ingress.LAYOUT, wanted.elements()
             )
@@ -344,7 +356,33 @@ class Policies:
         network.isolation = wanted
         network.mode = Mode.ENFORCE if wanted.tasks else Mode.OPEN
 
-    def _isolation(self, network_id: str, endpoints: EndpointTable) -> ingress.Isolation:
+    async def _change_isolated_tasks(
+        self,
+        network_id: str,
+        network: _Network,
+        isolation: ingress.Isolation,
+        addresses: Collection[IPAddress],
+    ) -> None:
+        """Update the ingress network's table for the tasks at some addresses."""
+        before = {ip: isolation.tasks[ip] for ip in addresses if ip in isolation.tasks}
+        after = self._identities(network_id, network.endpoints, addresses)
+        if after == before:
+            return
+        network.unknown = True  # until the kernel has answered
+        if any(after.get(ip) != task for ip, task in before.items()):
+            await self._announce(network_id)
+        elements = ingress.task_elements(after)
+        replaced = ingress.task_elements(before)
+        await self._dataplane.tables(
+            TableWriter.put, network_id, ingress.LAYOUT, elements, replaced
+        )
+        network.unknown = False
+        for ip in before:
+            del isolation.tasks[ip]
+        isolation.tasks.update(after)
+
+    def _local_isolation(self, network_id: str, endpoints: EndpointTable) -> ingress.Isolation:
+        """Return which of this node's tasks are isolated on the ingress network."""
         description = self._description(network_id)
         enforced = set()
         for other_id, network in self._networks.items():
@@ -353,13 +391,18 @@ class Policies:
         local = endpoints.local.items()
         limited = frozenset(ip for ip, own in local if _outbound(description, own) is not None)
         protected = frozenset(ip for ip, member in local if member.owner in enforced)
-        tasks = {}
-        if limited or protected:
-            for ip in endpoints.addresses():
-                member = endpoints.member(ip)
-                if member and member.owner:
-                    tasks[ip] = _identity(description, member)
-        return ingress.Isolation(tasks=tasks, limited=limited, protected=protected)
+        return ingress.Isolation(limited=limited, protected=protected)
+
+    def _identities(
+        self, network_id: str, endpoints: EndpointTable, addresses: Iterable[IPAddress]
+    ) -> dict[IPAddress, Identity]:
+        description = self._description(network_id)
+        identities = {}
+        for ip in addresses:
+            member = endpoints.member(ip)
+            if member and member.owner:
+                identities[ip] = _identity(description, member)
+        return identities
 
     def _description(self, network_id: str) -> Description:
         return self._directory.networks.get(network_id) or Description(mode=Mode.OPEN)
