@@ -6,7 +6,6 @@ Unlike other modules, the kernel does not load it on demand.
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 import subprocess
 from typing import Final
@@ -28,8 +27,7 @@ def load() -> None:
     """
     if _is_loaded():
         return
-    path = os.pathsep.join((os.environ.get("PATH", ""), "/usr/sbin", "/sbin"))
-    if modprobe := shutil.which("modprobe", path=path):
+    if modprobe := _find_modprobe():
         command = [modprobe, "br_netfilter"]
         with contextlib.suppress(OSError, subprocess.TimeoutExpired):
             subprocess.run(command, capture_output=True, check=False, timeout=_TIMEOUT)
@@ -42,6 +40,15 @@ def load() -> None:
     # would cut off virtual machines, for example. Programs that need this turn it on themselves.
     for name in _SYSCTLS:
         sysctl.write(name, "0")
+
+
+def _find_modprobe() -> str | None:
+    """Return the program with which the kernel loads modules, or else the one on the path."""
+    with contextlib.suppress(OSError):
+        configured = (sysctl.ROOT / "kernel/modprobe").read_text(encoding="utf-8").strip()
+        if program := shutil.which(configured):
+            return program
+    return shutil.which("modprobe")
 
 
 def _is_loaded() -> bool:
