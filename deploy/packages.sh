@@ -15,7 +15,7 @@
 #   test    tools that the tests call
 #   bench   tools that the benchmarks compare against
 #   monitoring  Prometheus, for the test of the alerting rules
-#   discovery  keepalived and Avahi, for the tests of floating addresses and multicast
+#   discovery  keepalived, Avahi and BIRD, for the tests of floating addresses, multicast and bridged networks
 #   resolvers  BIND, and compilers for glibc and musl, for the tests of DNS clients
 #   hosts   containers that boot systemd, and Ansible, for the tests of reboots and playbooks
 #   wireguard  WireGuard in user space, for its test
@@ -108,6 +108,7 @@ for group in "$@"; do
     discovery)
       need keepalived program keepalived
       need avahi-daemon program avahi-daemon
+      need bird2 program bird
       ;;
     resolvers)
       need bind9 program named

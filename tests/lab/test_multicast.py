@@ -1,20 +1,23 @@
-"""Multicast, floating addresses and gateways with ordinary programs, via stacks and flags."""
+"""Multicast, floating addresses, gateways and bridged networks with ordinary programs."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import subprocess
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 from support.docker.docker_clients import docker_lab
-from support.lab import discovery
+from support.lab import appliances, discovery
 from support.lab.cluster import Cluster
 from support.lab.nodes import await_active
 from support.lab.traces import trace
+from support.namespaces import packets
 from support.namespaces.groups import PORT, listeners, send
 from support.waiting import eventually
 
+from swarm.linux.netns import in_netns
 from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
@@ -54,6 +57,20 @@ networks:
       overswarm.routes: 192.168.50.0/24 via vpn
       overswarm.floating: 10.78.0.100 on nobody
       overswarm.multicast.rate: 10
+"""
+BRIDGED = """
+version: "3.8"
+services:
+  web:
+    image: busybox
+    command: httpd -f -h /www
+    ports: ["8079:80"]
+    networks: [segment]
+    deploy:
+      labels: {overswarm.address.1: 10.81.0.140, overswarm.vip: 10.81.0.150}
+      placement: {constraints: [node.hostname == w1]}
+networks:
+  segment: {external: true}
 """
 
 
@@ -275,3 +292,55 @@ def test_none_of_them_is_a_way_around_a_policy(hosts, cluster):
         send(server, cluster.address("w1", "bystander"), source="192.168.60.7")
         send(server, cluster.address("w1", "bystander"), source="10.79.0.100")
         assert other.take(quiet=0.3) == []
+
+
+def test_a_bridged_network_carries_services_and_network_appliances(hosts, cluster, tmp_path):
+    appliances.require_programs()
+    subnets = ("--subnet=10.81.0.0/24", "--subnet=10.82.0.0/24", "--subnet=fd00:81::/64")
+    cluster.network("segment", "--opt=overswarm.l2=true", "--ipv6", *subnets)
+    deploy(hosts, tmp_path, "l2", BRIDGED)
+
+    def start(host, name, address):
+        flags = ("--network=segment", f"--ip={address}", "--stop-signal=KILL")
+        hosts.docker(host, "run", "-d", "--name", name, *flags, "busybox", "sleep", "900")
+        return appliances.Member(discovery.namespace_of(hosts.lab, host, name), address)
+
+    a = start("m1", "l2-a", "10.81.0.21")
+    b = start("m1", "l2-b", "10.81.0.22")
+    c = start("w1", "l2-c", "10.81.0.23")
+    other = start("w1", "l2-other", "10.82.0.24")
+    fetch = "wget --no-proxy -T1 -t1 -qO-"
+    for member in (a, c, other):
+        for address in ("10.81.0.150", "10.81.0.140"):
+            member.await_success(f"{fetch} http://{address}/")
+    task = appliances.Member(discovery.namespace_of(hosts.lab, "w1", "l2_web"), "10.81.0.140")
+    task.await_success(f"{fetch} http://10.81.0.150/")
+    for script in ("ping -4 -c1 -W1 web", "ping -6 -c1 -W1 web", "ping -c1 -W1 -t1 l2-other"):
+        command = ("docker", "exec", "l2-a", "sh", "-c", script)
+        eventually(lambda command=command: hosts.lab.run("m1", *command).returncode, 0)
+    # Outbound access, to a published port of the other host.
+    a.await_success(f"{fetch} http://{hosts.lab.state.hosts['w1'].address}:8079/")
+
+    appliances.check_dhcp(tmp_path, a, c, "10.81.0.210")
+    appliances.check_ospf(tmp_path, a, c)
+    appliances.check_keepalived(tmp_path, a, b, c, "10.81.0.200")
+    appliances.check_vpn(tmp_path, a, c, b)
+
+    c.sh("ip addr add 10.81.0.201/24 dev eth0")
+    a.await_success("ping -c 1 -W 1 10.81.0.201")
+    with contextlib.ExitStack() as stack:
+        pingers = []
+        for address in ("10.81.0.201", "10.81.0.150"):
+            with in_netns(a.netns):
+                pingers.append(packets.Pinger(address))
+            stack.enter_context(pingers[-1].socket)
+        restart = stack.enter_context(ThreadPoolExecutor(1)).submit(_restart, hosts, cluster, "w1")
+        while not wait([restart], timeout=0.01).done:
+            assert all(pinger.ping(10) for pinger in pingers)
+        restart.result()
+
+
+def _restart(hosts, cluster, host):
+    hosts.lab.kill(host)
+    hosts.lab.start(host)
+    await_active(cluster, host)
