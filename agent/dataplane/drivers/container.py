@@ -8,8 +8,8 @@ from functools import partial
 from typing import Final
 
 from agent.dataplane.names import MESH_PROTOCOL, OPTIONS_PROTOCOL, ROUTE_PROTOCOL, ROUTER_LINK_LOCAL
-from agent.dataplane.plan import firewall
-from agent.dataplane.plan.objects import ContainerInterface, ContainerRoutes, PlannedTable
+from agent.dataplane.plan import mesh_task_rules
+from agent.dataplane.plan.objects import ContainerInterface, ContainerRoutes
 from agent.linux import privileges
 from agent.linux.netlink import Message, attribute
 from agent.linux.rtnetlink import (
@@ -29,7 +29,8 @@ from agent.linux.rtnetlink import (
     set_link,
 )
 from agent.linux.sysctl import IpSysctls
-from agent.nft import compare
+from agent.nft import Table, compare
+from agent.nft.table import change_commands, replace_commands
 from swarm.errors import HostError, InvalidArgumentError, NotFoundError
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
@@ -92,7 +93,8 @@ def observe(wanted: ContainerInterface, port_index: int) -> ContainerInterface |
             if not _has_rules(netlink, wanted.option_routes, entries):
                 return None
             reply_routes = _reply_routes(netlink, wanted, link.index)
-            udp_replies = wanted.udp_replies and _has_replies_table(wanted)
+            if reply_routes and not _has_mesh_table(wanted):
+                reply_routes = frozenset()
     except (NotFoundError, InvalidArgumentError):
         return wanted
     return ContainerInterface(
@@ -106,7 +108,7 @@ def observe(wanted: ContainerInterface, port_index: int) -> ContainerInterface |
         option_routes=_own_routes(entries, OPTIONS_PROTOCOL),
         ipv6=link.ipv6,
         reply_routes=reply_routes,
-        udp_replies=udp_replies,
+        udp_replies=wanted.udp_replies,
     )
 
 
@@ -158,9 +160,8 @@ def configure(wanted: ContainerInterface) -> None:
             own = (address for link_index, address in netlink.addresses() if link_index == index)
             requests += [delete_address(index, address) for address in wanted.outdated(own)]
         netlink.request(*requests)
-        if wanted.udp_replies and not _has_replies_table(wanted):
-            with Nftables() as nft:
-                nft.run(firewall.command(_replies_table(wanted), put=True))
+        if wanted.reply_routes:
+            _put_mesh_table(wanted)
 
 
 def _route_requests(
@@ -214,20 +215,14 @@ def _has_rules(
     )
 
 
-def _reply_rule(source: IPAddress) -> Rule:
-    return Rule(version=source.version, table=REPLY_TABLE, priority=REPLY_TABLE, source=source)
-
-
 def _reply_rules(source: IPAddress) -> Iterator[Rule]:
-    yield _reply_rule(source)
+    """Yield the routing rules that lead replies, and nothing else, into the routing mesh."""
+    rule = partial(Rule, version=source.version, table=REPLY_TABLE, priority=REPLY_TABLE)
+    marked = partial(rule, mask=0xFFFF_FFFF)
+    yield marked(mark=mesh_task_rules.OUTBOUND_MARK, table=RT_TABLE_MAIN, priority=REPLY_TABLE - 1)
+    yield rule(source=source)
     if not privileges.can_rewrite_headers():
-        yield Rule(
-            version=source.version,
-            table=REPLY_TABLE,
-            priority=REPLY_TABLE,
-            mark=firewall.REPLY_MARK,
-            mask=0xFFFF_FFFF,
-        )
+        yield marked(mark=mesh_task_rules.REPLY_MARK)
 
 
 def _reply_routes(
@@ -245,17 +240,34 @@ def _reply_routes(
     return frozenset(existing)
 
 
-def _replies_table(wanted: ContainerInterface) -> PlannedTable:
-    addresses = [address.ip for address in wanted.addresses]
-    return firewall.replies_table(
-        wanted.name, addresses, use_nat=not privileges.can_rewrite_headers()
-    )
+def _mesh_table(wanted: ContainerInterface) -> Table:
+    return mesh_task_rules.table(
+        wanted.name,
+        [address.ip for address in wanted.addresses],
+        has_udp=wanted.udp_replies,
+        use_nat=not privileges.can_rewrite_headers(),
+    ).definition
 
 
-def _has_replies_table(wanted: ContainerInterface) -> bool:
-    table = _replies_table(wanted).definition
+def _has_mesh_table(wanted: ContainerInterface) -> bool:
+    table = _mesh_table(wanted)
     with Nftables() as nft:
         return not compare.difference(table, compare.read(nft, table))
+
+
+def _put_mesh_table(wanted: ContainerInterface) -> None:
+    """Create or repair a task's table for the routing mesh, and keep its recorded clients."""
+    table = _mesh_table(wanted)
+    with Nftables() as nft:
+        listing = compare.read(nft, table)
+        if not compare.difference(table, listing):
+            return
+        if listing is None:  # a deletion would look like damage
+            nft.run("\n".join(change_commands(None, table, {}, {})))
+        else:
+            nft.run("\n".join(replace_commands(table, {}, listing)))
+    with IpSysctls() as sysctls:
+        sysctls.write("net/ipv4/conf/all/src_valid_mark", "1")  # for the reverse path filter
 
 
 def _route_entries(

@@ -15,7 +15,14 @@ from agent.dataplane import names
 from agent.dataplane.drivers import ipsec
 from agent.dataplane.kernel import executor
 from agent.dataplane.model import DataplaneSettings
-from agent.dataplane.plan import bridge_rules, firewall, multicast, timeouts, tunnel_rules
+from agent.dataplane.plan import (
+    bridge_rules,
+    firewall,
+    mesh_task_rules,
+    multicast,
+    timeouts,
+    tunnel_rules,
+)
 from agent.dataplane.plan.objects import PlannedTable, VxlanDevice
 from agent.linux import conntrack, privileges, rtnetlink
 from agent.nft.table import replace_commands
@@ -83,7 +90,7 @@ def try_features(*, ipv6: bool = False) -> list[Feature]:
         _create, firewall.outbound_table(VXLAN_PORT), firewall.closed_table([4])
     )
     replies = functools.partial(
-        _create, firewall.replies_table("lo", [_ADDRESS], use_nat=not can_rewrite)
+        _create, mesh_task_rules.table("eth0", [_ADDRESS], has_udp=True, use_nat=not can_rewrite)
     )
     ports = "published ports"
     probes: tuple[tuple[str, str, str, Callable[[], object]], ...] = (

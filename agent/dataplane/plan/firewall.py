@@ -4,13 +4,12 @@
 table                  namespace    purpose
 =====================  ===========  ==========================================================
 ``overswarm``          each router  forwarding, and protection against spoofed addresses
-``overswarm-replies``  container    the source address of UDP replies into the routing mesh
 ``overswarm``          host         outbound access of containers
 ``overswarm-forward``  host         blocks other traffic on a host that did not forward before
 =====================  ===========  ==========================================================
 
-The neighbouring modules ``multicast``, ``tunnel_rules`` and ``ipsec_rules`` build the tables for
-multicast, the data path port and encrypted networks.
+The neighbouring modules ``multicast``, ``tunnel_rules``, ``ipsec_rules`` and ``mesh_task_rules``
+build the tables for multicast, the data path port, encrypted networks and tasks in the mesh.
 
 Services are translated in separate tables (:mod:`agent.balancer`). A NAT chain enables connection
 tracking, which would cost a router without services 5 to 10% of its throughput.
@@ -31,14 +30,11 @@ from agent.dataplane.names import (
     FORWARD_TABLE,
     MESH_DEVICE,
     PORT_PREFIX,
-    REPLIES_TABLE,
     TABLE,
     VXLAN_PREFIX,
 )
 from agent.dataplane.plan import ttl_rules
-from agent.dataplane.plan.matches import IP
 from agent.dataplane.plan.objects import PlannedTable, SetElement
-from agent.dataplane.plan.timeouts import UDP_CLIENT_MINUTES
 from agent.nft.table import Chain, change_commands, delete_commands, replace_commands, set_command
 from swarm.util.ip import IPAddress
 
@@ -130,63 +126,6 @@ def local_address(ip: IPAddress) -> SetElement:
 def accepted_mac(mac: str) -> SetElement:
     """Return the set element for the MAC address of a local endpoint."""
     return SetElement(family="netdev", table=TABLE, set="macs", value=mac)
-
-
-# --- a container -----------------------------------------------------------------------------
-
-UDP_CLIENTS: Final = 1 << 20
-"""Maximum number of clients of published UDP ports that are tracked per container."""
-
-
-REPLY_MARK: Final = 0x6007_0000
-"""Packet mark, inside a container, of the UDP replies whose source address NAT will correct."""
-
-
-def replies_table(
-    interface: str, addresses: Iterable[IPAddress], *, use_nat: bool = False
-) -> PlannedTable:
-    """Return the table that corrects the source address of UDP replies to routing mesh clients.
-
-    If a server is bound to all addresses, the kernel picks the source address from the default
-    route. The table records the clients seen on the ingress interface and rewrites replies to them.
-    The corrected address then selects the route back into the mesh.
-
-    ``use_nat`` is for kernels that forbid rewriting a header directly. Source NAT happens after
-    routing, so :data:`REPLY_MARK` selects the route instead.
-    """
-    sets = {}
-    arriving = []
-    leaving = []
-    translating = []
-    for address in sorted(addresses, key=lambda address: address.version):
-        ip = IP[address.version]
-        clients = f"clients{address.version}"
-        sets[clients] = (
-            f"ipv{address.version}_addr . inet_service . inet_service; size {UDP_CLIENTS}; "
-            f"flags dynamic,timeout; timeout {UDP_CLIENT_MINUTES}m"
-        )
-        request = f"{ip} saddr . udp sport . udp dport"
-        reply = f"{ip} daddr . udp dport . udp sport"
-        arriving.append(f'iifname "{interface}" update @{clients} {{ {request} }}')
-        is_reply = f"{reply} @{clients} update @{clients} {{ {reply} }}"
-        if use_nat:
-            leaving.append(f"{is_reply} {ip} saddr {address} notrack accept")
-            leaving.append(f"{reply} @{clients} meta mark set {REPLY_MARK:#x}")
-            translating.append(
-                f"meta mark {REPLY_MARK:#x} {ip} saddr != {address} snat {ip} to {address}"
-            )
-        else:
-            leaving.append(f"{is_reply} {ip} saddr set {address}")
-    chains = {
-        "input": Chain("input priority -300", tuple(arriving)),
-        "output": Chain("output priority -300", tuple(leaving), "route"),
-    }
-    if use_nat:
-        # If the request were tracked, NAT would see a clash and change the reply's source port.
-        untracked = f'iifname "{interface}" meta l4proto udp notrack'
-        chains["prerouting"] = Chain("prerouting priority -300", (untracked,))
-        chains["postrouting"] = Chain("postrouting priority 99", tuple(translating), "nat")
-    return build_table("inet", REPLIES_TABLE, chains, sets=sets)
 
 
 # --- the host --------------------------------------------------------------------------------

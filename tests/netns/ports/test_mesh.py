@@ -86,6 +86,23 @@ def test_every_node_accepts_connections_by_ipv6(ingress: Ingress) -> None:
 
 
 @pytest.mark.long
+def test_a_task_connects_back_from_its_ingress_address(ingress: Ingress) -> None:
+    """By TCP and UDP, as FTP and TFTP servers do, even with a strict reverse path filter."""
+    box = ingress.task(ingress.pair.one, "10.0.1.11", "a")
+    box.sh("sysctl -w net.ipv4.conf.all.rp_filter=1")
+    ingress.record(ingress.pair.one, "10.0.1.11")
+    for own, client, node in (
+        ("10.0.1.11", CLIENT, "198.51.100.1"),
+        ("fd00:1::11", "2001:db8:1::9", "2001:db8:1::1"),
+    ):
+        ingress.client.call(service_traffic.answer, client, "client", 2020)
+        for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
+            assert box.call(service_traffic.ask_bound, kind, own, client, 2020) == f"client {node}"
+        assert ingress.client.call(service_traffic.ask, node, 30080) == ("a", client)
+        assert ingress.client.call(service_traffic.ask_udp, node, 30080) == f"a {client}"
+
+
+@pytest.mark.long
 def test_a_published_sctp_port_leads_to_the_target_port(ingress: Ingress) -> None:
     """The INIT is written by hand, because the kernel may lack SCTP."""
     box = ingress.task(ingress.pair.two, "10.0.1.12", "b")

@@ -27,6 +27,17 @@ def ask_from(source: str, source_port: int, address: str, port: int) -> str:
         return connection.recv(256).decode().strip()
 
 
+def ask_bound(kind: socket.SocketKind, source: str, address: str, port: int) -> str:
+    """Ask by TCP or UDP from a socket that is bound to an address, and return the answer."""
+    with socket.socket(socket.AF_INET6 if ":" in source else socket.AF_INET, kind) as sock:
+        sock.settimeout(PATIENCE)
+        sock.bind((source, 0))
+        sock.connect((address, port))
+        if kind == socket.SOCK_DGRAM:
+            sock.send(b"?")
+        return sock.recv(256).decode().strip()
+
+
 def answer(address: str, word: str, port: int = 8000) -> None:
     """Serve TCP and UDP: answer ``WORD CLIENT``; a TCP client that speaks first is echoed on."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
