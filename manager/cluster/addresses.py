@@ -15,6 +15,7 @@ from manager.cluster.network_spec import driver_of, is_local
 from manager.cluster.service_addressing import addressing_of
 from manager.cluster.subnets import grow_network
 from manager.store import Address, AddressPool, Transaction, View, name_of, parse_address
+from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import (
     ConflictError,
     ExhaustedError,
@@ -81,19 +82,49 @@ def allocate_addresses(
     return tuple(addresses)
 
 
-def assign_load_balancer(tx: Transaction, node_id: str, network: Network) -> None:
-    """Give a node its load-balancer address on a network, unless it has one.
+def assign_load_balancer(
+    tx: Transaction, node_id: str, network: Network, *, from_end: bool = False
+) -> None:
+    """Add a network to a node's attachments, with a load-balancer address if the node needs one.
 
-    Engines reject tasks on networks without it, so every node needs one on the ingress network and
-    on each network that its tasks use.
+    Every node needs one on the ingress network. Docker engines also reject tasks on other networks
+    without it, whereas our agents only use the attachment to follow the network.
+
+    Args:
+        tx: the transaction.
+        node_id: the node.
+        network: the ingress network, or one that a task of the node uses.
+        from_end: take the last free address, because users are choosing the first ones.
     """
-    node = tx.nodes.require(node_id)
-    if is_local(network.spec) or any(
-        existing.network.id == network.id for existing in node.attachments
-    ):
+    if is_local(network.spec):
         return
-    attachment = NetworkAttachment(network=network, addresses=allocate_addresses(tx, network))
-    tx.update(replace(node, attachments=(*node.attachments, attachment)))
+    node = tx.nodes.require(node_id)
+    engine = node.description.engine if node.description else None
+    is_own_agent = engine is not None and AGENT_VERSION_LABEL in engine.labels
+    needs_address = network.spec.ingress or not is_own_agent
+    others = []
+    for existing in node.attachments:
+        if existing.network.id != network.id:
+            others.append(existing)
+        elif existing.addresses or not needs_address:
+            return
+    addresses: tuple[str, ...] = ()
+    if needs_address:
+        addresses = allocate_addresses(tx, network, _last_free(tx, network) if from_end else ())
+    attachment = NetworkAttachment(network=network, addresses=addresses)
+    tx.update(replace(node, attachments=(*others, attachment)))
+
+
+def _last_free(tx: Transaction, network: Network) -> list[str]:
+    """Return the last free address of each IP version, in the first subnet that has one."""
+    addresses: dict[int, str] = {}
+    for pool in tx.pools(network.id):
+        version = pool.subnet.version
+        for number in range(pool.high, pool.low - 1, -1):
+            if number not in pool.holders and not tx.services.reserves(version, number):
+                addresses.setdefault(version, pool.text(number))
+                break
+    return list(addresses.values())
 
 
 def free_load_balancers(tx: Transaction, node_id: str, networks: Iterable[Network]) -> None:

@@ -37,7 +37,6 @@ from swarm.model import (
     NetworkAttachmentConfig,
     NetworkAttachmentSpec,
     Node,
-    NodeAvailability,
     Service,
     Task,
     TaskSpec,
@@ -61,9 +60,13 @@ def attach_container(
     container_id: str,
     task_id: str,
 ) -> Task:
-    """Attach a container to a network: create its task with all addresses it needs."""
+    """Attach a container to a network: create its task with all addresses it needs.
+
+    The node's availability concerns only services. Docker's managers refuse containers on a drained
+    node, so one that restarts there stays down.
+    """
     network = _attachable_network(tx, config.target)
-    node = _active_node(tx, node_id)
+    node = _overlay_node(tx, node_id)
     check_platform(network, node)
     check_node_policy(network, node)
     attachment = NetworkAttachment(
@@ -85,7 +88,7 @@ def attach_container(
             networks=(attachment,),
         )
     )
-    assign_load_balancer(tx, node_id, network)
+    assign_load_balancer(tx, node_id, network, from_end=any(config.addresses))
     return task
 
 
@@ -259,14 +262,8 @@ def _attachable_network(tx: Transaction, target: str) -> Network:
     return network
 
 
-def _active_node(tx: Transaction, node_id: str) -> Node:
+def _overlay_node(tx: Transaction, node_id: str) -> Node:
     node = tx.nodes.require(node_id)
-    availability = node.spec.availability
-    if availability is not NodeAvailability.ACTIVE:
-        raise PreconditionError(
-            f"node {node_id} accepts no attachments:"
-            f" its availability is {availability.name.lower()}"
-        )
     if not has_overlay_driver(node.description):
         raise PreconditionError(f"node {node_id} has no overlay network driver")
     return node

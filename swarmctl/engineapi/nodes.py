@@ -33,6 +33,7 @@ async def inspect(call: Call) -> Response:
         result["NetworkAddresses"] = {
             attachment.network.spec.annotations.name: list(attachment.addresses)
             for attachment in node.attachments
+            if attachment.addresses
         }
     if call.flag("warnings"):  # our extension, for 'swarm node update --availability drain'
         result["DrainWarnings"] = await drain_warnings(call, node.id)

@@ -31,7 +31,7 @@ def test_an_engine_that_joins_later_knows_all_subnets(mixed: Mixed) -> None:
     mixed.cluster.network("grown", "--subnet", "0.0.0.0/29")
     try:
         mixed.idle("d1", "early", "grown")
-        ours = ["one", "two", "three"]
+        ours = ["one", "two", "three", "four"]
         addresses = [mixed.idle("w1", name, "grown") for name in ours]
         mixed.idle("d2", "late", "grown")
         forward_between_subnets(mixed, "d2", "grown")

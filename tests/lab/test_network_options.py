@@ -109,7 +109,7 @@ def test_a_full_network_gets_more_addresses(net: Net) -> None:
     Older containers reach the new ones.
     """
     net.create("--subnet", "0.0.0.0/29")
-    places = {"a": "w1", "b": "w2", "c": "w1", "d": "w2", "e": "w1"}
+    places = {"a": "w1", "b": "w2", "c": "w1", "d": "w2", "g": "w2", "e": "w1"}
     subnets = [
         ipaddress.ip_interface(f"{local(net.run(host, name))}/29").network
         for name, host in places.items()

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from support.managers.scheduling.services import Revision, make_spec
 
-from manager.cluster.addresses import allocate_addresses
+from manager.cluster.addresses import allocate_addresses, assign_load_balancer
 from manager.cluster.endpoints import needs_ingress
 from manager.cluster.networks import allocate_network
 from manager.cluster.placement import place_tasks
@@ -233,7 +233,7 @@ def test_an_empty_slot_keeps_its_address_until_the_service_is_removed(swarm, res
 def test_a_reserved_address_is_not_reused_when_it_is_the_only_one_that_rests(swarm):
     swarm.put({"address.1": "10.1.0.3"})
     task = swarm.place(1).task_id
-    for number in range(10):
+    for number in range(11):
         swarm.put({}, f"s{number}")
     swarm.change("tasks", task, status=model.TaskStatus(state=TaskState.FAILED))
     with pytest.raises(ExhaustedError):
@@ -244,11 +244,13 @@ def test_a_reserved_address_is_not_reused_when_it_is_the_only_one_that_rests(swa
 def test_a_conflict_names_the_owner(swarm):
     taken = virtual_ips(swarm.put({}, "web"))[0].removesuffix("/28")
     task = swarm.place(1, "web")
-    of_node = swarm.view.nodes.require("n1").attachments[0].addresses[0]
+    swarm.node("d1", ENGINE)
+    swarm.transact(lambda tx: assign_load_balancer(tx, "d1", tx.networks.require("blue")))
+    of_node = swarm.view.nodes.require("d1").attachments[-1].addresses[0]
     for address, owner in (
         (taken, r"service web \(web\)"),
         (task.networks["blue"][0], rf"task {task.task_id} \(web.1.{task.task_id}\)"),
-        (of_node, r"node n1 \(n1\)"),
+        (of_node, r"node d1 \(d1\)"),
     ):
         for label in ("vip", "address.1"):
             with pytest.raises(InvalidArgumentError, match=f"is in use by {owner}"):
