@@ -188,6 +188,8 @@ def own_elements(addresses: Mapping[IPAddress, Iterable[IPInterface]]) -> Elemen
     elements: dict[str, dict[str, str]] = {"own4": {}, "own6": {}}
     for task, interfaces in addresses.items():
         for own in interfaces:
+            if own.version == 6 and own.ip.is_link_local:
+                continue  # no client has it, and it comes and goes with its interface's state
             if own.version == task.version and own.ip != task and not own.ip.is_loopback:
                 broadcast = [own.network.broadcast_address] if own.version == 4 else []
                 for ip in (own.ip, *broadcast):
