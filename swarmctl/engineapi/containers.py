@@ -13,6 +13,7 @@ from typing import Final
 from urllib.parse import quote, urlencode
 
 from swarm.docker.convert import Json, fields
+from swarmctl.engineapi.added_subnets import additional_copies, copy_for, hide_copies
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.known_networks import known_networks
 from swarmctl.engineapi.networks import (
@@ -46,6 +47,9 @@ async def create(call: Call) -> Response:
         known = await names_by_id(call, missing)
         _rename_networks(body, known)
         await _wait_for_networks(call, [known.get(text, text) for text in missing])
+    for name, endpoint in _endpoints(body).items():
+        if (copy := await copy_for(call, name, endpoint)) != name:
+            _rename_networks(body, {name: copy})
     is_old = (await call.engine.facts()).newest < SEVERAL_NETWORKS
     others = _pop_extra_endpoints(body) if is_old else {}
     answer = await call.ask_engine(body)
@@ -81,6 +85,7 @@ async def describe(call: Call) -> Response:
         return answer
     document = json.loads(answer.body)
     containers = document if isinstance(document, list) else [document]
+    await hide_copies(call, containers)
     endpoints: list[Json] = []
     for container in containers:
         # Podman may omit the settings, and Docker omits the IDs of unused networks.
@@ -103,6 +108,7 @@ async def _list(call: Call) -> Response:
     if texts := filters.get("network"):
         names = await names_by_id(call, texts)
         filters["network"] = [names.get(text, text) for text in texts]
+        filters["network"] += await additional_copies(call, filters["network"])
     wants_tasks = _take_is_task(filters)
     limit = None
     if wants_tasks is not None and _LIMIT.fullmatch(query.get("limit", "")):

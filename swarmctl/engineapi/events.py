@@ -11,11 +11,12 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import Final
 
 from swarm.api.overswarm.v1 import events_pb2
+from swarm.docker.network_copies import ENGINE_DRIVER, original_name
 from swarm.errors import SwarmError, UnavailableError
 from swarm.util.backoff import Backoff
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.network_filters import has_labels
-from swarmctl.engineapi.networks import ENGINE_DRIVER, names_by_id, shown_ids
+from swarmctl.engineapi.networks import names_by_id, shown_ids
 from swarmctl.engineapi.parameters import format_filters
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.responses import JSON_TYPE, StreamResponse, Write
@@ -96,6 +97,8 @@ async def _with_swarm_id(call: Call, line: bytes) -> bytes:
     actor = event["Actor"]
     actor["ID"] = (await shown_ids(call, [actor["ID"]])).get(actor["ID"], actor["ID"])
     actor["Attributes"]["type"] = "overlay"
+    if name := actor["Attributes"].get("name"):
+        actor["Attributes"]["name"] = original_name(name)
     return json.dumps(event, separators=(",", ":")).encode() + b"\n"
 
 

@@ -17,9 +17,11 @@ from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2, networks_pb2
 from swarm.docker.convert import Json, fields
+from swarm.docker.network_copies import ENGINE_DRIVER
 from swarm.docker.predefined import PREDEFINED
 from swarm.settings.policy import STACK_LABEL, is_policy_label
 from swarmctl.engineapi import network_filters
+from swarmctl.engineapi.added_subnets import copy_for, copy_with
 from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.known_networks import KnownNetworks, find_network, known_networks
 from swarmctl.engineapi.new_networks import (
@@ -35,7 +37,6 @@ from swarmctl.engineapi.responses import Response, answer
 from swarmctl.engineapi.versions import check_connect, translate_network
 from swarmctl.spec_warnings import network_warnings
 
-ENGINE_DRIVER: Final = "overswarm"
 """Name of the network driver that represents overlay networks inside the engine."""
 
 _GATEWAY_BRIDGE: Final = "docker_gwbridge"
@@ -302,6 +303,11 @@ async def attach(call: Call) -> Response:
     elif call.engine.find() and not await engine_has(call, name):
         # A worker's daemon lists only the networks in use, but its engine has all attachable ones.
         name = (await names_by_id(call, [name])).get(name, name)
+    if call.engine.find():
+        request = fields(body)
+        current = await copy_with(call, name, str(request.get("container")))
+        is_new = action == "connect" and current == name
+        name = await copy_for(call, name, request.get("endpointconfig")) if is_new else current
     call = replace(call, path=f"/networks/{name}/{action}")
     return await _ask_engine(call, body)
 
