@@ -86,7 +86,7 @@ async def _load_servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[He
     from agent.dns.server import Server
     from agent.networks.saved_names import saved_names
 
-    names, gate, interfaces = saved_names(run_dir)
+    names, gate, interfaces, links = saved_names(run_dir)
     rng = random.SystemRandom()
     forwarder = Forwarder(rng=rng)
 
@@ -103,6 +103,7 @@ async def _load_servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[He
             rng=rng,
             group=group,
             admit=admit,
+            links=links.get(held.key, {}),
         )
 
     return create_server

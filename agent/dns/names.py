@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple
 
 from swarm.util.ip import IPAddress
@@ -23,6 +24,11 @@ Docker uses 600, so its clients keep the addresses of dead tasks.
 """
 
 TASKS_PREFIX: Final = "tasks."
+
+Links = Mapping[tuple[str, str], str]
+"""One container's private aliases: the name that each (network ID, alias) stands for."""
+
+NO_LINKS: Final[Links] = MappingProxyType({})
 
 _PORT_LABELS: Final = re.compile(r"_([^.]+)\._(tcp|udp|sctp)\.(.+)")
 
@@ -99,6 +105,7 @@ _Pointers = dict[IPAddress, Counter[str]]
 class _Network:
     """The DNS names on one network, indexed so that lookups do not scan all endpoints."""
 
+    id: str = field(default="", compare=False)
     domain: str = ""
     ingress: bool = False
     records: dict[str, NameRecord] = field(default_factory=dict)
@@ -201,7 +208,7 @@ class NameTable:
 
         Nothing is resolved on the ingress network.
         """
-        network = self._networks.setdefault(network_id, _Network())
+        network = self._networks.setdefault(network_id, _Network(network_id))
         network.domain = fold(name)
         network.ingress = ingress
         self.version += 1
@@ -212,7 +219,7 @@ class NameTable:
 
     def put(self, network_id: str, endpoint_id: str, record: NameRecord) -> None:
         """Add or replace an endpoint's record."""
-        network = self._networks.setdefault(network_id, _Network())
+        network = self._networks.setdefault(network_id, _Network(network_id))
         network.put(endpoint_id, record)
         self.version += 1
 
@@ -223,19 +230,22 @@ class NameTable:
             self.version += 1
 
     def lookup(
-        self, networks: Sequence[str], name: str, family: Family
+        self, networks: Sequence[str], name: str, family: Family, links: Links = NO_LINKS
     ) -> tuple[IPAddress, ...] | None:
         """Resolve a name for a container; return its addresses sorted, or None if it is unknown.
 
         The whole name is tried on all networks first, then as ``NAME.NETWORK``. Only the first
-        network that knows the name answers.
+        network that knows the name answers. As in Docker, a link precedes all other names, and
+        hides its alias on its own network.
 
         Args:
             networks: the ids of the container's networks, in its order of preference.
             name: the name; case and a final dot do not matter.
             family: ``"A"`` or ``"AAAA"``.
+            links: the container's links, in lower case.
         """
-        for network, label in self._candidates(networks, fold(name)):
+        candidates = self._candidates(networks, fold(name))
+        for network, label in _follow_links(candidates, links) if links else candidates:
             if addresses := network.lookup(label):
                 version = 4 if family == "A" else 6
                 return tuple(sorted((ip for ip in addresses if ip.version == version), key=int))
@@ -306,6 +316,20 @@ class NameTable:
         for network in self._visible(networks):
             if network.domain and name.endswith(f".{network.domain}"):
                 yield network, name.removesuffix(f".{network.domain}")
+
+
+def _follow_links(
+    candidates: Iterator[tuple[_Network, str]], links: Links
+) -> list[tuple[_Network, str]]:
+    """Replace the aliases among the names to try with their targets, and put those first."""
+    targets = []
+    others = []
+    for network, label in candidates:
+        if (network.id, label) in links:
+            targets.append((network, links[network.id, label]))
+        else:
+            others.append((network, label))
+    return targets + others
 
 
 def _port_of(record: NameRecord, name: str, protocol: str) -> int | None:

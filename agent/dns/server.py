@@ -22,7 +22,7 @@ from agent.dns import messages, relay
 from agent.dns.bypass import Bypass
 from agent.dns.forwarder import Forwarder
 from agent.dns.messages import MAX_MESSAGE, Answer, Query
-from agent.dns.names import TASKS_PREFIX, NameTable, is_slot
+from agent.dns.names import NO_LINKS, TASKS_PREFIX, Family, Links, NameTable, is_slot
 from agent.dns.prepared import Prepared, PreparedReplies
 from agent.dns.quota import OverloadedError, Quota
 from agent.dns.transport import SocketPool, Upstream
@@ -53,6 +53,14 @@ An engine answers immediately for its own containers. It forwards all other name
 does not reply if that fails.
 """
 
+LINKS_SECONDS: Final = 2.0
+"""Maximum time for which a new container's queries wait until its links are known, in seconds.
+
+Docker tells them only once the container runs. Resolvers repeat a query after 2.5 s or more.
+"""
+MAX_HELD: Final = 256
+"""Maximum number of queries that wait for a container's links. A further one ends the wait."""
+
 Reply = Callable[[bytes], object]
 Admit = Callable[[Answer], Awaitable[bool]]
 """A callback that allows a DNS answer's addresses in a container's outbound rules.
@@ -67,6 +75,7 @@ class Server:
     ``networks`` has the ids of its networks, in order of preference. ``group`` owns the server's
     tasks. ``admit`` is awaited before a forwarded reply is sent, even a cached one. ``clock``
     returns monotonic seconds. ``find_bypass`` returns which queries can skip the engine's server.
+    With ``awaits_links``, the first queries wait for :meth:`release`.
     """
 
     def __init__(
@@ -81,7 +90,10 @@ class Server:
         admit: Admit | None = None,
         clock: Callable[[], float] = time.monotonic,
         find_bypass: Callable[[], Awaitable[Bypass | None]] | None = None,
+        links: Links = NO_LINKS,
+        awaits_links: bool = False,
     ) -> None:
+        self._held: list[Callable[[], object]] | None = [] if awaits_links else None
         self._find_bypass = find_bypass
         self._bypass_lookup: asyncio.Task[None] | None = None
         self._bypass: Bypass | None = None
@@ -102,14 +114,31 @@ class Server:
         self._tcp: asyncio.Server | None = None
         self._pool = SocketPool()
         self._closed = False
-        self.configure(networks, upstreams)
+        self.configure(networks, upstreams, links)
 
-    def configure(self, networks: tuple[str, ...], upstreams: tuple[Upstream, ...]) -> None:
+    def configure(
+        self, networks: tuple[str, ...], upstreams: tuple[Upstream, ...], links: Links = NO_LINKS
+    ) -> None:
         self._networks = networks
+        self._links = links
         self._upstreams = upstreams
         self._engine = next((upstream for upstream in upstreams if upstream.is_engine), None)
         self._forwards_labels = any(upstream.netns for upstream in upstreams)
         self.forget_bypass()
+
+    def release(self) -> None:
+        """Handle the queries that have waited for the container's links, and hold no others."""
+        held = self._held
+        self._held = None
+        for handle in held or ():
+            handle()
+
+    def _hold(self, held: list[Callable[[], object]], handle: Callable[[], object]) -> None:
+        if not held:
+            asyncio.get_running_loop().call_later(LINKS_SECONDS, self.release)
+        held.append(handle)
+        if len(held) > MAX_HELD:
+            self.release()
 
     def forget_bypass(self) -> None:
         """Clear the cache, and stop skipping the engine's server until that is known to be safe."""
@@ -151,6 +180,7 @@ class Server:
 
     async def drain(self) -> None:
         """Leave new queries to another process that has the sockets, and finish the others."""
+        self.release()
         self._stop_listening()
         if unfinished := self._connections | self._forwarded:
             await asyncio.wait(unfinished, timeout=DRAIN_SECONDS)
@@ -164,6 +194,7 @@ class Server:
     def close(self) -> None:
         self._stop_listening()
         self._closed = True
+        self._held = None
         if self._udp is not None:
             self._udp.close()
         for task in self._connections | self._forwarded:
@@ -224,6 +255,9 @@ class Server:
 
         ``reply`` is called with the answer, now or later, or with empty bytes if there is none.
         """
+        if self._held is not None:
+            self._hold(self._held, partial(self._handle, data, reply, tcp=tcp))
+            return 1
         if self._version != self._names.version:
             self._version = self._names.version
             self._prepared.clear()
@@ -251,6 +285,7 @@ class Server:
             self._networks,
             self._rng,
             MAX_MESSAGE if tcp else query.udp_limit,
+            links=self._links,
             forward_labels=self._forwards_labels,
             prepare=partial(self._prepared.put, query, tcp=tcp),
         )
@@ -328,6 +363,7 @@ def answer(
     rng: Random,
     limit: int,
     *,
+    links: Links = NO_LINKS,
     forward_labels: bool = False,
     prepare: Callable[[bytes | None, Sequence[bytes]], object] = lambda _reply, _records: None,
 ) -> bytes | None:
@@ -349,7 +385,8 @@ def answer(
         if services:
             rng.shuffle(services)
             return messages.reply_services(query, services, names.ttl, limit)
-    addresses = names.lookup(networks, query.name, "A" if kind == dns.rdatatype.A else "AAAA")
+    family: Family = "A" if kind == dns.rdatatype.A else "AAAA"
+    addresses = names.lookup(networks, query.name, family, links)
     reply: bytes | None
     if addresses and kind in {dns.rdatatype.A, dns.rdatatype.AAAA}:
         records = messages.address_records(query, addresses, names.ttl)

@@ -16,7 +16,7 @@ import structlog
 
 from agent.dns import redirect
 from agent.dns.bypass import Bypass, FindBypass
-from agent.dns.names import NameTable
+from agent.dns.names import NO_LINKS, Links, NameTable
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.protocol import DNS, Held
 from agent.nft import Table
@@ -127,6 +127,8 @@ class DnsService:
         upstreams: tuple[str, ...] = (),
         replaces: tuple[str, ...] = (),
         admit: Admit | None = None,
+        links: Links = NO_LINKS,
+        awaits_links: bool = False,
     ) -> None:
         """Start the DNS server of a container, or change its networks and upstreams.
 
@@ -140,6 +142,9 @@ class DnsService:
             replaces: IPv4 addresses of other name servers whose queries are redirected to this one.
                 Only used when the server starts.
             admit: called with forwarded answers, if the container has outbound rules.
+            links: the container's private aliases.
+            awaits_links: the engine may report further links. A new server briefly holds its
+                queries until a later call has them all.
 
         Raises:
             PreconditionError: :meth:`run` is not running.
@@ -159,8 +164,10 @@ class DnsService:
             self._require_group()
             served = self._served.get(key)
             if served is not None and served.held.path == netns_path:
-                served.server.configure(networks, parsed)
+                served.server.configure(networks, parsed, links)
                 served.server.admit = admit
+                if not awaits_links:
+                    served.server.release()
                 served.held = served.held._replace(settings=(networks, upstreams))
                 self._keep(served)
                 return
@@ -178,6 +185,8 @@ class DnsService:
                     group=self._require_group(),
                     admit=admit,
                     find_bypass=partial(self._bypass_of, key),
+                    links=links,
+                    awaits_links=awaits_links,
                 )
                 await server.listen(udp, tcp)
             except BaseException:

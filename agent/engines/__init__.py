@@ -14,6 +14,8 @@ Start reading at ``plugins``.
   ``userns`` its user ID mappings.
 - ``docker_plugin``: runs the Docker integration and handles engine restarts.
 - ``networks``: creates and removes Docker's copies of the swarm's networks.
+- ``lan_containers``: follows the containers on macvlan and ipvlan networks, for their names.
+  ``sandboxes`` notices them before their command runs.
 - ``restarts``: starts containers that Docker gave up on while no manager was reachable.
 - ``plugin``: the HTTP server that dockerd calls.
 - ``driver``: implements the driver calls. ``links`` waits for container interfaces, and

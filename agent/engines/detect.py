@@ -60,6 +60,12 @@ def find_engine(chosen: Path | None = None) -> Path | None:
     return next((path for path in candidates if path.is_socket()), None)
 
 
+def below(root: Path, path: str) -> Path:
+    """Return an absolute path of the engine as this process sees it, given the engine's root."""
+    # /var/run is an absolute symbolic link, which would resolve outside that root.
+    return root / path.replace("/var/run/", "/run/", 1).lstrip("/")
+
+
 def root_of(path: Path) -> Path:
     """Return the root directory of the process that serves a socket, as this process sees it.
 

@@ -7,7 +7,7 @@ import contextlib
 import ipaddress
 import json
 import re
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -20,10 +20,11 @@ from agent.engines.detect import TASK_LABEL, EngineVersion, Event
 from agent.engines.facts import data_paths, engine_facts
 from agent.engines.plugin import NAME
 from agent.engines.userns import IdMap, id_maps
-from agent.networks.attachment import MAX_ALIASES, MAX_NAME
+from agent.networks.attachment import MAX_ALIASES, MAX_LINKS, MAX_NAME
 from agent.networks.network import is_overlay, overlay_network
 from swarm.docker import process
 from swarm.docker.client import Engine, EngineError
+from swarm.docker.network_copies import original_name
 from swarm.errors import SwarmError, UnavailableError
 from swarm.model import Driver, IPAMOptions, Network, NodeDescription
 from swarm.util.ip import IPNetwork
@@ -77,12 +78,14 @@ class Container:
         name: the container's name, without Docker's leading slash.
         aliases: additional DNS names, by endpoint ID.
         priorities: the ``gw-priority`` setting, by endpoint ID.
+        links: the (alias, name) pairs of ``--link``, by endpoint ID.
     """
 
     id: str
     name: str
     aliases: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     priorities: Mapping[str, int] = field(default_factory=dict)
+    links: Mapping[str, tuple[tuple[str, str], ...]] = field(default_factory=dict)
     labels: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -99,6 +102,7 @@ class EngineNetwork:
     driver: str
     swarm_id: str
     subnets: frozenset[IPNetwork]
+    internal: bool = False
 
 
 class Docker(Adapter):
@@ -245,8 +249,19 @@ class Docker(Adapter):
 
     async def container(self, container_id: str) -> Container:
         """Inspect a container. This waits if the container is still starting."""
-        path = f"/containers/{container_id}/json"
-        return await self._get(path, _read_container, timeout=INSPECT_SECONDS)
+        return await self.inspect(container_id, read_container)
+
+    async def inspect(self, container_id: str, read: Callable[[Any], T]) -> T:
+        """Like :meth:`container`, but parse the response with ``read``."""
+        return await self._get(f"/containers/{container_id}/json", read, timeout=INSPECT_SECONDS)
+
+    async def network_names(self, container_id: str) -> list[str]:
+        """Return the names of a container's networks, without waiting for it to start."""
+
+        def read(listing: Any) -> list[str]:
+            return list(listing[0]["NetworkSettings"]["Networks"]) if listing else []
+
+        return await self._get("/containers/json", read, filters={"id": [container_id]})
 
     async def _stopped(self, network: str = "") -> list[Any]:
         """Inspect all stopped standalone containers, optionally only those on ``network``."""
@@ -256,7 +271,8 @@ class Docker(Adapter):
             for container in listing:
                 if TASK_LABEL in (container["Labels"] or ()):
                     continue
-                if not network or network in container["NetworkSettings"]["Networks"]:
+                names = map(original_name, container["NetworkSettings"]["Networks"])
+                if not network or network in names:
                     ids.append(str(container["Id"]))
             return ids
 
@@ -316,20 +332,27 @@ class Docker(Adapter):
             log.warning("engine.warning", network=name, text=created["Warning"])
         return str(created["Id"])
 
-    async def reconnect_stopped(self, name: str, network_id: str) -> None:
-        """Reconnect stopped containers to a recreated network, for example after a prune.
+    async def reconnect_stopped(self, name: str) -> None:
+        """Connect stopped containers to a new copy of a network, if their own copy is gone.
 
-        The containers still refer to the old network's ID, and would fail to start.
+        They still refer to that one, for example after a prune, and would fail to start.
         """
-        for container in await self._stopped(name):
-            settings = container["NetworkSettings"]["Networks"].get(name)
-            if not settings or settings["NetworkID"] in {"", network_id}:
-                continue
-            kept = {key: settings.get(key) for key in _ENDPOINT_SETTINGS}
-            path = f"/networks/{name}"
-            request = {"Container": container["Id"]}
-            await self.api.call("POST", f"{path}/disconnect", {**request, "Force": True})
-            await self.api.call("POST", f"{path}/connect", {**request, "EndpointConfig": kept})
+        containers = await self._stopped(original_name(name))
+        if not containers:
+            return
+        existing = {network.name: network.id for network in await self.networks()}
+        for container in containers:
+            for old_name, settings in container["NetworkSettings"]["Networks"].items():
+                if original_name(old_name) != original_name(name):
+                    continue
+                if old_name in existing and settings["NetworkID"] in {"", existing[old_name]}:
+                    continue
+                request = {"Container": container["Id"]}
+                leave = {**request, "Force": True}
+                await self.api.call("POST", f"/networks/{old_name}/disconnect", leave)
+                kept = {key: settings.get(key) for key in _ENDPOINT_SETTINGS}
+                join = {**request, "EndpointConfig": kept}
+                await self.api.call("POST", f"/networks/{name}/connect", join)
 
     async def disconnect_all(self, network_id: str) -> None:
         for container_id in (await self.endpoints(network_id)).values():
@@ -413,6 +436,7 @@ def _read_network(network: Any) -> EngineNetwork:
         driver=str(network["Driver"]),
         swarm_id=str((ipam.get("Options") or {}).get(NETWORK_OPTION, "")),
         subnets=frozenset(ipaddress.ip_network(subnet, strict=False) for subnet in subnets),
+        internal=bool(network.get("Internal")),
     )
 
 
@@ -420,13 +444,16 @@ def _read_listed(container: Any, name: str) -> Container:
     return Container(id=str(container["Id"]), name=name, labels=dict(container["Labels"] or {}))
 
 
-def _read_container(container: Any) -> Container:
+def read_container(container: Any) -> Container:
+    """Parse the engine's description of a container."""
     name = str(container["Name"]).removeprefix("/")
     container_id = str(container["Id"])
     aliases = {}
     priorities = {}
+    links = {}
     for endpoint in container["NetworkSettings"]["Networks"].values():
         priorities[str(endpoint["EndpointID"])] = int(endpoint.get("GwPriority") or 0)
+        links[str(endpoint["EndpointID"])] = _read_links(name, endpoint.get("Links") or ())
         # Older engines list the short id as an alias, newer ones keep all names in DNSNames.
         names = dict.fromkeys([*(endpoint.get("Aliases") or ()), *(endpoint.get("DNSNames") or ())])
         # Docker limits neither their number nor their length.
@@ -437,5 +464,26 @@ def _read_container(container: Any) -> Container:
         )
     labels = dict(container["Config"]["Labels"] or {})
     return Container(
-        id=container_id, name=name[:MAX_NAME], aliases=aliases, priorities=priorities, labels=labels
+        id=container_id,
+        name=name[:MAX_NAME],
+        aliases=aliases,
+        priorities=priorities,
+        links=links,
+        labels=labels,
     )
+
+
+def _read_links(container: str, texts: Iterable[str]) -> tuple[tuple[str, str], ...]:
+    """Parse links of the forms ``NAME[:ALIAS]`` and ``/NAME:/CONTAINER/ALIAS``.
+
+    Source: moby ``opts/opts.go``, ``ParseLink``.
+    """
+    links = {}
+    for text in texts:
+        name, _, alias = text.partition(":")
+        alias = alias.rpartition("/")[2] if name.startswith("/") else alias
+        if alias and max(len(name), len(alias)) <= MAX_NAME:
+            links[alias] = name.removeprefix("/")
+    if len(links) > MAX_LINKS:
+        log.warning("links.too_many", container=container, limit=MAX_LINKS)
+    return tuple(links.items())[:MAX_LINKS]

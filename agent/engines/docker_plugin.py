@@ -17,6 +17,7 @@ from agent.engines.detect import root_of
 from agent.engines.docker import Docker
 from agent.engines.driver import Driver, check_docker_labels
 from agent.engines.host import CONNECTED, HostEngine
+from agent.engines.lan_containers import LanContainers
 from agent.engines.networks import EngineNetworks
 from agent.engines.restarts import after_outages, restart_failed
 from agent.networks import NetnsOwner, Networks, NetworksGate
@@ -101,6 +102,8 @@ class DockerPlugin:
 
         async with asyncio.TaskGroup() as group:
             group.create_task(self.networks.run(in_use))
+            lans = LanContainers(self._engine, self._docker, self.networks, networks, session)
+            group.create_task(lans.run())
             group.create_task(self._offer_dns_bypass(networks.dns))
             group.create_task(
                 after_outages(
@@ -214,7 +217,7 @@ class DockerPlugin:
         await self._refresh_container(container_id)
 
     async def _refresh_container(self, container_id: str) -> None:
-        """Update the names and labels of a container's endpoints."""
+        """Update the names, links and labels of a container's endpoints."""
         try:
             container = await self._docker.container(container_id)
         except EngineError:
@@ -237,5 +240,6 @@ class DockerPlugin:
                     container_name=container.name,
                     aliases=aliases,
                     labels=labels,
+                    links=container.links.get(endpoint_id, ()),
                     priority=container.priorities.get(endpoint_id, 0),
                 )

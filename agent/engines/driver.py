@@ -24,7 +24,7 @@ from typing import Any, Final
 import structlog
 
 from agent.dns.redirect import ADDRESS as ENGINE_RESOLVER
-from agent.engines.detect import TASK_OPTION
+from agent.engines.detect import TASK_OPTION, below
 from agent.engines.docker import SHORT_ID, Container
 from agent.engines.hosts_file import remove_address, unmap_address
 from agent.engines.links import NAME_OPTION, await_link, name_prefix, rename_link
@@ -323,9 +323,7 @@ class Driver:
         if lease is None:
             raise self._lease_lost()
         lease.is_joining = True
-        # /var/run is an absolute symbolic link, which would resolve outside dockerd's root.
-        sandbox = _text(request, "SandboxKey").replace("/var/run/", "/run/", 1)
-        netns = str(self.root / sandbox.lstrip("/"))
+        netns = str(below(self.root, _text(request, "SandboxKey")))
         networks = lease.networks
         task = lease.task
         interface = INTERFACE_PREFIX + endpoint_id[:SHORT_ID]

@@ -13,16 +13,20 @@ import structlog
 
 from agent.engines.docker import Docker, EngineNetwork
 from agent.engines.plugin import NAME
-from agent.networks.network import is_overlay
+from agent.networks.network import is_overlay, overlay_network
 from agent.watched import Watched, wait_for
 from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.client import EngineError
+from swarm.docker.network_copies import copy_name
 from swarm.errors import ConflictError, HostError, SwarmError
-from swarm.model import Network, NetworkAttachment
+from swarm.model import Annotations, Network, NetworkAttachment, NetworkSpec
 from swarm.util.ip import parse_interface
 
 SYNC_RETRY: Final = 10.0
 """Retry interval after the engine has refused to create or remove a network, in seconds."""
+
+LAN_DRIVERS: Final = frozenset({"ipvlan", "macvlan"})
+"""Drivers of node-local networks whose containers reach those on other nodes."""
 
 log = structlog.get_logger(component="engines")
 
@@ -112,6 +116,22 @@ class EngineNetworks:
             await self._create(network, name)
         return name
 
+    async def lans(self) -> dict[str, Network]:
+        """Return the swarm's macvlan and ipvlan networks in the engine, by the IDs of their copies.
+
+        They have only the ID, the name and the flag ``internal``.
+        """
+        async with self._lock:  # a new copy has its record only at the end
+            if not any(self._records.glob("*")):
+                return {}
+            known = await self._docker.networks()
+        lans = {}
+        for copy in known:
+            if copy.driver in LAN_DRIVERS and (swarm_id := self._swarm_id(copy)):
+                spec = NetworkSpec(annotations=Annotations(name=copy.name), internal=copy.internal)
+                lans[copy.id] = Network(id=swarm_id, spec=spec)
+        return lans
+
     async def withdraw(self) -> None:
         """Disconnect all containers from the swarm's networks, and remove those from Docker."""
         self._withdrawn = True
@@ -130,18 +150,17 @@ class EngineNetworks:
                 return True
             attachable: Mapping[str, Network] = {network.id: network for network in self.attachable}
             known = await self._docker.networks()
-            kept = {"", *attachable, *in_use()}
+            needed = in_use()
+            kept = {"", *attachable, *needed}
             accepted = [
                 await self._remove(copy) for copy in known if self._swarm_id(copy) not in kept
             ]
-            present = {(self._swarm_id(copy), copy.name) for copy in known}
+            present = {(self._swarm_id(copy), copy.name): copy for copy in known}
             refusals = {}
             for network in attachable.values():
                 name = network.spec.annotations.name
-                if (network.id, name) in present:
-                    continue
                 try:
-                    await self._docker.reconnect_stopped(name, await self._create(network, name))
+                    await self._offer(network, present, has_tasks=network.id in needed)
                 except SwarmError as error:
                     accepted.append(False)
                     if self._refusals.get(network.id) != str(error):
@@ -149,6 +168,26 @@ class EngineNetworks:
                     refusals[network.id] = str(error)
             self._refusals = refusals
         return all(accepted)
+
+    async def _offer(
+        self, network: Network, present: Mapping[tuple[str, str], EngineNetwork], *, has_tasks: bool
+    ) -> None:
+        """Make sure that standalone containers can use a network, with all of its subnets.
+
+        ``present`` has the engine's networks by swarm ID and name.
+        """
+        name = network.spec.annotations.name
+        if (copy := present.get((network.id, name))) is not None:
+            if not is_overlay(network):
+                return
+            subnets = {subnet.cidr for subnet in overlay_network(network).subnets}
+            additional = copy_name(name, len(subnets))
+            if subnets <= copy.subnets or (network.id, additional) in present:
+                return
+            if has_tasks or await self._docker.endpoints(copy.id) or not await self._remove(copy):
+                name = additional
+        await self._create(network, name)
+        await self._docker.reconnect_stopped(name)
 
     def _swarm_id(self, copy: EngineNetwork) -> str:
         """Return the swarm network ID for a Docker network, or "" if the user created it."""

@@ -128,7 +128,7 @@ class Gossiping:
             ),
             keys=self.keys(),
             rng=random.Random(),  # noqa: S311  # it only chooses peers and delays
-            on_change=networks.exchange.entry_changed,
+            on_change=networks.entry_changed,
         )
         gossip.intercept = self._intercept
         try:

@@ -42,6 +42,7 @@ import structlog
 
 from agent.member.address import Addresses, split_host_port
 from agent.networks.files import NetworkFiles
+from agent.networks.lans import lan_files
 from swarm.api import codec
 from swarm.contract import (
     BACKUP,
@@ -402,6 +403,7 @@ class RunDirectory:
     def wipe(self) -> None:
         """Delete the membership's files, but keep sockets and containers."""
         NetworkFiles(self.path).wipe()
+        lan_files(self.path).wipe()
         for name in ("session.json", "former-nodes", "gossip", "members.json"):
             (self.path / name).unlink(missing_ok=True)
 

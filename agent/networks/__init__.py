@@ -20,6 +20,8 @@ A detach does the same in reverse. A network is removed from the node with its l
 Records from other nodes arrive in ``exchange``, which passes them through ``network`` into the same
 table. ``absent_peers`` decides how long they outlast their node.
 
+``lans`` shares the names on macvlan and ipvlan networks, which the engine connects by itself.
+
 ``ingress`` keeps the node on the ingress network. ``records`` converts an endpoint into
 gossip records, and ``operations`` shields changes from a client's disconnection. ``routes`` chooses
 the holders of floating addresses and gateway prefixes. ``route_updater`` watches the containers'

@@ -25,7 +25,14 @@ from swarm.errors import (
     SwarmError,
     UnavailableError,
 )
-from swarm.model import ContainerStatus, NetworkAttachment, Task, TaskState, TaskStatus
+from swarm.model import (
+    ContainerStatus,
+    NetworkAttachment,
+    NodeAvailability,
+    Task,
+    TaskState,
+    TaskStatus,
+)
 from swarm.reports.session import explain_no_session
 from swarm.util.ip import parse_interface
 
@@ -48,10 +55,14 @@ class Allocations:
     """Requests container addresses from the managers, and releases them.
 
     Releases are not saved: after a restart, a task without an endpoint is released again.
+
+    Attributes:
+        availability: the node's. Docker's managers allocate nothing unless it is active.
     """
 
     def __init__(self, session: Session) -> None:
         self._session = session
+        self.availability = NodeAvailability.ACTIVE
         self._waiting: dict[str, asyncio.Future[Task]] = {}
         self._releases: asyncio.Queue[str] = asyncio.Queue()
         self._releasing: set[str] = set()
@@ -61,7 +72,8 @@ class Allocations:
         """Allocate ``addresses`` on a network, or any free ones, and return their task.
 
         Raises:
-            UnavailableError: no manager can be reached, or the swarm has no leader.
+            UnavailableError: no manager can be reached, or the swarm has no leader, or its
+                managers wait for the node to be active.
             DeadlineError: the manager did not allocate them in time.
             SwarmError: the manager refused.
         """
@@ -78,14 +90,27 @@ class Allocations:
                 except (UnavailableError, StaleError) as error:
                     lost = error
                 return await self._repeat(target, container_id, addresses)
+        except PreconditionError as error:
+            # Compatibility with 0.5 and earlier: their managers refuse a node that is not active.
+            self._blame_availability(error)
+            raise
         except TimeoutError as error:
             if reason := self._session.last_error:
                 raise UnavailableError(explain_no_session(reason)) from error
             if lost is not None:
                 raise UnavailableError(str(lost)) from error
+            self._blame_availability(error)
             raise DeadlineError(
                 f"attaching to network {target} failed: the manager did not assign an address "
                 f"within {ATTACH_TIMEOUT:.0f} s"
+            ) from error
+
+    def _blame_availability(self, error: Exception) -> None:
+        """Raise UnavailableError unless the node is active, so that the container is retried."""
+        if self.availability is not NodeAvailability.ACTIVE:
+            raise UnavailableError(
+                f"this node's availability is {self.availability.name.lower()}, and its managers "
+                "assign it no addresses: make it active"
             ) from error
 
     async def _request(self, target: str, container_id: str, addresses: tuple[str, ...]) -> Task:

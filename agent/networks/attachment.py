@@ -6,18 +6,22 @@ import hashlib
 import ipaddress
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from typing import Final
 
 from agent.dataplane import LocalEndpoint, OverlayNetwork
+from agent.dns.names import Links, fold
 from agent.ports.hostports import HostPort
 from swarm.errors import ConflictError, InvalidArgumentError
-from swarm.model import PortConfig, PortProtocol, PublishMode
+from swarm.model import NetworkAttachment, PortConfig, PortProtocol, PublishMode, Task
+from swarm.settings import addressing
 from swarm.util.ip import IPAddress, parse_interface
 
 MAX_ALIASES: Final = 64
+MAX_LINKS: Final = 1024
+"""Maximum number of a container's links on one network."""
 MAX_INTERFACES: Final = 256
 MAX_NAME: Final = 253
 """Maximum length of a DNS name, in characters."""
@@ -62,8 +66,9 @@ class ServiceConfig:
         weight: its share of new connections.
         sticky: a client's connections all go to the same backend.
         prefer_local: prefer backends on the client's own node.
-        ipv4_only: the command does not listen on IPv6, so its IPv6 address is not a backend for
-            published ports.
+        ipv4_ports: the targets on which the command listens only on IPv4, as ``PORT/PROTOCOL``.
+            Its IPv6 address is not a backend for their published ports.
+        ipv4_only: that holds for all ports. Compatibility with 0.5 and earlier: they saved this.
         slot: the number of the task's slot; 0 if it has none.
         early: the task's names are announced while it is starting: it is healthy, or its service
             asks for that.
@@ -79,10 +84,35 @@ class ServiceConfig:
     weight: int = 1
     sticky: bool = False
     prefer_local: bool = False
+    ipv4_ports: tuple[str, ...] = ()
     ipv4_only: bool = False
     slot: int = 0
     early: bool = False
     named_ports: tuple[str, ...] = ()
+
+    @property
+    def ipv6_ports(self) -> tuple[str, ...]:
+        """The ``ports`` for which the task's IPv6 address is a backend."""
+        if self.ipv4_only:
+            return ()
+        excluded = set(self.ipv4_ports)
+        return tuple(port for port in self.ports if port.rpartition(":")[2] not in excluded)
+
+
+def names_of_task(task: Task, assigned: NetworkAttachment) -> ServiceConfig:
+    """Return the settings that determine a task's DNS names on one of its networks."""
+    is_ingress = assigned.network.spec.ingress
+    names = addressing.parse_lenient({} if is_ingress else task.service_annotations.labels)
+    return ServiceConfig(
+        service_id=task.service_id,
+        service_name=task.service_annotations.name,
+        aliases=assigned.aliases,
+        slot=0 if is_ingress else task.slot,
+        early=names.early,
+        named_ports=tuple(
+            f"{name}:{number}/{protocol}" for (name, protocol), number in names.named_ports.items()
+        ),
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -167,6 +197,8 @@ class Attachment:
         published: the ports that are published, with the numbers they got.
         waiting: the engine has not moved the interface into the container yet, or is taking it
             back. It is not announced meanwhile.
+        links: (alias, name) pairs that only this container resolves, or None until its engine has
+            reported them.
     """
 
     endpoint_id: str
@@ -189,6 +221,12 @@ class Attachment:
     service: ServiceConfig | None = None
     waiting: bool = False
     labels: Mapping[str, str] | None = field(default_factory=dict)
+    links: tuple[tuple[str, str], ...] | None = ()
+
+    @property
+    def sandbox(self) -> str:
+        """Identifies the network namespace, even if the path to Docker's root directory changes."""
+        return self.netns.rpartition("/")[2] if self.owner is NetnsOwner.DOCKER else self.netns
 
     @property
     def ips(self) -> list[IPAddress]:
@@ -265,7 +303,17 @@ def new_attachment(
         service=request.service,
         labels=request.labels,
         waiting=request.owner is NetnsOwner.DOCKER,
+        links=None if request.owner is NetnsOwner.DOCKER and request.service is None else (),
     )
+
+
+def links_of(attachments: Iterable[Attachment]) -> Links:
+    """Return the links of a container's endpoints, for its DNS server."""
+    links = {}
+    for attachment in attachments:
+        for alias, name in attachment.links or ():
+            links[attachment.network_id, fold(alias)] = fold(name)
+    return links
 
 
 def mac_of(address: str) -> str:

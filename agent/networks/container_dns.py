@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from agent.dns.redirect import ON_OVERLAY
 from agent.dns.resolvconf import copied_name_servers, name_servers
 from agent.dns.service import DnsService
-from agent.networks.attachment import Attachment, AttachRequest, NetnsOwner
+from agent.networks.attachment import Attachment, AttachRequest, NetnsOwner, links_of
 from agent.networks.local import LocalNetworks
 from agent.networks.records import limited_interface
 from swarm.linux.netns import netns_exists
@@ -32,7 +32,15 @@ class ContainerDns:
 
     async def update(self, container_id: str) -> None:
         """Serve the names of the container's networks, or stop the server if it has none."""
-        attachments = self._local.attachments(container_id)
+        container_id, *other_ids = self._ids_of(container_id)
+        for other_id in other_ids:
+            await self.service.stop(other_id)
+        overlays = self._local.attachments(container_id)
+        lans = self._local.lans
+        on_lans = (
+            lans.in_sandbox(overlays[0].sandbox) if overlays else lans.attachments(container_id)
+        )
+        attachments = [*overlays, *on_lans]
         if not attachments:
             await self.service.stop(container_id)
             return
@@ -45,10 +53,27 @@ class ContainerDns:
             container_id,
             first.netns,
             networks=self._search_order(attachments),
-            upstreams=self._upstreams(attachments),
+            upstreams=self._upstreams(overlays) if overlays else first.upstreams,
             replaces=_replaced_servers(first.owner),
             admit=functools.partial(gate.admit, interface) if interface else None,
+            links=links_of(attachments),
+            awaits_links=any(own.links is None for own in attachments),
         )
+
+    def _ids_of(self, container_id: str) -> list[str]:
+        """Return the IDs under which a container has endpoints, that of its DNS server first.
+
+        Its overlay endpoints have a placeholder if the engine was too busy to tell the real ID.
+        """
+        on_lans = self._local.lans.attachments()
+        if not on_lans:
+            return [container_id]
+        everything = [*self._local.attachments(), *on_lans]
+        sandboxes = {own.sandbox for own in everything if own.container_id == container_id}
+        if sandboxes.isdisjoint(own.sandbox for own in on_lans):
+            return [container_id]
+        ids = (own.container_id for own in everything if own.sandbox in sandboxes)
+        return list(dict.fromkeys(ids))
 
     def _search_order(self, attachments: Sequence[Attachment]) -> tuple[str, ...]:
         """Return the ids of a container's networks in DNS lookup order.
@@ -57,8 +82,9 @@ class ContainerDns:
         """
 
         def rank(attachment: Attachment) -> tuple[int, bool, str]:
-            network = self._local.by_id[attachment.network_id]
-            return -attachment.priority, network.overlay.internal, network.name
+            local = self._local.by_id.get(attachment.network_id)
+            spec = (local or self._local.lans.by_id[attachment.network_id]).network.spec
+            return -attachment.priority, spec.internal, spec.annotations.name
 
         if any(own.service or own.owner is NetnsOwner.DOCKER for own in attachments):
             attachments = sorted(attachments, key=rank)

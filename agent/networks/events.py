@@ -33,7 +33,7 @@ class ManagerEvents:
 
     def node_changed(self, node: Node) -> None:
         """Handle an update to this node's own Node object."""
-        self._networks.availability = node.spec.availability
+        self._allocations.availability = node.spec.availability
         self._local.ingress.node = node
         if self._local.restored.is_set():
             self._operations.start(self._local.ingress.update())

@@ -17,11 +17,12 @@ from agent.dataplane import Dataplane, VxlanCounters, WantedState
 from agent.dataplane.names import outbound_name
 from agent.dns import records
 from agent.dns.names import NameTable
-from agent.gossip import Gossip
+from agent.gossip import Gossip, TableChange
 from agent.networks.attachment import Attachment
 from agent.networks.exchange import EndpointExchange
 from agent.networks.files import NetworkFiles
 from agent.networks.ingress import Ingress
+from agent.networks.lans import Lans
 from agent.networks.network import LocalNetwork, overlay_network
 from agent.networks.route_updater import RouteUpdater
 from agent.networks.service_names import ServiceNames
@@ -47,7 +48,8 @@ class LocalNetworks:
     Each change holds the network's lock.
 
     Attributes:
-        by_id: the networks.
+        by_id: the overlay networks.
+        lans: the macvlan and ipvlan networks.
         restored: set once the endpoints of an earlier agent have been taken over.
     """
 
@@ -60,6 +62,7 @@ class LocalNetworks:
         balancer: Balancer,
         mesh: RoutingMesh,
         files: NetworkFiles,
+        lans: Lans,
         node: Node | None,
     ) -> None:
         self.vtep = vtep
@@ -76,6 +79,7 @@ class LocalNetworks:
         self.policy = Policies(session, dataplane, files.policies)
         self.service_names = ServiceNames(session, names, files.service_names)
         self.exchange = EndpointExchange(self.by_id, vtep, dataplane)
+        self.lans = lans
         self.ingress = Ingress(mesh, self.exchange, self.use, node)
         self._routes = RouteUpdater(self.by_id, self.exchange, self._update_routes)
         dataplane.liveness.watch(self._update_path_state)
@@ -96,6 +100,7 @@ class LocalNetworks:
         """Pass remote endpoints and routes on to the data plane until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._routes.run())
+            group.create_task(self.lans.run(self._dataplane))
             group.create_task(self.exchange.updates.run(self.exchange.check_absent_nodes))
             await self.updates.run(self._update_all_remote)
 
@@ -120,6 +125,14 @@ class LocalNetworks:
             self.exchange.publish(attachment)
         self.ingress.publish()
         self._routes.publish()
+        self.lans.set_gossip(gossip)
+
+    def entry_changed(self, change: TableChange) -> None:
+        """Apply a changed gossip entry."""
+        if change.network in self.lans.by_id:
+            self.lans.entry_changed(change)
+        else:
+            self.exchange.entry_changed(change)
 
     @asynccontextmanager
     async def use(self, network: Network) -> AsyncIterator[LocalNetwork]:
@@ -260,6 +273,7 @@ class LocalNetworks:
                 local.id, local.endpoints, adopted=True, is_ingress=local.network.spec.ingress
             )
         self.service_names.restore()
+        self.lans.restore()
         gone = await self._reconcile()
         self.policy.restored()
         await self.ingress.update()

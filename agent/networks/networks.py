@@ -32,7 +32,7 @@ from swarm.errors import (
     SwarmError,
 )
 from swarm.linux.netns import netns_exists
-from swarm.model import Network, NetworkAttachment, NodeAvailability, Task, TaskState
+from swarm.model import Network, NetworkAttachment, Task, TaskState
 from swarm.settings.balancing import Balancing
 from swarm.settings.policy import OUTBOUND
 
@@ -58,7 +58,6 @@ class Networks:
 
     Attributes:
         local: the networks on this node.
-        availability: the node's availability. Only active nodes accept standalone containers.
         changes: notified whenever an endpoint on this node is saved or removed.
     """
 
@@ -82,7 +81,6 @@ class Networks:
         self._operations = operations
         self.leases = Leases(allocations)
         self.expected = ExpectedEndpoints()
-        self.availability = NodeAvailability.ACTIVE
         self.changes = Changes()
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._lost_ports: dict[str, str] = {}  # why they were not restored, by endpoint id
@@ -97,7 +95,6 @@ class Networks:
             NotFoundError: no such network, or the network namespace is gone.
             ConflictError: the container is already on that network, or an address or port is taken.
             PermissionDeniedError: the network is not attachable.
-            PreconditionError: this node accepts no new containers.
             UnavailableError: no manager can be reached.
             DeadlineError: the manager did not allocate an address in time.
             HostError: the kernel refused.
@@ -192,12 +189,7 @@ class Networks:
                 await self.attach_task(request, task.task_id, task.assigned)
 
     def check_attach(self, request: AttachRequest) -> None:
-        """Raise SwarmError if this node or the container cannot take a standalone endpoint."""
-        if self.availability is not NodeAvailability.ACTIVE:
-            raise PreconditionError(
-                f"this node's availability is {self.availability.name.lower()}: "
-                "it accepts no new containers"
-            )
+        """Raise SwarmError if the container cannot take a standalone endpoint."""
         for attachment in self.attachments(request.container_id):
             network = self.local.by_id[attachment.network_id]
             if request.target in {network.id, network.name, attachment.target}:
@@ -331,32 +323,32 @@ class Networks:
         async with self.lock(container_id):
             await self._dns.update(container_id)
 
-    def set_stage(self, container_id: str, stage: Stage, *, ipv4_only: bool = False) -> None:
-        """Set and announce a service task's lifecycle stage, such as serving or draining.
+    def set_stage(self, container_id: str, stage: Stage) -> None:
+        """Set and announce a service task's lifecycle stage, such as serving or draining."""
+        self._change_service(container_id, stage=stage)
 
-        ``ipv4_only`` means that its command does not listen on IPv6. On IPv6 hosts, the agent then
-        relays IPv6 clients.
+    def set_ipv4_ports(self, container_id: str, ports: Iterable[tuple[str, int]]) -> None:
+        """Set and announce the (protocol, number) pairs on which a task accepts only IPv4.
+
+        If no other task accepts IPv6 on such a port, the agents relay its IPv6 clients.
         """
-        for attachment in self.attachments(container_id):
-            if attachment.service is not None and attachment.service.stage is not stage:
-                service = dataclasses.replace(attachment.service, stage=stage)
-                if ipv4_only and service.ports and self.local.vtep.version == 6:
-                    service = dataclasses.replace(service, ipv4_only=True)
-                changed = dataclasses.replace(attachment, service=service)
-                self.save(changed)
-                self._announce(changed)
+        texts = tuple(f"{number}/{protocol}" for protocol, number in sorted(ports))
+        self._change_service(container_id, ipv4_ports=texts, ipv4_only=False)
 
     def set_balancing(self, container_id: str, options: Balancing) -> None:
         """Set and announce a service task's load-balancing options."""
+        self._change_service(
+            container_id,
+            weight=options.weight,
+            sticky=options.sticky,
+            prefer_local=options.prefer_local,
+        )
+
+    def _change_service(self, container_id: str, **changes: Any) -> None:
         for attachment in self.attachments(container_id):
             if attachment.service is None:
                 continue
-            service = dataclasses.replace(
-                attachment.service,
-                weight=options.weight,
-                sticky=options.sticky,
-                prefer_local=options.prefer_local,
-            )
+            service = dataclasses.replace(attachment.service, **changes)
             if service != attachment.service:
                 changed = dataclasses.replace(attachment, service=service)
                 self.save(changed)

@@ -117,7 +117,7 @@ def endpoint_records(attachment: Attachment) -> dict[str, EndpointRecord]:
         vips = [
             vip for vip in service.virtual_ips if ipaddress.ip_address(vip).version == ip.version
         ]
-        ports = _by_prefixes(() if ip.version == 6 and service.ipv4_only else service.ports)
+        ports = _by_prefixes(service.ipv6_ports if ip.version == 6 else service.ports)
         records[key] = EndpointRecord(
             name=attachment.container_name,
             service_name=service.service_name,

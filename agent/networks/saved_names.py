@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import NamedTuple
 
 from agent.dns import records
-from agent.dns.names import NameTable
+from agent.dns.names import Links, NameTable
 from agent.networks import service_names
+from agent.networks.attachment import Attachment, links_of
 from agent.networks.files import NetworkFiles
+from agent.networks.lans import Lans, lan_files
 from agent.networks.network import LocalNetwork
 from agent.networks.records import limited_interface
 from agent.policy.directory import Description, Directory
@@ -24,12 +26,14 @@ from swarm.settings.policy import Mode
 class Saved(NamedTuple):
     """The state that the standby DNS server needs while no agent is running.
 
-    ``interfaces`` maps the id of each container with outbound rules to its outbound interface.
+    ``interfaces`` maps the id of each container with outbound rules to its outbound interface,
+    and ``links`` that of each container with links to those.
     """
 
     names: NameTable
     gate: NameGate
     interfaces: Mapping[str, str]
+    links: Mapping[str, Links]
 
 
 def saved_names(run_dir: Path) -> Saved:
@@ -64,4 +68,16 @@ def saved_names(run_dir: Path) -> Saved:
     for attachment in attachments:
         if interface := limited_interface([attachment]):
             interfaces[attachment.container_id] = interface
-    return Saved(names, gate, interfaces)
+    lans = Lans(names, lan_files(run_dir, tidy=False))
+    lans.restore()
+    return Saved(names, gate, interfaces, _links([*attachments, *lans.attachments()]))
+
+
+def _links(attachments: Sequence[Attachment]) -> dict[str, Links]:
+    """Return the links of each container that has any, by its ID."""
+    by_sandbox: dict[str, list[Attachment]] = {}
+    for attachment in attachments:
+        if attachment.links:
+            by_sandbox.setdefault(attachment.sandbox, []).append(attachment)
+    linking = (own for own in attachments if own.sandbox in by_sandbox)
+    return {own.container_id: links_of(by_sandbox[own.sandbox]) for own in linking}

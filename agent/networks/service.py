@@ -19,6 +19,7 @@ from agent.networks.attachment import Attachment
 from agent.networks.container_dns import ContainerDns
 from agent.networks.events import ManagerEvents
 from agent.networks.files import NetworkFiles
+from agent.networks.lans import Lans, lan_files
 from agent.networks.local import LocalNetworks
 from agent.networks.networks import Networks
 from agent.networks.operations import Operations
@@ -86,7 +87,10 @@ class NetworkService:
             held=held,
             clients=clients,
         )
-        local = LocalNetworks(vtep, session, dataplane, dns.names, balancer, mesh, files, node)
+        lans = Lans(dns.names, lan_files(run_dir))
+        local = LocalNetworks(
+            vtep, session, dataplane, dns.names, balancer, mesh, files, lans, node
+        )
         servers = ContainerDns(dns, local)
         self.networks = Networks(local, dataplane, allocations, ports, clients, servers, operations)
         self.events = ManagerEvents(self.networks, session, allocations, operations)
@@ -128,7 +132,9 @@ class NetworkService:
                 self._allocations.report(
                     attachment.attachment_id, TaskState.RUNNING, attachment.container_id
                 )
-        self._operations.start(self._restore_dns(running))
+        self._operations.start(
+            self._restore_dns([*running, *self.networks.local.lans.attachments()])
+        )
 
     async def _restore_dns(self, running: list[Attachment]) -> None:
         await self._refresh_dns(running)
@@ -159,6 +165,7 @@ class NetworkService:
     async def leave(self, within: float) -> None:
         """Disconnect everything. Managers have ``within`` seconds to confirm the releases."""
         await self.networks.detach_all(self.networks.attachments())
+        await self._refresh_dns(self.networks.local.lans.set_networks(()))
         await self._allocations.wait_released(within)
         try:
             await self._mesh.destroy()

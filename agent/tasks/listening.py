@@ -5,13 +5,16 @@ A backend that is announced before its first ``listen()`` would refuse connectio
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from agent.dns.redirect import ADDRESS as NAME_SERVER
 from agent.linux.sockets import Listener, listeners
 from swarm.errors import SwarmError
 from swarm.linux.netns import in_netns
+
+Port = tuple[str, int]
+"""A protocol and a port number."""
 
 EPHEMERAL_PORTS: Final = range(32768, 61000)
 """The ephemeral port range, whose UDP sockets are not treated as servers.
@@ -20,7 +23,7 @@ They usually belong to clients, such as musl's resolver.
 """
 
 
-def listening_versions(netns: str, ports: Collection[tuple[str, int]] = ()) -> set[int]:
+def listening_versions(netns: str, ports: Collection[Port] = ()) -> set[int]:
     """Return the IP versions on which a server is listening in a network namespace.
 
     If ``ports`` are given, as (protocol, number) pairs, only those count. Call this function in a
@@ -32,11 +35,27 @@ def listening_versions(netns: str, ports: Collection[tuple[str, int]] = ()) -> s
             return (listener.protocol, listener.port) in ports
         return listener.protocol != "udp" or listener.port not in EPHEMERAL_PORTS
 
+    return _versions(filter(is_server, _listeners_in(netns)))
+
+
+def versions_by_port(netns: str, ports: Iterable[Port]) -> dict[Port, set[int]]:
+    """Return the IP versions on which each port has a server. Call it in a worker thread."""
+    servers: dict[Port, list[Listener]] = {port: [] for port in ports}
+    for listener in _listeners_in(netns):
+        if (listener.protocol, listener.port) in servers:
+            servers[listener.protocol, listener.port].append(listener)
+    return {port: _versions(found) for port, found in servers.items()}
+
+
+def _listeners_in(netns: str) -> list[Listener]:
     try:
         with in_netns(netns):
-            servers = list(filter(is_server, listeners()))
+            return list(listeners())
     except (SwarmError, OSError):
-        return set()
+        return []
+
+
+def _versions(servers: Iterable[Listener]) -> set[int]:
     ips = [server.ip for server in servers if str(server.ip) != NAME_SERVER]
     reachable = [ip for ip in ips if not ip.is_loopback]
     return {ip.version for ip in reachable or ips}

@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 
 from agent.engines.detect import TASK_LABEL
 from agent.networks import ServiceConfig
+from agent.networks.attachment import names_of_task
 from agent.runtime import messages
 from agent.runtime.spec import ContainerSpec
 from swarm import specs
@@ -172,27 +173,17 @@ def service_config(task: Task, assigned: NetworkAttachment) -> ServiceConfig:
     network = assigned.network
     virtual_ips = () if task.endpoint is None else task.endpoint.virtual_ips
     options = balancing_options(task)
-    names = addressing.parse_lenient(
-        {} if network.spec.ingress else task.service_annotations.labels
-    )
-    return ServiceConfig(
-        service_id=task.service_id,
-        service_name=task.service_annotations.name,
+    return replace(
+        names_of_task(task, assigned),
         virtual_ips=tuple(
             str(parse_interface(vip.addr).ip)
             for vip in virtual_ips
             if vip.network_id == network.id and vip.addr
         ),
-        aliases=assigned.aliases,
         ports=published_ports(task, PublishMode.INGRESS) if network.spec.ingress else (),
         weight=options.weight,
         sticky=options.sticky,
         prefer_local=options.prefer_local,
-        slot=0 if network.spec.ingress else task.slot,
-        early=names.early,
-        named_ports=tuple(
-            f"{name}:{number}/{protocol}" for (name, protocol), number in names.named_ports.items()
-        ),
     )
 
 

@@ -24,12 +24,13 @@ from agent.tasks.container import (
     TaskContainer,
 )
 from agent.tasks.endpoints import overlays
-from agent.tasks.listening import listening_versions
+from agent.tasks.listening import listening_versions, versions_by_port
 from agent.watched import Changes, Watched
 from swarm.compat_messages import split_warnings
 from swarm.contract import ENGINE_WARNING
 from swarm.errors import InvariantError, SwarmError, UnavailableError
 from swarm.model import ContainerStatus, PortStatus, PublishMode, Task, TaskState, TaskStatus
+from swarm.util.backoff import Backoff
 
 _MESSAGES: Final = {
     TaskState.ACCEPTED: "accepted",
@@ -60,6 +61,7 @@ class TaskTiming:
         takeover: replaces ``listen`` for a task with published ports whose predecessor is still
             serving, as with start-first. It is expected to listen, and no client is waiting for it.
         poll: the interval between checks for a listening socket.
+        recheck: the longest interval between checks whether a published port accepts IPv6.
         propagation: the minimum time between announcing that a backend is draining and stopping it.
             Other nodes need this time to notice. Docker engines also wait 2 seconds.
         successor: how long the only backend keeps serving while it waits for another. With
@@ -74,6 +76,7 @@ class TaskTiming:
     listen: float = 3.0
     takeover: float = 30.0
     poll: float = 0.05
+    recheck: float = 30.0
     propagation: float = 2.0
     successor: float = 1.0
     drain: float = 10.0
@@ -366,13 +369,29 @@ class ServiceTask:
             if versions or self._is_overdue(loop.time() - began):
                 if not versions:
                     await self.container.observe(patient=True)  # check that it is still running
+                await self._check_ipv6()
                 if is_well():
-                    self._networks.set_stage(self._id, Stage.SERVING, ipv4_only=versions == {4})
+                    self._networks.set_stage(self._id, Stage.SERVING)
                 break
             self._networks.announce_names(self._id)
             await self._changes.changed(self._timing.poll)  # the kernel does not report a listen()
         if is_well():
             self.report_container()
+
+    async def _check_ipv6(self) -> bool:
+        """Announce the mesh's ports that accept only IPv4. Return whether no check needs to follow.
+
+        A server may open its ports, or its sockets for the two IP versions, at different times.
+        """
+        for attachment in self._networks.attachments(self._id):
+            in_mesh = attachment.service is not None and attachment.service.ports
+            if in_mesh and any(ip.version == 6 for ip in attachment.ips):
+                ports = spec.target_ports(self.task)
+                found = await asyncio.to_thread(versions_by_port, attachment.netns, ports)
+                ipv4_ports = [port for port, versions in found.items() if versions == {4}]
+                self._networks.set_ipv4_ports(self._id, ipv4_ports)
+                return all(6 in versions for versions in found.values())
+        return True
 
     def _is_overdue(self, seconds: float) -> bool:
         """Return whether to stop waiting for the task to listen, and treat it as running."""
@@ -394,9 +413,12 @@ class ServiceTask:
         ended.add_done_callback(lambda _: self._changes.notify())
         try:
             await self._announce(ended)
+            rechecks = Backoff(self._timing.poll, self._timing.recheck)
+            is_settled = False
             while not ended.done() and not self._should_stop:
                 self._networks.set_balancing(self._id, spec.balancing_options(self.task))
-                await self._changes.changed()
+                await self._changes.changed(None if is_settled else rechecks.failed())
+                is_settled = is_settled or await self._check_ipv6()
             stopping = not ended.done()
             if ended.done():
                 await ended

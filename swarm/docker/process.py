@@ -62,6 +62,20 @@ def parse_settings(text: str | None) -> dict[str, Any]:
     raise HostError("Docker's configuration file is not a JSON object, so Docker would not start")
 
 
+def exec_root(proc: Path) -> str:
+    """Return the directory of dockerd's runtime state, given its ``/proc`` directory.
+
+    Raises:
+        HostError, OSError: its configuration cannot be read.
+    """
+    chosen = next(flag_values(read_strings(proc / "cmdline"), "exec-root"), "")
+    if not chosen:
+        with contextlib.suppress(FileNotFoundError):
+            settings = parse_settings(_config_path(proc).read_text(errors="replace"))
+            chosen = str(settings.get("exec-root") or "")
+    return chosen or "/var/run/docker"
+
+
 def _config_path(proc: Path) -> Path:
     name = next(flag_values(read_strings(proc / "cmdline"), "config-file"), DEFAULT_CONFIG)
     return proc / ("root" if name.startswith("/") else "cwd") / name.lstrip("/")

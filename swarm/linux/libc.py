@@ -19,6 +19,7 @@ MS_REC = 0x4000
 MS_PRIVATE = 0x4_0000
 MS_SHARED = 0x10_0000
 MNT_DETACH = 0x2
+IN_CREATE = 0x100
 _MFD_CLOEXEC = 0x1
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 """System call numbers, which are the same on all architectures except Alpha and MIPS.
@@ -55,6 +56,17 @@ def pidfd_open(pid: int) -> int:
 def pidfd_send_signal(descriptor: int, number: int) -> None:
     """Send a signal to the process that a descriptor refers to."""
     _syscall("pidfd_send_signal", _PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
+
+
+def inotify(path: os.PathLike[str], mask: int) -> int:
+    """Return a non-blocking descriptor that reports the given events of a file or directory."""
+    descriptor = _check(_libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC), "inotify_init1")
+    try:
+        _check(_libc.inotify_add_watch(descriptor, os.fsencode(path), mask), "inotify_add_watch")
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor
 
 
 def ptrace(request: int, pid: int, data: int = 0) -> None:

@@ -9,7 +9,6 @@ import pytest
 from support.docker.mixed import Mixed
 
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, types_pb2
-from swarmctl.lab.engine import IMAGE
 from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.interop, pytest.mark.long]
@@ -37,8 +36,8 @@ def rejoin(mixed: Mixed) -> None:
     mixed.await_state("d2", types_pb2.NODE_STATE_READY)
 
 
-def test_no_container_is_attached_on_a_closed_node(mixed: Mixed, network: str) -> None:
-    """A drained or paused engine keeps its attachments, but gets no new ones until active."""
+def test_containers_stay_and_start_on_a_closed_node(mixed: Mixed, network: str) -> None:
+    """The availability of an engine concerns only services."""
     mixed.serve("d1", "before", network)
     mixed.idle("w1", "looker", network)
     mixed.eventually_pings("w1", "looker", "before")
@@ -47,14 +46,11 @@ def test_no_container_is_attached_on_a_closed_node(mixed: Mixed, network: str) -
             mixed.cluster.swarm("m1", "node", "update", "--availability", availability, "d1")
             row = json.loads(mixed.cluster.swarm("m1", "node", "inspect", "d1"))[0]
             assert row["Spec"]["Availability"] == availability
-            refused = mixed["d1"].attempt("run", "--rm", "--network", network, IMAGE, "sleep", "1")
-            assert refused.returncode == 125, refused.stdout
-            assert availability in refused.stderr
+            mixed.idle("d1", availability, network)
+            mixed.eventually_pings("w1", "looker", availability)
             assert mixed.pings("w1", "looker", "before")
     finally:
         mixed.cluster.swarm("m1", "node", "update", "--availability", "active", "d1")
-    mixed.idle("d1", "after", network)
-    mixed.eventually_pings("w1", "looker", "after")
 
 
 def test_labels_are_kept_and_shown(mixed: Mixed) -> None:

@@ -133,7 +133,6 @@ def test_what_the_agent_refuses_is_an_error_only_if_it_runs_here(engine, tmp_pat
         "device": ("error", "/dev/null"),
         "windows": ("warning", "Windows"),
         "parked": ("warning", "'www'"),
-        "c" * 12: ("error", "availability is pause"),
     }
     assert findings.keys() == expected.keys(), findings
     for name, (severity, words) in expected.items():

@@ -129,6 +129,86 @@ def test_options_of_docker_run_and_network_connect(hosts: Engines, blue: str) ->
         hosts.cluster.remove_network("six", "inside")
 
 
+@pytest.mark.long
+def test_links_and_macvlan_names_outlast_the_daemons(hosts: Engines, blue: str) -> None:
+    lab = hosts.cluster.lab
+    for host, first in (("m1", 32), ("w1", 64)):
+        addresses = ("--subnet", "198.18.9.0/24", "--ip-range", f"198.18.9.{first}/28")
+        settings = ("--config-only", "-o", "parent=eth0", "lan-settings")
+        hosts.docker(host, "network", "create", *addresses, *settings)
+    create = "network create -d macvlan --scope swarm --attachable --config-from lan-settings lan"
+    swarm_docker(hosts, "m1", *create.split())
+
+    def check() -> None:
+        for client, name in (("linked", "db"), ("here", "there"), ("here", "yonder")):
+            assert hosts.page("m1", client, name).startswith("hello from")
+
+    try:
+        for host in hosts.engines:
+            hosts.await_network(host, "lan")
+        hosts.run("w1", "far", network="blue")
+        hosts.run("w1", "there", network="lan")
+        hosts.run("m1", "linked", "--link", "far:db", network="blue")
+        hosts.run("m1", "here", "--link", "there:yonder", network="lan")
+        check()
+        lab.kill("m1")
+        check()  # the keeper answers
+        lab.start("m1")
+        check()
+        hosts.docker("w1", "rename", "there", "renamed")
+        assert hosts.page("m1", "here", "renamed").startswith("hello from")
+    finally:
+        hosts.clear()
+        hosts.cluster.remove_network("lan")
+
+
+@pytest.mark.long
+def test_fixed_addresses_from_the_first_and_in_an_added_subnet(hosts: Engines) -> None:
+    """The node is drained, which concerns only services."""
+
+    def docker(command: str) -> str:
+        return swarm_docker(hosts, "w1", *command.split())
+
+    def address(name: str) -> str:
+        return docker(f"inspect -f {{{{.NetworkSettings.Networks.grown.IPAddress}}}} {name}")
+
+    hosts.cluster.network("grown", "--subnet", "10.61.0.0/24")
+    hosts.cluster.swarm("m1", "node", "update", "--availability", "drain", "w1")
+    try:
+        for host in hosts.engines:
+            hosts.await_network(host, "grown")
+        for number in (2, 3):
+            hosts.run("w1", f"c{number}", "--ip", f"10.61.0.{number}", network="grown")
+        hosts.cluster.swarm("m1", "network", "update", "--subnet", "10.61.1.0/24", "grown")
+        hosts.await_network("w1", "grown.subnets-2")
+        docker(f"run -d --name new --network grown --ip 10.61.1.50 {IMAGE} sleep 600")
+        docker("network disconnect grown c3")
+        docker("network connect --ip 10.61.1.51 grown c3")
+        assert (address("new"), address("c3")) == ("10.61.1.50", "10.61.1.51")
+        listed = docker("ps --filter network=grown --format {{.Names}}:{{.Networks}}")
+        assert sorted(listed.split()) == ["c2:grown", "c3:grown", "new:grown"]
+        assert hosts.page("w1", "new", "c2").startswith("hello from")
+        # The other engine had no container there, so its own socket knows the subnet, too.
+        hosts.run("m1", "other", "--ip", "10.61.1.52", network="grown")
+        assert hosts.page("m1", "other", "c3").startswith("hello from")
+        docker("network disconnect grown c3")
+        hosts.await_attachments("grown", 3)
+    finally:
+        hosts.cluster.swarm("m1", "node", "update", "--availability", "active", "w1")
+        hosts.clear()
+        hosts.cluster.remove_network("grown")
+    hosts.await_network("w1", "grown.subnets-2", exists=False)
+
+
+def swarm_docker(hosts: Engines, host: str, *words: str) -> str:
+    """Run the docker command on the daemon's socket, and not on the engine's."""
+    lab = hosts.cluster.lab
+    socket = lab.state.run_dir(host) / "docker.sock"
+    result = lab.run(host, "docker", "-H", f"unix://{socket}", *words, timeout=120)
+    assert result.returncode == 0, result.stderr
+    return result.stdout.strip()
+
+
 @pytest.mark.release
 def test_traffic_continues_while_agent_and_engine_are_killed(hosts: Engines, blue: str) -> None:
     engine, lab = hosts.engines["w1"], hosts.cluster.lab

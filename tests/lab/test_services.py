@@ -394,6 +394,15 @@ def test_the_ingress_network_is_made_anew_and_publishes_ipv6_too(cluster: Cluste
             answers = fetch_on(cluster, "w3", f"{target}:30086", 6)
             assert answers.count("hello") == 6, (act, answers)
     service.remove()
+    only_ipv4 = ("python3", "-m", "http.server", "--bind", "0.0.0.0", "80")
+    cluster.swarm("m1", "service", "create", "--name", "four", "-p", "30087:80", "--", *only_ipv4)
+    connect = ("python3", "-c", "import socket; socket.create_connection(('::1', 30087), 2)")
+    wait_until(
+        lambda: cluster.lab.run("w1", *connect).returncode == 0,
+        seconds=60,
+        what="clients of ::1 are not relayed to a task without IPv6",
+    )
+    cluster.swarm("m1", "service", "rm", "four")
     cluster.remove_network("svc-j", "ingress")
     cluster.swarm("m1", "network", "create", "--ingress", "ingress")
 

@@ -27,6 +27,7 @@ from swarm.errors import (
 )
 from swarm.linux.netns import in_netns
 from swarm.net.sockets import check_unix_path
+from swarm.reports.session import explain_no_session
 from swarm.util.ip import IPInterface, IPNetwork
 
 MAX_CALLS: Final = 256
@@ -169,7 +170,7 @@ class CniServer:
         if problem := self._no_traffic():
             raise ConnectivityError(f"the swarm's networks do not work on this node: {problem}")
         if problem := self._no_manager():
-            raise UnavailableError(f"no manager of the swarm can be reached: {problem}")
+            raise UnavailableError(explain_no_session(problem))
 
 
 async def _read(reader: asyncio.StreamReader) -> bytes:

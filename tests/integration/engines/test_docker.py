@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from agent.engines.detect import root_of
-from agent.engines.docker import _read_container
-from agent.networks.attachment import MAX_ALIASES
+from agent.engines.docker import read_container
+from agent.networks.attachment import MAX_ALIASES, MAX_LINKS
 
 ID = "c" * 64
 
@@ -33,15 +33,15 @@ def container(**endpoint: Any) -> Any:
     ],
 )
 def test_only_further_names_are_aliases(endpoint: dict[str, Any]) -> None:
-    found = _read_container(container(**endpoint))
+    found = read_container(container(**endpoint))
     assert (found.name, found.aliases) == ("web", {"e1": ("www",)})
 
 
 def test_aliases_are_limited() -> None:
     many = [f"alias{number}" for number in range(MAX_ALIASES + 9)]
-    found = _read_container(container(Aliases=["x" * 300, *many]))
+    found = read_container(container(Aliases=["x" * 300, *many]))
     assert found.aliases["e1"] == tuple(many[:MAX_ALIASES])
-    assert _read_container(container(Aliases=None)).aliases == {"e1": ()}
+    assert read_container(container(Aliases=None)).aliases == {"e1": ()}
 
 
 def test_an_engine_in_our_mount_namespace_has_our_root(tmp_path: Path) -> None:
@@ -52,3 +52,10 @@ def test_an_engine_in_our_mount_namespace_has_our_root(tmp_path: Path) -> None:
             root_of(path)
         engine.listen()
         assert root_of(path) == Path("/")
+
+
+def test_links_are_read_in_all_forms_and_limited() -> None:
+    found = read_container(container(Links=["db:store", "/cache:/web/redis", "plain"]))
+    assert found.links == {"e1": (("store", "db"), ("redis", "cache"))}
+    many = [f"db:alias{number}" for number in range(MAX_LINKS + 1)]
+    assert len(read_container(container(Links=many)).links["e1"]) == MAX_LINKS

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from agent.tasks.listening import listening_versions
+from agent.tasks.listening import listening_versions, versions_by_port
 from swarm.linux.netns import in_netns
 
 
@@ -25,3 +25,13 @@ def test_clients_and_side_ports_do_not_count(netns, protocol, port, published, v
         if protocol == "tcp":
             sock.listen()
         assert listening_versions(netns, published) == versions
+
+
+def test_each_port_has_its_own_ip_versions(netns):
+    with (
+        in_netns(netns),
+        socket.create_server(("", 80)),
+        socket.create_server(("", 81), family=socket.AF_INET6),
+    ):
+        found = versions_by_port(netns, [("tcp", 80), ("tcp", 81), ("udp", 80)])
+    assert found == {("tcp", 80): {4}, ("tcp", 81): {6}, ("udp", 80): set()}

@@ -328,6 +328,7 @@ class FakeDns:
     names: NameTable = field(default_factory=NameTable)
     served: dict[str, tuple[str, ...]] = field(default_factory=dict)
     upstreams: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    links: dict[str, Any] = field(default_factory=dict)
     errors: list[SwarmError] = field(default_factory=list)
 
     async def serve(
@@ -339,6 +340,8 @@ class FakeDns:
         upstreams: tuple[str, ...] = (),
         replaces: tuple[str, ...] = (),
         admit: object = None,
+        links: Any = None,
+        awaits_links: bool = False,
     ) -> None:
         await asyncio.sleep(0)
         if key not in self.served:
@@ -347,6 +350,7 @@ class FakeDns:
             self.log.append(("start_dns",))
         self.served[key] = networks
         self.upstreams[key] = upstreams
+        self.links[key] = None if awaits_links else links
 
     def restored(self) -> None:
         """There is no keeper."""

@@ -28,6 +28,7 @@ from swarm.errors import (
     InvalidArgumentError,
     NotFoundError,
     PreconditionError,
+    SwarmError,
 )
 from swarm.model import (
     NodeAvailability,
@@ -199,13 +200,16 @@ async def test_the_manager_reports_an_unknown_network(world: SampleNode) -> None
         assert world.dns.served == {CONTAINER: (network().id,)}
 
 
-async def test_a_drained_node_accepts_no_containers(world: SampleNode) -> None:
+async def test_a_drained_node_accepts_containers_if_its_managers_do(world: SampleNode) -> None:
     async with world.start() as networks:
         world.service.events.node_changed(
             model.Node(spec=model.NodeSpec(availability=NodeAvailability.DRAIN))
         )
-        with pytest.raises(PreconditionError, match="drain"):
+        world.session.errors.append(PreconditionError("node n1 accepts no attachments"))
+        with pytest.raises(SwarmError, match="availability is drain") as refusal:
             await networks.attach(request())
+        assert refusal.value.retryable  # so the container is started again
+        assert (await networks.attach(request())).addresses
 
 
 @pytest.mark.parametrize("step", ["put_network", "attach"])

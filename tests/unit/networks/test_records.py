@@ -5,6 +5,8 @@ from __future__ import annotations
 import ipaddress
 from typing import Any
 
+import pytest
+
 from agent.networks import Attachment, ServiceConfig, Stage
 from agent.networks.attachment import mac_of
 from agent.networks.records import endpoint_records, peer_records
@@ -52,11 +54,14 @@ def test_the_mac_follows_from_the_address() -> None:
     assert mac_of("fd00::1/64").startswith("02:42:")
 
 
-def test_the_ipv6_address_of_an_ipv4_server_is_no_backend_of_the_mesh() -> None:
-    service = ServiceConfig(stage=Stage.SERVING, ports=("53:53/udp",), ipv4_only=True)
+@pytest.mark.parametrize(
+    ("limit", "in_ipv6"), [({}, 2), ({"ipv4_ports": ("53/udp",)}, 1), ({"ipv4_only": True}, 0)]
+)
+def test_the_ipv6_address_of_an_ipv4_server_is_no_backend_of_the_mesh(limit, in_ipv6) -> None:
+    service = ServiceConfig(stage=Stage.SERVING, ports=("53:53/udp", "853:853/udp"), **limit)
     endpoint = attachment(service=service)
     ports = {
         each.endpoint_ip: len(each.ingress_ports) for each in endpoint_records(endpoint).values()
     }
-    assert ports == {"10.0.1.2": 1, "fd00::2": 0}
+    assert ports == {"10.0.1.2": 2, "fd00::2": in_ipv6}
     assert endpoint.local_endpoint().mesh_protocols == {"udp"}

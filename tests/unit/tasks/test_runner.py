@@ -143,7 +143,7 @@ class FakeNetworks:
     def announce_names(self, container_id: str) -> None:
         self.named = True
 
-    def set_stage(self, container_id: str, stage: Stage, *, ipv4_only: bool = False) -> None:
+    def set_stage(self, container_id: str, stage: Stage) -> None:
         for index, each in enumerate(self.held):
             part = each.service or ServiceConfig()
             if part.stage is not stage:
