@@ -18,13 +18,14 @@ from support.lab.cluster import Cluster
 from support.namespaces import conversations
 
 from bench.exchanges import WORKLOADS, Route, connects
-from bench.fastpath import FAST, NODES, ROUNDS, SAME, TWO, _addresses, _cable, _docker, _resolve
+from bench.fastpath import FAST, NODES, SAME, TWO, _addresses, _cable, _docker, _resolve
 from bench.rounds import alternate, compare
 from bench.table import Row, SkippedError, progress
 from swarmctl.lab import engine
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.processes import wait_until
 
+ROUNDS = 50
 TARGET = 0.95
 NEAR, FAR = NODES[FAST]
 IDLE = ("--network", "net1", "--", "sleep", "3600")
