@@ -18,7 +18,14 @@ from agent.dataplane.kernel import conntrack_usage, preflight
 from agent.dataplane.kernel.conntrack_usage import Usage
 from agent.dataplane.key_exchange import KeyExchange
 from agent.dataplane.liveness import Liveness
-from agent.dataplane.model import DataplaneSettings, DataplaneStats, IpsecKey, LocalEndpoint
+from agent.dataplane.model import (
+    DataplaneSettings,
+    DataplaneStats,
+    IpsecKey,
+    LocalEndpoint,
+    ReconcileFailure,
+    RemoteEndpoint,
+)
 from agent.dataplane.names import HOST_SCOPE
 from agent.dataplane.paths import Paths
 from agent.dataplane.plan import liveness_rules, timeouts
@@ -32,6 +39,7 @@ from agent.nft.writer import TableWriter
 from agent.places import HOST, ContainerNetns, Place
 from swarm.errors import NotFoundError
 from swarm.reports.problems import Problem
+from swarm.util.ip import IPAddress
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -175,7 +183,6 @@ class Dataplane:
     put_network = _changing_paths(Reconciler.put_network)
     remove_network = _changing_paths(Reconciler.remove_network)
     detach = _changing_paths(Reconciler.detach)
-    change_remote_endpoints = _changing_paths(remote.change_remote_endpoints)
     change_vips = _in_worker(Reconciler.change_vips)
     set_routes = _in_worker(Reconciler.set_routes)
     examine_path = _in_worker(Reconciler.examine_path)
@@ -286,6 +293,25 @@ class Dataplane:
             container=endpoint.container,
             milliseconds=round(duration * 1000, 1),
         )
+
+    async def change_remote_endpoints(
+        self, network_id: str, changes: Mapping[IPAddress, RemoteEndpoint | None]
+    ) -> tuple[ReconcileFailure, ...]:
+        """See :func:`agent.dataplane.remote.change_remote_endpoints`."""
+
+        def change(node: Reconciler) -> tuple[tuple[ReconcileFailure, ...], bool]:
+            network = node.networks[network_id]
+            before = network.peers.changes
+            failures = remote.change_remote_endpoints(node, network_id, changes)
+            return failures, network.peers.changes != before
+
+        has_new_paths = True
+        try:
+            failures, has_new_paths = await self._call(change)
+        finally:
+            if has_new_paths:
+                self.liveness.outdated.set()
+        return failures
 
     async def set_keys(self, keys: Iterable[IpsecKey]) -> None:
         """Replace the IPsec keys of encrypted networks, at most three, without losing packets.

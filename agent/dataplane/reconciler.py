@@ -69,7 +69,7 @@ class Reconciler:
         self.underlay = Underlay(settings, kernel, networks)
         self.senders = Senders(settings, runner, networks)
         self.mesh = MeshConnection(runner, networks, self.forwarding)
-        self.tables = TableWriter(self.run_in, settings.state_dir, companion=timeouts_table)
+        self.tables = TableWriter(self._enter, settings.state_dir, companion=timeouts_table)
         kernel.on_transaction = self._note_transaction
 
     def _note_transaction(self, scope: str) -> None:
@@ -138,6 +138,11 @@ class Reconciler:
 
         The function must not block or modify the reconciler's kernel objects.
         """
+        if not isinstance(place, ContainerNetns):
+            self.kernel.expire_resets()  # the step may count connections
+        return self._enter(place, step)
+
+    def _enter(self, place: Place, step: Callable[[Nftables], T]) -> T:
         if isinstance(place, ContainerNetns):
             with in_netns(place.path), Nftables() as nft:
                 return step(nft)

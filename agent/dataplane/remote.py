@@ -58,18 +58,19 @@ def _change(
     node: Reconciler, network: WantedNetwork, put: list[RemoteEndpoint], remove: list[IPAddress]
 ) -> None:
     affected = network.affected([*(endpoint.ip for endpoint in put), *remove], put)
-    before = network.remote_state(affected)
-    encrypted = network.requested.encrypted
-    announced = peer_formats(network) if encrypted else set()
     old = [network.remote[ip] for ip in affected if ip in network.remote]
+    vteps = {endpoint.vtep for endpoint in (*old, *put)}
+    before = network.remote_state(affected, vteps)
+    encrypted = network.requested.encrypted
+    announced = peer_formats(network, vteps=vteps) if encrypted else set()
     for ip in remove:
         network.remove_remote_endpoint(ip)
     for endpoint in put:
         network.add_remote_endpoint(endpoint)
-    after = network.remote_state(affected)
+    after = network.remote_state(affected, vteps)
     try:
         node.senders.accept({endpoint.vtep for endpoint in put})
-        if encrypted and not peer_formats(network) <= announced:
+        if encrypted and not peer_formats(network, vteps=vteps) <= announced:
             node.encryption.extend()
         node.runner.change(network.router, before, after)
     except SwarmError:
@@ -79,5 +80,5 @@ def _change(
             network.add_remote_endpoint(endpoint)
         raise
     finally:
-        if encrypted and peer_formats(network) != announced:
+        if encrypted and peer_formats(network, vteps=vteps) != announced:
             node.remove_unused_rules()

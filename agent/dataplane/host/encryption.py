@@ -43,12 +43,17 @@ from swarm.reports.facts import DifferenceFacts, KeyFacts
 from swarm.util.ip import IPAddress
 
 
-def peer_formats(*networks: WantedNetwork) -> set[tuple[bool, bool, IPAddress]]:
-    """Return a set of (is alive, supports ESP in UDP, tunnel address) tuples for the peers."""
+def peer_formats(
+    *networks: WantedNetwork, vteps: Collection[IPAddress] | None = None
+) -> set[tuple[bool, bool, IPAddress]]:
+    """Return a set of (is alive, supports ESP in UDP, tunnel address) tuples for the peers.
+
+    With ``vteps``, only those peers are considered.
+    """
     return {
         (not endpoint.stale, endpoint.esp_in_udp, endpoint.vtep)
         for network in networks
-        for endpoint in network.remote.values()
+        for endpoint in network.peers.examples(vteps)
     }
 
 

@@ -201,7 +201,6 @@ class Kernel:
 
     def run(self, scope: str, step: Callable[[Nftables], T]) -> T:
         """Run a function in a scope's network namespace."""
-        self.expire_resets()  # the step may count connections
         with self._inside(scope):
             return step(self._nft(scope))
 

@@ -79,7 +79,7 @@ class Fabric(ABC):
 
     @abstractmethod
     def node_objects(self, endpoints: Iterable[RemoteEndpoint]) -> Iterable[KernelObject]:
-        """Return the objects for the other nodes, given all remote endpoints."""
+        """Return the objects for other nodes, given one of each kind of their endpoints."""
 
     def service_objects(
         self,

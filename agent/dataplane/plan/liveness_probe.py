@@ -60,7 +60,7 @@ def _answering_peers(network: WantedNetwork) -> set[IPAddress]:
 
     A host that migrates to or from Docker has endpoints of both kinds for a while.
     """
-    remote = network.remote.values()
+    remote = list(network.peers.examples())
     engines = {endpoint.vtep for endpoint in remote if not endpoint.answers_probes}
     return {endpoint.vtep for endpoint in remote} - engines
 

@@ -39,6 +39,7 @@ from agent.dataplane.plan.objects import (
     host_network,
     keyed,
 )
+from agent.dataplane.plan.peers import Peers
 from agent.dataplane.plan.routed import RoutedFabric
 from agent.dataplane.plan.timeouts import TCP_SYSCTLS, UDP_SYSCTLS
 from swarm.errors import ConflictError, InvalidArgumentError, NotFoundError
@@ -88,6 +89,7 @@ class WantedNetwork:
         endpoints: the local endpoints, by id.
         owners: id of the local endpoint that has an address, a MAC or a port's name.
         remote: remote endpoints by address; those with the address of a local one are not used.
+        peers: the nodes of the remote endpoints.
         vips: service addresses that the router answers for.
         routes: for each floating address and gateway's prefix that has a holder, the holder's own
             address.
@@ -103,6 +105,7 @@ class WantedNetwork:
     endpoints: dict[str, LocalEndpoint] = field(default_factory=dict)
     owners: dict[IPAddress | str, str] = field(default_factory=dict)
     remote: dict[IPAddress, RemoteEndpoint] = field(default_factory=dict)
+    peers: Peers = field(default_factory=Peers, compare=False)
     vips: set[IPAddress] = field(default_factory=set)
     routes: dict[IPNetwork, IPAddress] = field(default_factory=dict)
     _sharing: dict[tuple[str, str], set[IPAddress]] = field(default_factory=dict)
@@ -196,16 +199,18 @@ class WantedNetwork:
     @property
     def vteps(self) -> frozenset[IPAddress]:
         """The tunnel endpoints of all other nodes with endpoints on this network."""
-        return frozenset({endpoint.vtep for endpoint in self.remote.values()})
+        return frozenset(self.peers.vteps)
 
     def add_remote_endpoint(self, endpoint: RemoteEndpoint) -> None:
         self.remove_remote_endpoint(endpoint.ip)
         self.remote[endpoint.ip] = endpoint
         key = self._fdb_keys[endpoint.ip] = self._fdb_key(endpoint)
         self._sharing.setdefault(key, set()).add(endpoint.ip)
+        self.peers.add(endpoint, self.requested.vni_of(self._subnet(endpoint.ip)))
 
     def remove_remote_endpoint(self, ip: IPAddress) -> None:
-        if self.remote.pop(ip, None) is not None:
+        if endpoint := self.remote.pop(ip, None):
+            self.peers.remove(endpoint, self.requested.vni_of(self._subnet(ip)))
             key = self._fdb_keys.pop(ip)
             self._sharing[key].discard(ip)
             if not self._sharing[key]:
@@ -257,7 +262,7 @@ class WantedNetwork:
             *self.remote_objects(self.remote),
             *self.service_objects(self.vips),
         ]
-        wanted += (*self.route_objects(), *self.fabric.node_objects(self.remote.values()))
+        wanted += (*self.route_objects(), *self.fabric.node_objects(self.peers.examples()))
         for endpoint in self.endpoints.values():
             wanted += self.endpoint_objects(endpoint)
         return keyed(wanted)
@@ -330,9 +335,12 @@ class WantedNetwork:
             yield Route(target=host_network(ip), kind="unicast", ifname=device)
             yield from self.fabric.remote_objects(endpoint, device)
 
-    def remote_state(self, ips: Collection[IPAddress]) -> ScopeState:
-        """Return the kernel objects that a change to the remote endpoints ``ips`` can affect."""
-        of_nodes = self.fabric.node_objects(self.remote.values())
+    def remote_state(self, ips: Collection[IPAddress], vteps: Iterable[IPAddress]) -> ScopeState:
+        """Return the kernel objects that a change to the remote endpoints ``ips`` can affect.
+
+        ``vteps`` are the nodes that have these endpoints before or after the change.
+        """
+        of_nodes = self.fabric.node_objects(self.peers.examples(vteps))
         return keyed((*self.remote_objects(ips), *self.route_objects(ips), *of_nodes))
 
     def service_objects(self, ips: Iterable[IPAddress]) -> Iterator[KernelObject]:
