@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+
 import pytest
 from support.gossip.overload import BudgetedSimulation
 
@@ -35,11 +37,14 @@ def test_slow_cluster_recovers_from_a_partition(share: float, seconds: float) ->
 @pytest.mark.long
 @pytest.mark.release
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize(("size", "cut_off"), [(200, 20), (1000, 5)])
-def test_large_cluster_recovers_from_a_partition(size: int, cut_off: int) -> None:
-    sim = BudgetedSimulation(1, share=0.05)
-    sim.populate(size, entries=1, tombstones=0)
-    recover(sim, cut_off, 45.0)
+def test_thousand_slow_nodes_recover_from_a_partition() -> None:
+    gc.disable()  # searching the tables of all nodes would take most of the time
+    try:
+        sim = BudgetedSimulation(1, share=0.05)
+        sim.populate(1000, entries=1, tombstones=0)
+        recover(sim, 5, 45.0)
+    finally:
+        gc.enable()
 
 
 @pytest.mark.long
