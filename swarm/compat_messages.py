@@ -30,6 +30,19 @@ def reports_clone(node_message: str) -> bool:
     return node_message.startswith(CLONE_PREFIX)
 
 
+def clone_addresses(node_message: str) -> list[str]:
+    """Return the addresses of the clones that a node's status message reports."""
+    if not reports_clone(node_message):
+        return []
+    addresses, _, _ = node_message.removeprefix(CLONE_PREFIX).partition(". ")
+    return addresses.split(", ")
+
+
+def is_unknown_node(error: str, node_id: str) -> bool:
+    """Return whether a manager has refused a session because it does not know the node."""
+    return error.endswith(f"node {node_id} not found")
+
+
 def split_obstacle(message: str) -> tuple[str, str]:
     """Split an update's message into its status and its "waiting for ..." clause, if any."""
     status, separator, obstacle = message.partition("; waiting for ")

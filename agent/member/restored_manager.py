@@ -21,6 +21,7 @@ from agent.member.manager_client import ManagerClient
 from agent.member.restore_notice import PREFIX, RestoreNotice, notice_untrusted, sign_notice
 from agent.member.state import MemberInfo
 from agent.session.events import SessionEvent, SessionLost, SessionOpened
+from swarm.compat_messages import is_unknown_node
 from swarm.contract import GOSSIP_PORT
 from swarm.errors import SwarmError, WireError
 from swarm.identity.certs import Credentials
@@ -141,7 +142,7 @@ class RestoreWatcher:
             case SessionLost(peer=peer, reason=reason):
                 if self._lost_at is None:
                     self._lost_at = self._clock()
-                if peer is not None and reason.endswith(f"node {self._info.node_id} not found"):
+                if peer is not None and is_unknown_node(reason, self._info.node_id):
                     self._stranger_to = peer.addr
             case _:
                 pass

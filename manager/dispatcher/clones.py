@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from manager.dispatcher.sessions import SECOND
+from swarm.compat_messages import clone_addresses
 from swarm.contract import CLONE_PREFIX, CLONE_REFUSAL
 from swarm.errors import BusyError, ConflictError
 
@@ -71,9 +72,7 @@ class Clones:
 
     def restore(self, node_id: str, address: str, report: str, now: int) -> None:
         """Continue to refuse the clones that the previous leader has reported."""
-        if report.startswith(CLONE_PREFIX):
-            address_list, _, _ = report.removeprefix(CLONE_PREFIX).partition(". ")
-            addresses = address_list.split(", ")
+        if addresses := clone_addresses(report):
             self._holders[node_id] = _Holder(address=address)
             self._duplicates[node_id] = {
                 clone: _DuplicateNode(seen_at=now, is_clone=True)
