@@ -45,6 +45,8 @@ class Feature(StrEnum):
     WITNESS = "witness"
     """Support for confirming to the leader that the host of a stopped daemon is alive."""
     BRIDGED_NETWORKS = "bridged-networks"
+    COMPOSE = "compose"
+    """Support for the labels in :mod:`swarm.settings.compose`."""
 
 
 SUPPORTED: Final = ",".join(sorted(Feature))

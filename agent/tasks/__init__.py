@@ -23,7 +23,7 @@ Start with ``task``, which implements this lifecycle.
 - ``logs``, ``engine_logs``: provide the output for ``service logs``.
 - ``exec``, ``engine_exec``, ``exec_output``: run the commands of ``service exec``.
 - ``devices``: the devices and privileges that this node offers.
-- ``health``, ``listening``: detect when a task is ready for connections.
+- ``health``, ``startup``, ``listening``: detect when a task is ready for connections.
 
 Containers are labelled with the id of their task, so a restarted agent finds running tasks.
 

@@ -38,6 +38,7 @@ class Observed:
         message: why the command could not be started, or has ended.
         healthy: False before the first successful health check, and after too many failures.
         unhealthy: too many health checks have failed, so the task must be replaced.
+        health_output: why the last health check has failed, if the task's status should show it.
         ports: the ports that the runtime publishes on this host.
         warnings: the engine's warnings, such as about a limit that it ignores. Only the snapshot
             that follows the container's creation has them.
@@ -50,6 +51,7 @@ class Observed:
     message: str = ""
     healthy: bool = True
     unhealthy: bool = False
+    health_output: str = ""
     ports: tuple[PortConfig, ...] = ()
     warnings: tuple[str, ...] = ()
 

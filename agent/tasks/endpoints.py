@@ -14,6 +14,7 @@ from agent.tasks import spec
 from agent.tasks.names import container_name
 from swarm.errors import InvalidArgumentError
 from swarm.model import NetworkAttachment, PublishMode, Task
+from swarm.settings.compose import container_names
 from swarm.settings.policy import OUTBOUND
 
 MAX_NETWORKS: Final = 64
@@ -51,6 +52,9 @@ def task_endpoints(
 ) -> list[TaskEndpoint]:
     """Build a task's endpoints. The caller adds the network namespace and outbound access."""
     limits = {key: text for key, text in task.service_annotations.labels.items() if key == OUTBOUND}
+    aliases = container_names(task.service_annotations.labels, task.slot)
+    if hostname:
+        aliases = (hostname, *aliases)
     endpoints = []
     for assigned in overlays(task):
         request = AttachRequest(
@@ -58,7 +62,7 @@ def task_endpoints(
             container_id=container_id,
             container_name=container_name(task),
             netns="",
-            aliases=(hostname,) if hostname else (),
+            aliases=aliases,
             outbound=False,
             upstreams=tuple(name_servers),
             service=spec.service_config(task, assigned),

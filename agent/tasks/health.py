@@ -13,7 +13,17 @@ from typing import Any, Final
 from swarm.docker.client import Engine, EngineError
 
 DEFAULT_INTERVAL: Final = 30.0
+DEFAULT_TIMEOUT: Final = 30.0
 DEFAULT_RETRIES: Final = 3
+
+
+def check_command(config: Mapping[str, Any]) -> list[str]:
+    """Return what the health check of a container or image runs, or nothing if it has none."""
+    kind, *words = (config.get("Healthcheck") or {}).get("Test") or ["NONE"]
+    if kind == "NONE":
+        return []
+    shell = config.get("Shell") or ["/bin/sh", "-c"]
+    return [*shell, *words] if kind == "CMD-SHELL" else words
 
 
 class Health:
@@ -22,28 +32,35 @@ class Health:
     Attributes:
         command: what the check runs; empty if there is no check.
         interval: seconds between two checks.
+        timeout: seconds that a check may take.
         is_healthy: there is no check, or it passes.
         has_failed: too many consecutive checks have failed.
+        output: why the last check has failed; empty if it has not.
     """
 
     def __init__(self, container: Mapping[str, Any]) -> None:
         config = container["Config"]
         state = container["State"].get("Health") or {}
         check = config.get("Healthcheck") or {}
-        kind, *words = check.get("Test") or ["NONE"]
-        self.command: list[str] = words
-        if kind == "NONE":
-            self.command = []
-        elif kind == "CMD-SHELL":
-            shell = config.get("Shell") or ["/bin/sh", "-c"]
-            self.command = [*shell, *words]
+        self.command = check_command(config)
         self.interval: float = check.get("Interval", 0) / 1e9 or DEFAULT_INTERVAL
+        self.timeout: float = check.get("Timeout", 0) / 1e9 or DEFAULT_TIMEOUT
         status = state.get("Status") or "none"
         self.is_healthy: bool = status in {"none", "healthy"}
         # Docker also reports "unhealthy" between a pause, as in "docker commit", and the next
         # check. Count the failures to rule that out.
         retries = check.get("Retries") or DEFAULT_RETRIES
         self.has_failed: bool = status == "unhealthy" and state.get("FailingStreak", 0) >= retries
+        self._latest = (state.get("Log") or [])[-retries:]
+        self.output = ""
+        if self._latest and (exit_code := self._latest[-1]["ExitCode"]):
+            text = self._latest[-1]["Output"].strip()
+            self.output = text or f"the check exited with status {exit_code}"
+
+    def has_failed_since(self, moment: float) -> bool:
+        """Return whether too many checks have failed that began after a time, in epoch seconds."""
+        starts = (datetime.fromisoformat(result["Start"]).timestamp() for result in self._latest)
+        return self.has_failed and all(start > moment for start in starts)
 
 
 class StartChecks:

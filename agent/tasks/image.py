@@ -12,7 +12,9 @@ from datetime import datetime
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, TypeAlias
+from urllib.parse import quote
 
+from agent.engines.adapter import Adapter
 from agent.engines.detect import SOCKETS, TASK_LABEL, EngineVersion
 from agent.engines.host import EngineState
 from agent.runtime.logs import LogLine
@@ -32,7 +34,7 @@ from agent.tasks.endpoints import overlays
 from agent.tasks.engine_exec import execute
 from agent.tasks.engine_logs import read_lines
 from agent.tasks.fetch_progress import FetchProgress
-from agent.tasks.health import Health, StartChecks
+from agent.tasks.health import Health, StartChecks, check_command
 from agent.tasks.host import ImageHost
 from agent.tasks.init_process import InitProcess
 from agent.tasks.names import container_name
@@ -41,6 +43,7 @@ from agent.tasks.podman_wiring import PodmanWiring
 from agent.tasks.restart import RESTART_SECONDS, RestartWatch
 from agent.tasks.secrets import TaskFiles
 from agent.tasks.spec import workload_id
+from agent.tasks.startup import Startup, own_hosts
 from agent.tasks.wiring import Wiring
 from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2
@@ -50,6 +53,7 @@ from swarm.docker.task_templates import expand_payload
 from swarm.errors import SwarmError, UnavailableError
 from swarm.images import reference
 from swarm.model import PortConfig, PortProtocol, PublishMode, Task, TaskState
+from swarm.settings.compose import health_mode
 
 PAUSE_LABEL: Final = "overswarm.network"
 """Label of the pause container that holds a task's network namespace.
@@ -106,6 +110,8 @@ class ImageContainer:
         self._guard = OutageGuard(host, task)
         self._restarts = RestartWatch(host)
         self._health_interval = 0.0  # 0 if there is no health check
+        mode = health_mode(task.service_annotations.labels)
+        self._startup = None if mode is None else Startup(task, mode)
         self._finished_at = ""
         self._stop_signal = ""  # from the engine, which knows the default of the image
 
@@ -181,7 +187,9 @@ class ImageContainer:
         self._finished_at = description["State"].get("FinishedAt", "")
         self._health_interval = max(health.interval, MIN_HEALTH_INTERVAL) if health.command else 0
         observed = _observed(description, health)
-        if observed.state is State.RUNNING and not observed.healthy and not observed.unhealthy:
+        if self._startup is not None:
+            observed = self._startup.judge(observed, health)
+        elif observed.state is State.RUNNING and not observed.healthy and not observed.unhealthy:
             observed = replace(observed, healthy=await self._has_passed_start_check(description))
         self.observed = observed
         return observed
@@ -277,6 +285,9 @@ class ImageContainer:
             for volume in image_spec.volume_requests(self._spec):
                 await engine.api.call("POST", "/volumes/create", volume)
         network = await self._wiring.prepare(self._spec)
+        if self._startup is not None and (command := await self._health_command(engine)):
+            hosts = own_hosts(self._task, command, self._spec.hosts)
+            network = replace(network, hosts=(*network.hosts, *hosts))
         secrets = {}
         if self._spec.secrets or self._spec.configs:
             users, groups = await engine.id_maps()
@@ -294,6 +305,14 @@ class ImageContainer:
         warnings = tuple(map(str, answer.get("Warnings") or ()))
         self.observed = Observed(state=State.CREATED, container_id=self._id, warnings=warnings)
         await self._wiring.add_networks(self._id, network)
+
+    async def _health_command(self, engine: Adapter) -> list[str]:
+        """Return the health check of the future container, which may be that of its image."""
+        if test := self._spec.healthcheck.test:
+            return check_command({"Healthcheck": {"Test": test}})
+        name = quote(self._local_image or self._spec.image, safe="/:@")
+        image = await engine.api.call("GET", f"/images/{name}/json")
+        return check_command(image.get("Config") or {})
 
     def _request(
         self,
@@ -374,15 +393,7 @@ class ImageContainer:
                 if observed.unhealthy or (observed.healthy and until_healthy):
                     return
                 try:
-                    if until_healthy and self._has_silent_start(engine.version):
-                        await asyncio.sleep(START_POLL)
-                    elif engine.version.podman:
-                        await first_of(
-                            engine.next_change(self._id, events, self._health_interval),
-                            self._restarts.reconnected(self._id),
-                        )
-                    else:
-                        await engine.next_change(self._id, events, self._health_interval)
+                    await self._next_change(engine, events, until_healthy=until_healthy)
                 except SwarmError:  # the next inspection reveals the cause
                     await asyncio.sleep(RETRY_SECONDS)
         if self._finished_at and observed is not None and observed.exit_code is not None:
@@ -390,6 +401,22 @@ class ImageContainer:
             engine = await self._engine.up()
             if finished_at.year > 1 and await engine.has_interrupted(finished_at.timestamp()):
                 raise ContainerLostError("the container was stopped with its engine or its host")
+
+    async def _next_change(
+        self, engine: Adapter, events: asyncio.Queue[Any], *, until_healthy: bool
+    ) -> None:
+        """Wait until the container's state or health may have changed."""
+        seconds = None if self._startup is None else self._startup.seconds_until_check()
+        if seconds is None and until_healthy and self._has_silent_start(engine.version):
+            await asyncio.sleep(START_POLL)
+            return
+        changes = [engine.next_change(self._id, events, self._health_interval)]
+        if engine.version.podman:
+            changes.append(self._restarts.reconnected(self._id))
+        if self._startup is None or seconds is None:
+            await first_of(*changes)
+        elif await first_of(asyncio.sleep(seconds), *changes) == 0:
+            await self._startup.check(engine, self._id)
 
     async def _observe_run(self) -> Observed | None:
         """Inspect the container, and raise ContainerRestartedError if it has been restarted."""
@@ -399,6 +426,8 @@ class ImageContainer:
             observed = await self.observe(patient=True)
         if observed and observed.state is State.RUNNING and self._restarts.take_restart():
             vars(self).pop("_start_checks", None)  # they have to pass again
+            if self._startup is not None:
+                self._startup.reset()
             if not self._pause_id:
                 await self._wiring.complete(self._id)
             raise ContainerRestartedError

@@ -199,7 +199,9 @@ def container_request(
     }
     if spec.HasField("init"):
         request["HostConfig"]["Init"] = spec.init.value
-    if spec.command:
+    if spec.command == [""] and not spec.args:
+        request["Entrypoint"] = []  # Unlike [""], this keeps the image's command.
+    elif spec.command:
         request["Entrypoint"] = list(spec.command)
     if spec.args:
         request["Cmd"] = list(spec.args)

@@ -46,6 +46,9 @@ _MESSAGES: Final = {
 A failed task keeps its last message, which shows how far it got.
 """
 
+HEALTH_REPORT_SECONDS: Final = (2.0, 120.0)
+"""First and final interval between reports of a failing health check, which managers store."""
+
 T = TypeVar("T")
 
 log = structlog.get_logger(component="tasks")
@@ -344,10 +347,26 @@ class ServiceTask:
         """Serve until the task ends, repeating the readiness checks after each restart."""
         while True:
             try:
-                await self._unless_stopping(self.container.healthy())
+                await self._unless_stopping(self._become_healthy())
                 return await self._finish()
             except ContainerRestartedError:
                 log.info("task.restarted", task=self.task.id)
+
+    async def _become_healthy(self) -> None:
+        await first_of(self.container.healthy(), self._report_failing_checks())
+
+    async def _report_failing_checks(self) -> None:
+        """Show in the status of a starting task why its health check fails, until cancelled."""
+        intervals = Backoff(*HEALTH_REPORT_SECONDS)
+        reported = ""
+        while True:
+            await asyncio.sleep(intervals.failed())
+            observed = self.container.observed
+            output = "" if observed is None else observed.health_output
+            if output and output != reported and self._state is TaskState.STARTING:
+                reported = output
+                self._report(TaskState.STARTING, output)
+                self._message = _MESSAGES[TaskState.RUNNING]  # as in _start
 
     async def _announce(self, ended: asyncio.Future[None]) -> None:
         """Announce a healthy task's names, make it a backend once it listens, and report it."""
@@ -435,12 +454,13 @@ class ServiceTask:
         if stopping:
             self._report(TaskState.SHUTDOWN)
         elif unhealthy:
+            output = observed.health_output if observed else ""
             observed = self.container.observed
             code = observed.exit_code if observed else 0
             cause = "dockerexec: unhealthy container"  # Docker's words, which monitors look for
             if code:
                 cause = f"task: non-zero exit ({code}): {cause}"
-            self._report(TaskState.FAILED, cause)
+            self._report(TaskState.FAILED, f"{cause}\n{output}".strip())
         else:
             self.report_container()
 

@@ -16,7 +16,16 @@ from swarm import contract
 from swarm.errors import InvalidArgumentError
 from swarm.features import FEATURES_LABEL
 from swarm.images.reference import DISCARD_LABEL, IMAGES_LABEL
-from swarm.settings import addressing, allowlists, balancing, cron, devices, network_options, policy
+from swarm.settings import (
+    addressing,
+    allowlists,
+    balancing,
+    compose,
+    cron,
+    devices,
+    network_options,
+    policy,
+)
 from swarm.settings.label_values import boolean_of, parse_boolean, parse_duration
 from swarm.settings.routes import ROUTES_LABEL
 
@@ -53,6 +62,7 @@ class Change(Enum):
     REPLACES_TASKS = "replaces the tasks that it affects"
     FIRST_REPLACES_TASKS = "applies at once; adding the label replaces the tasks"
     NEXT_RUN = "applies from the next run"
+    NEXT_TASK = "applies to new tasks"
     FIXED = "needs a new network"
     INTERNAL = "is made by Overswarm"
 
@@ -194,6 +204,14 @@ LABELS: Final = (
         values="boolean",
         meaning="runs privileged tasks on the nodes that allow them",
     ),
+    Label(
+        key=compose.HEALTH,
+        parse=compose.parse_health,
+        is_setting=lambda key, value: compose.health_mode({key: value}) is not None,
+        change=Change.NEXT_TASK,
+        values="`patient`, `strict`",
+        meaning="checks the health of new tasks early; `patient` lets them take any time to pass",
+    ),
     _balancing(balancing.AFFINITY, "`client`, `none`", "sends each client to the same task"),
     _balancing(balancing.PREFER, "`local`, `none`", "prefers tasks on the client's node"),
     _balancing(balancing.WEIGHT, f"1 to {balancing.MAX_WEIGHT}", "a task's share of connections"),
@@ -317,6 +335,7 @@ LABELS: Final = (
     _internal(
         "overswarm.connectivity", "part of a connectivity test", Place.SERVICE, Place.NETWORK
     ),
+    _internal(compose.CONTAINER_NAME, "the name of its containers under Compose", Place.SERVICE),
     _internal("overswarm.job.literal-zero", "a job in which 0 means none", Place.INDEX),
     _internal(
         "overswarm.network",

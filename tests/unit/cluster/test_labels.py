@@ -88,7 +88,18 @@ def test_policy_check_finds_a_schedule_on_a_service_that_is_no_job():
 )
 def test_the_table_says_which_labels_replace_tasks(label):
     key = label.key + {".SLOT": ".1", ".NAME[/PROTOCOL]": ".http"}.get(label.suffix, "")
-    samples = ("true", "10.0.0.9", "early", "/dev/fuse", "8", "none", "@daily", "UTC", "1h")
+    samples = (
+        "true",
+        "10.0.0.9",
+        "early",
+        "/dev/fuse",
+        "8",
+        "none",
+        "@daily",
+        "UTC",
+        "1h",
+        "strict",
+    )
     value = next(
         value
         for value in samples
