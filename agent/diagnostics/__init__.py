@@ -7,6 +7,7 @@ documents them.
 - ``listener`` receives queries from a manager.
 - ``connections`` tests connectivity with real packets.
 - ``listeners`` lists a container's listening sockets.
+- ``inventory`` finds the volumes and ports that a deployment asks about.
 - ``disks`` measures the container engine's file systems.
 - ``outdated_rules`` finds firewall rules that were written for an earlier release.
 - ``kernel`` tests kernel features in a separate process.

@@ -17,6 +17,7 @@ from agent.dataplane import Dataplane
 from agent.diagnostics import outdated_rules
 from agent.diagnostics.connections import Place, connect
 from agent.diagnostics.disks import engine_disks
+from agent.diagnostics.inventory import find_listeners, find_volumes
 from agent.diagnostics.listeners import listeners
 from agent.dns.names import fold
 from agent.flows import FlowRecorder
@@ -37,6 +38,8 @@ from swarm.reports.facts import (
     EndpointFacts,
     Facts,
     HostsQuestion,
+    InventoryFacts,
+    InventoryQuestion,
     NodeFacts,
     PathFacts,
     PathQuestion,
@@ -52,6 +55,8 @@ from swarm.util.ip import IPAddress
 
 MAX_ITEMS: Final = 1000
 """Maximum number of references, tunnels or targets in a query, and of endpoints in an answer."""
+
+_EVERYWHERE: Final = (ipaddress.ip_network("0.0.0.0/0"), ipaddress.ip_network("::/0"))
 
 T = TypeVar("T")
 
@@ -86,6 +91,8 @@ class Answers:
             return Facts(status=await self._status())
         if question.hosts is not None:
             return Facts(answering=await self._answering(question.hosts))
+        if question.inventory is not None:
+            return Facts(inventory=await self._inventory(question.inventory))
         if question.flows is not None:
             return await self._flows().answer(question.flows)
         raise InvalidArgumentError("this node does not support this query: update its agent")
@@ -282,6 +289,16 @@ class Answers:
         ingress = (network for network in local.in_use() if network.ingress)
         tasks = [task for network in ingress for task in network.endpoints.rows.values()]
         return (*local.mesh.warnings(), *await asyncio.to_thread(outdated_rules.find, tasks))
+
+    async def _inventory(self, question: InventoryQuestion) -> InventoryFacts:
+        networks = self._member.networks()
+        users = await find_listeners(question.ports, networks.attachments())
+        addresses = networks.local.balancer.host_addresses.within(_EVERYWHERE) if users else ()
+        facts = InventoryFacts(listeners=users, addresses=tuple(map(str, addresses)))
+        try:
+            return replace(facts, volumes=await find_volumes(self._member.engine, question.volumes))
+        except SwarmError as error:
+            return replace(facts, volumes_error=str(error))
 
     async def _status(self) -> StatusFacts:
         attached = self._member.networks().attachments()

@@ -85,6 +85,12 @@ class HostsQuestion:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class InventoryQuestion:
+    volumes: tuple[str, ...] = ()
+    ports: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Question:
     find: FindQuestion | None = None
     path: PathQuestion | None = None
@@ -95,6 +101,7 @@ class Question:
     flows: FlowsQuestion | None = None
     policy: PolicyQuestion | None = None
     hosts: HostsQuestion | None = None
+    inventory: InventoryQuestion | None = None
 
 
 # Answers
@@ -263,6 +270,20 @@ class StatusFacts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class VolumeFacts:
+    name: str = ""
+    writers: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class InventoryFacts:
+    volumes: tuple[VolumeFacts, ...] = ()
+    listeners: tuple[ListenerFacts, ...] = ()
+    volumes_error: str = ""
+    addresses: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
     endpoints: tuple[EndpointFacts, ...] = ()
     path: PathFacts | None = None
@@ -274,3 +295,4 @@ class Facts:
     recordings: tuple[RecordingFacts, ...] = ()
     policy: PolicyFacts | None = None
     answering: tuple[str, ...] = ()
+    inventory: InventoryFacts | None = None

@@ -1,0 +1,75 @@
+"""Tells a deployment which volumes this node has, and which ports its other programs use."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Collection, Iterable
+from pathlib import Path
+from typing import Final
+
+from agent.engines.detect import TASK_LABEL
+from agent.engines.host import HostEngine, Phase
+from agent.linux import sockets
+from agent.networks import Attachment
+from agent.ports.hostports import HostPort
+from swarm.contract import GOSSIP_PORT
+from swarm.reports.facts import ListenerFacts, VolumeFacts
+
+MAX_WRITERS: Final = 10
+"""Maximum number of containers that an answer names for one volume."""
+
+
+async def find_volumes(engine: HostEngine, names: Collection[str]) -> tuple[VolumeFacts, ...]:
+    """Return those of the named volumes that exist. Raise UnavailableError in an engine outage."""
+    if not names or engine.state.value.phase is Phase.ABSENT:
+        return ()
+    volumes = (await engine.call("GET", "/volumes")).get("Volumes") or ()
+    writers: dict[str, list[str]] = {volume["Name"]: [] for volume in volumes}
+    for container in await engine.call("GET", "/containers/json") or ():
+        if TASK_LABEL in (container.get("Labels") or {}):
+            continue
+        for mount in container.get("Mounts") or ():
+            if mount.get("RW") and mount.get("Name") in writers:
+                writers[mount["Name"]].append(container["Names"][0].removeprefix("/"))
+    found = sorted(writers.keys() & set(names))
+    return tuple(
+        VolumeFacts(name=name, writers=tuple(writers[name][:MAX_WRITERS])) for name in found
+    )
+
+
+async def find_listeners(
+    ports: Collection[int], attachments: Iterable[Attachment]
+) -> tuple[ListenerFacts, ...]:
+    """Return the users of some port numbers on this host, other than the routing mesh."""
+    if not ports:
+        return ()
+    users = await asyncio.to_thread(_foreign_listeners)
+    for attachment in attachments:
+        for port in map(HostPort.parse, attachment.published):
+            addresses = [str(prefix.network_address) for prefix in port.prefixes]
+            for address in addresses or [str(port.address or "::")]:
+                user = ListenerFacts(protocol=port.protocol, address=address, port=port.published)
+                users.append(user)
+    numbers = set(ports)
+    return tuple(dict.fromkeys(user for user in users if user.port in numbers))
+
+
+def _foreign_listeners() -> list[ListenerFacts]:
+    """Return the host's listening sockets, without those by which this process holds ports."""
+    own = _own_sockets()
+    listening = list(sockets.listeners())
+    own |= _own_sockets()  # The mesh may have taken a port meanwhile.
+    return [
+        ListenerFacts(protocol=sock.protocol, address=str(sock.ip), port=sock.port)
+        for sock in listening
+        if f"socket:[{sock.inode}]" not in own or sock.port == GOSSIP_PORT
+    ]
+
+
+def _own_sockets() -> set[str]:
+    targets = set()
+    for descriptor in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(OSError):  # It has been closed.
+            targets.add(str(descriptor.readlink()))
+    return targets
