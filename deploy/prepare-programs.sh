@@ -2,6 +2,7 @@
 # prepare-programs.sh SET [PREFIX]: fetch a set of the programs in deploy/programs.txt, and print the directory to put first on PATH.
 #
 #   engines  the current Docker engine, docker command, Compose and Podman
+#   old-compose  Compose 2.26, whose output differs from that of later releases
 #   traefik  Traefik, which Debian does not package
 #   oldest-runtime  Ubuntu 22.04's versions of crun and conmon, in ../usr/bin
 #   python-x86_64, python-aarch64  the Python of the packages, which will be installed in PREFIX
@@ -16,7 +17,7 @@ conda_forge=${CONDA_FORGE:-https://conda.anaconda.org/conda-forge}
 
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
-pins=$(grep "^${1:-} " "$here/programs.txt") || die "usage: $0 engines|traefik|oldest-runtime|python-ARCH|libbpf-ARCH [PREFIX]"
+pins=$(grep "^${1:-} " "$here/programs.txt") || die "usage: $0 engines|old-compose|traefik|oldest-runtime|python-ARCH|libbpf-ARCH [PREFIX]"
 platform=linux-64
 case $1 in
   python-aarch64) platform=linux-aarch64 ;;

@@ -7,11 +7,13 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
 - ``model``: the project, the cluster's state and the resulting stack.
 - ``translate``: builds the stack. Start reading here.
 - ``keys``: which Compose keys take effect, are ignored, or are refused.
-- ``container``, ``lifecycle``, ``resources``, ``mounts``, ``networks``, ``ports``, ``files``: the
-  parts of a service's spec.
+- ``container``, ``lifecycle``, ``resources``, ``mounts``, ``networks``, ``ports``, ``files``,
+  ``health``: the parts of a service's spec.
 - ``image_volumes``: adds the volumes that only an image declares.
-- ``placement``: keeps services on the nodes that have their data.
-- ``conflicts``: checks the stack against what already exists.
+- ``data``, ``host_ties``: find a service's data, and what else it needs from one host.
+- ``placement``: keeps services on those nodes.
+- ``restarts``: handles services that may be meant to exit.
+- ``conflicts``, ``port_conflicts``: check the stack against what already exists.
 - ``changes``, ``plan``: compare the stack with the running services.
 - ``specs``: reads specs and tasks.
 - ``values``: converts durations, sizes, choices and templates.

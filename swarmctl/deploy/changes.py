@@ -8,13 +8,19 @@ from typing import Any, Final
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.docker.jobs import job_size
 from swarm.images.reference import CONSTRAINT_PREFIX
+from swarm.settings import compose, labels
 from swarmctl.deploy.files import set_file_ids
 from swarmctl.deploy.model import ClusterState
-from swarmctl.deploy.specs import copy_of, labels_of
+from swarmctl.deploy.specs import copy_of, labels_of, may_run_on, runs_once
 from swarmctl.engineapi.service_specs import with_defaults
 
-LABEL: Final = "label "
+_LABEL: Final = "label "
 """Prefix of the settings that stand for a service's labels."""
+
+FOR_NEW_TASKS: Final = frozenset({_LABEL + compose.HEALTH, _LABEL + compose.CONTAINER_NAME})
+"""The settings that neither replace tasks nor reach the running ones."""
+
+_WITHOUT_RESTART: Final = frozenset({"replicas", "update_config", "rollback_config"})
 
 _NAMES: Final = {
     "args": "command",
@@ -46,7 +52,27 @@ def changed_settings(spec: ServiceSpec, deployed: ServiceSpec, cluster: ClusterS
     """Return the names of the settings in which two specs of a service differ."""
     new = _settings(spec, cluster)
     old = _settings(deployed, cluster)
-    return sorted(name for name in new.keys() | old.keys() if new.get(name) != old.get(name))
+    changed = {name for name in new.keys() | old.keys() if new.get(name) != old.get(name)}
+    if runs_once(spec) and changed <= FOR_NEW_TASKS:
+        return []  # An update would run the job, so these wait until it runs anyway.
+    return sorted(changed)
+
+
+def replaces_tasks(setting: str, spec: ServiceSpec, cluster: ClusterState) -> bool:
+    """Return whether a change of a setting replaces the tasks of a deployed service."""
+    name = spec.annotations.name
+    if setting == "placement":
+        in_use = cluster.running_on(name) & cluster.nodes.keys()
+        return not all(may_run_on(spec, cluster.nodes[node_id]) for node_id in in_use)
+    if not setting.startswith(_LABEL):
+        return setting not in _WITHOUT_RESTART
+    key = setting.removeprefix(_LABEL)
+    label = labels.find(key, labels.Place.SERVICE)
+    if label is None:
+        return False
+    if label.change is labels.Change.FIRST_REPLACES_TASKS:
+        return key not in labels_of(cluster.services[name].spec)
+    return label.change is labels.Change.REPLACES_TASKS
 
 
 def as_update(spec: ServiceSpec, deployed: ServiceSpec, cluster: ClusterState) -> ServiceSpec:
@@ -73,7 +99,7 @@ def _settings(spec: ServiceSpec, cluster: ClusterState) -> dict[str, list[Any]]:
     spec = _normalised(spec, cluster)
     settings: dict[str, list[Any]] = defaultdict(list)
     for key, value in labels_of(spec).items():
-        settings[LABEL + key] = [value]
+        settings[_LABEL + key] = [value]
     for entry in spec.task.container.env:
         settings[f"variable {entry.partition('=')[0]}"] = [entry]
     for message in (spec, spec.task, spec.task.container):
@@ -89,6 +115,10 @@ def _normalised(original: ServiceSpec, cluster: ClusterState) -> ServiceSpec:
     if spec.HasField("replicated_job"):
         job = spec.replicated_job
         job.max_concurrent, job.total_completions = job_size(spec)
+    container = spec.task.container
+    if container.command == [""] and container.args:  # the same as those arguments alone
+        container.command[:] = container.args
+        container.ClearField("args")
     constraints = spec.task.placement.constraints
     constraints[:] = [text for text in constraints if not text.startswith(CONSTRAINT_PREFIX)]
     if not spec.task.networks:

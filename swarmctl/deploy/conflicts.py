@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
 from swarm.contract import STICKY_LABEL
-from swarm.settings import devices
+from swarm.settings import addressing, compose, devices
 from swarm.settings.label_values import boolean_of
 from swarm.settings.local_data import is_data
 from swarm.settings.policy import STACK_LABEL
+from swarm.util.ip import IPAddress
+from swarmctl.deploy.data import local_data, named_volumes
 from swarmctl.deploy.files import KINDS
 from swarmctl.deploy.model import (
     PROJECT_LABEL,
@@ -20,21 +21,21 @@ from swarmctl.deploy.model import (
     StackService,
 )
 from swarmctl.deploy.networks import PREDEFINED
-from swarmctl.deploy.placement import local_data, may_run_on
-from swarmctl.deploy.ports import port_key
-from swarmctl.deploy.specs import is_job, labels_of, mode_of, mounts_of, stack_of
+from swarmctl.deploy.port_conflicts import check_ports
+from swarmctl.deploy.specs import is_job, labels_of, may_run_on, mode_of, mounts_of, stack_of
 from swarmctl.policy.findings import Fault, Specs
 from swarmctl.text import listed
 
 
 def check_conflicts(project: Project, stack: Stack, cluster: ClusterState) -> None:
     """Add to the stack's report whatever in the cluster stands in its way."""
+    _replace_orphans(stack, cluster)
     if not _check_plain_compose(stack, cluster):
         _check_writers(stack, cluster)
         for name, network in stack.networks.items():
             _check_network(network, cluster, stack.report.about(f"network {name}"))
     _check_external(project, cluster, stack.report)
-    _check_ports(stack, cluster)
+    check_ports(stack, cluster)
     _check_policy(stack, cluster)
     for service in stack.services.values():
         report = stack.report.about(f"service {service.key}")
@@ -66,28 +67,69 @@ def _check_plain_compose(stack: Stack, cluster: ClusterState) -> bool:
     return bool(names)
 
 
+def _replace_orphans(stack: Stack, cluster: ClusterState) -> None:
+    """Have ``--prune`` remove a service before another takes over its data or fixed address."""
+    for name in stack.orphans(cluster) if stack.prunes else ():
+        orphan = cluster.services[name].spec
+        for service in stack.services.values():
+            shares_data = local_data(orphan).keys() & _newly_written(service, cluster)
+            if shares_data or _fixed_addresses(orphan) & _fixed_addresses(service.spec):
+                service.replaces.add(name)
+
+
+def _fixed_addresses(spec: ServiceSpec) -> set[IPAddress]:
+    slots = addressing.parse_lenient(labels_of(spec)).slots
+    return {address for addresses in slots.values() for address in addresses}
+
+
 def _check_writers(stack: Stack, cluster: ClusterState) -> None:
     """Refuse to add a writer to data that a container or a leftover service writes to."""
     writers = {}
     for container in cluster.containers:
         if container.is_running:
             for source in container.written:
-                writers[source] = (f"container {container.name}", f"docker stop {container.name}")
-    for name, deployed in cluster.stack_services(stack.name).items():
-        if name not in stack.services and cluster.running_on(name):
-            for source in local_data(deployed.spec):
-                writers[source] = (f"service {name}", f"swarm service scale {name}=0")
+                writers[source] = (
+                    f"container {container.name}",
+                    f"run 'docker stop {container.name}' first",
+                )
+    for name in () if stack.prunes else stack.orphans(cluster):
+        if cluster.running_on(name):
+            for source in local_data(cluster.services[name].spec):
+                advice = f"use --prune, or run 'swarm service scale {name}=0' first"
+                writers[source] = (f"service {name}", advice)
     for service in stack.services.values():
-        sources = _written(service.spec)
-        is_known_job = is_job(service.spec) and service.name in cluster.services
-        if is_known_job or cluster.running_on(service.name):
-            sources -= _written(cluster.services[service.name].spec)
-        for source in sorted(sources & writers.keys()):
-            writer, command = writers[source]
+        sources = _newly_written(service, cluster)
+        own = _remote_writers(cluster, service.data_nodes) | writers
+        for source in sorted(sources & own.keys()):
+            writer, advice = own[source]
             stack.report.refuse(
-                f"service {service.key} would write to {source} while {writer} does:"
-                f" run '{command}' first"
+                f"service {service.key} would write to {source} while {writer} does: {advice}"
             )
+        for name, other in cluster.services.items():
+            shared = sources & named_volumes(other.spec) & local_data(other.spec).keys()
+            if shared and stack_of(other.spec) != stack.name:
+                stack.report.warn(
+                    f"service {service.key} writes to {listed(shared)}, as {name} does"
+                )
+
+
+def _remote_writers(cluster: ClusterState, node_ids: set[str]) -> dict[str, tuple[str, str]]:
+    """Return a container on some nodes that writes to each volume, and how to stop it."""
+    writers = {}
+    for node_id in node_ids & cluster.inventories.keys():
+        for volume in cluster.inventories[node_id].volumes:
+            for name in volume.writers:
+                writer = f"container {name} on {cluster.hostname(node_id)}"
+                writers[volume.name] = (writer, f"run 'docker stop {name}' there first")
+    return writers
+
+
+def _newly_written(service: StackService, cluster: ClusterState) -> set[str]:
+    sources = _written(service.spec)
+    is_known_job = is_job(service.spec) and service.name in cluster.services
+    if is_known_job or cluster.running_on(service.name):
+        sources -= _written(cluster.services[service.name].spec)
+    return sources
 
 
 def _written(spec: ServiceSpec) -> set[str]:
@@ -147,42 +189,22 @@ def _check_external_volumes(
     project: Project, service: StackService, cluster: ClusterState, report: Report
 ) -> None:
     """Refuse a missing external volume, in whose place a node would create an empty one."""
-    if service.name in cluster.homes or _has_own_constraints(project, service):
-        return
-    missing = set(_external(project, "volume")) - cluster.volumes.keys()
-    for mount in mounts_of(service.spec):
-        if mount.source in missing:
+    mounted = {mount.source for mount in mounts_of(service.spec)}
+    for name in sorted(mounted.intersection(_external(project, "volume"))):
+        if cluster.holders(name):
+            continue
+        if service.name not in cluster.homes and not _has_own_constraints(project, service):
             report.refuse(
-                f"this node lacks the external volume {mount.source}: create it, or add a"
+                f"no node is known to have the external volume {name}: create it, or add a"
                 " constraint for the node that has it"
             )
+        elif not cluster.without_volume_list():
+            report.warn(f"no node has the external volume {name}, so an empty one is created")
 
 
 def _has_own_constraints(project: Project, service: StackService) -> bool:
     deploy = project.services[service.key].get("deploy", {})
     return bool(deploy.get("placement", {}).get("constraints"))
-
-
-def _mesh_ports(spec: ServiceSpec) -> list[str]:
-    keys = []
-    for port in spec.endpoint.ports:
-        if port.published_port and port.publish_mode == types_pb2.PUBLISH_MODE_INGRESS:
-            keys.append(port_key(port))
-    return keys
-
-
-def _check_ports(stack: Stack, cluster: ClusterState) -> None:
-    owners: dict[str, str] = {}
-    for name, deployed in cluster.services.items():
-        owners.update(dict.fromkeys(_mesh_ports(deployed.spec), name))
-    for service in stack.services.values():
-        for port in _mesh_ports(service.spec):
-            owner = owners.setdefault(port, service.name)
-            if owner != service.name:
-                stack.report.refuse(
-                    f"service {service.key}: {owner} already publishes port {port}: choose another"
-                    " port, or remove it from that service first"
-                )
 
 
 def _check_policy(stack: Stack, cluster: ClusterState) -> None:
@@ -211,7 +233,11 @@ def _check_constraints(service: StackService, cluster: ClusterState, report: Rep
             report.refuse(f"{problem}, so it would stop: change them")
         else:
             report.warn(f"it cannot start yet, because {problem}")
-    elif excluded_homes and boolean_of(labels_of(service.spec), STICKY_LABEL):
+    elif (
+        excluded_homes
+        and not service.new_home
+        and boolean_of(labels_of(service.spec), STICKY_LABEL)
+    ):
         report.refuse(
             f"its data is on {listed(map(cluster.hostname, excluded_homes))}, which its constraints"
             " exclude: change them, or move the data and run 'swarm service release --to'"
@@ -245,5 +271,5 @@ def _check_replacement(spec: ServiceSpec, deployed: ServiceSpec, report: Report)
             f" run 'swarm service rm {name}' first"
         )
     for label in sorted(set(labels_of(deployed)) - set(labels_of(spec))):
-        if label.startswith("overswarm."):
+        if label.startswith("overswarm.") and label != compose.CONTAINER_NAME:
             report.warn(f"it loses the label {label}, which the file does not set")

@@ -11,14 +11,14 @@ from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import (
     ContainerSpec,
     DNSConfig,
-    HealthConfig,
     Privileges,
     Ulimit,
 )
 from swarm.docker.convert import Json
 from swarm.settings import devices
+from swarmctl.deploy.health import health_check
 from swarmctl.deploy.model import FileName, Project, Report
-from swarmctl.deploy.values import duration, escape_template, nonzero_duration
+from swarmctl.deploy.values import duration, escape_template
 
 _SEPARATOR: Final = re.compile("[=:]")
 _SELINUX_PARTS: Final = ("user", "role", "type", "level")
@@ -29,11 +29,8 @@ def container_spec(project: Project, key: str, report: Report) -> ContainerSpec:
     service = project.services[key]
     entrypoint = service.get("entrypoint")
     arguments = service.get("command")
-    # In a spec, an empty list selects the image's default.
-    if entrypoint in ([], [""]):
-        if not arguments:
-            report.refuse("an empty entrypoint needs a command")
-        entrypoint, arguments = arguments, None
+    if entrypoint == []:
+        entrypoint = [""]  # In a spec, an empty list selects the image's.
     dns = DNSConfig(
         nameservers=service.get("dns"),
         search=service.get("dns_search"),
@@ -45,7 +42,7 @@ def container_spec(project: Project, key: str, report: Report) -> ContainerSpec:
         command=entrypoint,
         args=arguments,
         hostname=escape_template(service.get("hostname", "")),
-        env=_environment(service.get("environment", {})),
+        env=_environment({**project.proxies, **service.get("environment", {})}),
         dir=service.get("working_dir", ""),
         user=service.get("user", ""),
         groups=service.get("group_add"),
@@ -56,7 +53,7 @@ def container_spec(project: Project, key: str, report: Report) -> ContainerSpec:
         read_only=service.get("read_only", False),
         stop_signal=service.get("stop_signal", ""),
         stop_grace_period=duration(service.get("stop_grace_period")),
-        healthcheck=_health_check(service.get("healthcheck", {})),
+        healthcheck=health_check(service.get("healthcheck", {})),
         hosts=sorted(map(_hosts_line, service.get("extra_hosts", ()))),
         dns_config=dns if dns.ListFields() else None,
         sysctls=service.get("sysctls"),
@@ -99,21 +96,6 @@ def _environment(variables: dict[str, str | None]) -> list[str]:
         # A bare name unsets the image's variable, as it does under Compose.
         entries.append(name if value is None else f"{name}={escape_template(value)}")
     return entries
-
-
-def _health_check(check: Json) -> HealthConfig | None:
-    if not any(value != [] for key, value in check.items() if not key.startswith("x-")):
-        return None
-    if check.get("disable"):
-        return HealthConfig(test=["NONE"])
-    return HealthConfig(
-        test=check.get("test"),
-        interval=nonzero_duration(check.get("interval")),
-        timeout=nonzero_duration(check.get("timeout")),
-        start_period=nonzero_duration(check.get("start_period")),
-        start_interval=nonzero_duration(check.get("start_interval")),
-        retries=check.get("retries", 0),
-    )
 
 
 def _split(entry: str) -> tuple[str, str]:

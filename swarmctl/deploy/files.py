@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import stat
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -37,6 +38,8 @@ KINDS: Final = ("secret", "config")
 MAX_BYTES: Final = {"secret": 500 * 1024, "config": 1000 * 1024}
 """The sizes from which managers refuse a secret or config."""
 
+_READABLE: Final = 0o444
+_EXECUTABLE: Final = 0o111
 _STEM_LENGTH: Final = 50  # leaves room for the hash in a name of 63 characters
 
 
@@ -71,17 +74,21 @@ def file_specs(project: Project, cluster_id: str, report: Report) -> dict[FileNa
 
 
 def add_files(
-    container: ContainerSpec, project: Project, service: Json, specs: dict[FileName, FileSpec]
+    container: ContainerSpec,
+    project: Project,
+    service: Json,
+    specs: dict[FileName, FileSpec],
+    report: Report,
 ) -> None:
     """Add a service's secrets and configs to its container, without their IDs."""
-    for name, file in _references(project, service, "secret", specs):
+    for name, file in _references(project, service, "secret", specs, report):
         container.secrets.append(SecretReference(secret_name=name, file=file))
-    for name, file in _references(project, service, "config", specs):
+    for name, file in _references(project, service, "config", specs, report):
         container.configs.append(ConfigReference(config_name=name, file=file))
 
 
 def _references(
-    project: Project, service: Json, kind: str, specs: dict[FileName, FileSpec]
+    project: Project, service: Json, kind: str, specs: dict[FileName, FileSpec], report: Report
 ) -> Iterator[tuple[str, FileTarget]]:
     for entry in service.get(f"{kind}s", ()):
         key = entry["source"]
@@ -95,9 +102,35 @@ def _references(
             name=target.removeprefix("/run/secrets/") if kind == "secret" else target,
             uid=entry.get("uid", "0"),
             gid=entry.get("gid", "0"),
-            mode=file_mode(entry.get("mode", 0o444)),
+            mode=_mode(project, FileName(kind, key), entry, report),
         )
         yield name, file
+
+
+def _mode(project: Project, file: FileName, entry: Json, report: Report) -> int:
+    """Return a file's mode in the container, which by default stays executable.
+
+    Compose also keeps a source file's owner and read permissions. That would lock out programs that
+    can read it now, if they do not run as its owner.
+    """
+    if "mode" in entry:
+        return file_mode(entry["mode"])
+    source = project.modes.get(file, _READABLE)
+    if not source & stat.S_IROTH:
+        report.warn(
+            f"every user in the container can read the {file.kind} {file.name}, although its file"
+            f" has the mode {source:04o}: set mode and uid in the service's {file.kind}s"
+        )
+    return _READABLE | _EXECUTABLE if source & _EXECUTABLE else _READABLE
+
+
+def describe_files(project: Project, service: Json) -> Iterator[str]:
+    """Yield a line for each secret or config that takes a mode from its file."""
+    for kind in KINDS:
+        for entry in service.get(f"{kind}s", ()):
+            source = project.modes.get(FileName(kind, entry["source"]), 0)
+            if "mode" not in entry and source & _EXECUTABLE:
+                yield f"the {kind} {entry['source']} is executable, like its file"
 
 
 def used_files(spec: ServiceSpec) -> list[FileName]:

@@ -48,11 +48,15 @@ def set_mode(spec: ServiceSpec, project: Project, key: str) -> None:
         take_literally(spec)
 
 
+def has_restart_policy(service: Json) -> bool:
+    return "restart" in service or service.get("deploy", {}).get("restart_policy") is not None
+
+
 def restart_policy(service: Json, report: Report, *, is_job: bool) -> RestartPolicy:
-    """Return the ``RestartPolicy``. By default, a service always restarts and a job never does."""
+    """Return the restart policy. By default, only a service is restarted after a failure."""
     policy = service.get("deploy", {}).get("restart_policy")
     if policy is None:
-        policy = _from_restart(service.get("restart", "no" if is_job else "always"))
+        policy = _from_restart(service.get("restart", "no" if is_job else "on-failure"))
     condition = policy.get("condition", "any")
     condition = _CONDITIONS.get(condition, condition)
     if condition not in {"none", "any", "on-failure"}:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import hashlib
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
 
@@ -11,13 +13,18 @@ from swarm.api.docker.swarmkit.objects_pb2 import Config, Network, Secret, Servi
 from swarm.api.docker.swarmkit.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from swarm.docker.convert import Json
 from swarm.model import Node
+from swarm.reports.facts import InventoryFacts
 from swarm.reports.rollout import RolloutReport
 from swarm.settings.policy import STACK_LABEL
 from swarmctl.deploy.specs import stack_of
+from swarmctl.text import listed
 
 PROJECT_LABEL: Final = "com.docker.compose.project"
 IMAGE_LABEL: Final = "com.docker.stack.image"
 """Label of a service that holds its image as the file names it, without a pinned digest."""
+
+_SERVICE_NAME: Final = re.compile(r"[\w-]{1,62}[a-zA-Z0-9]", re.ASCII)
+_WRITING: Final = (types_pb2.TASK_STATE_STARTING, types_pb2.TASK_STATE_RUNNING)
 
 FileSpec: TypeAlias = SecretSpec | ConfigSpec
 
@@ -38,11 +45,15 @@ class Project:
         directory: the absolute path of the project's directory.
         contents: the content of each secret and config that is not external, by its key.
             Seccomp profiles have the kind ``seccomp``, and their path as the name.
+        modes: the permissions of those that come from files.
+        proxies: the variables that Compose adds to every container for the user's proxies.
     """
 
     config: Json = field(repr=False)
     directory: str
     contents: Mapping[FileName, bytes] = field(default_factory=dict, repr=False)
+    modes: Mapping[FileName, int] = field(default_factory=dict)
+    proxies: Mapping[str, str] = field(default_factory=dict, repr=False)
 
     @property
     def name(self) -> str:
@@ -53,8 +64,14 @@ class Project:
         return self.config.get("services") or {}
 
     def service_name(self, key: str) -> str:
-        """Return the name of a Compose service in the swarm, which allows no dots."""
-        return f"{self.name}_{key}".replace(".", "-")
+        """Return the name of a Compose service in the swarm.
+
+        That has no dots, at most 63 characters, and a letter or digit at its end.
+        """
+        name = f"{self.name}_{key}".replace(".", "-")
+        if _SERVICE_NAME.fullmatch(name):
+            return name
+        return f"{name[:54]}-{hashlib.sha256(name.encode()).hexdigest()[:8]}"
 
     def image_of(self, key: str) -> str:
         """Return a service's image, or the name that Compose gives to the image that it builds."""
@@ -95,11 +112,14 @@ class ClusterState:
         rollouts: the scheduler's reports on the project's services, by name.
         tasks: the tasks of the project's services.
         homes: the IDs of the nodes that have a sticky service's data, by the service's name.
+        home_slots: the slots that have a home, likewise.
         networks: the swarm's networks, by name.
         files: all secrets and configs.
         local_networks: the names of the networks that only this node's engine has.
         volumes: the labels of the volumes of this node's engine, by the volume's name.
         containers: the containers of this node's engine that are not tasks.
+        inventories: what the nodes say about the project's volumes and ports, by the node's ID.
+        unasked: the IDs of the nodes that have not answered that question.
     """
 
     id: str
@@ -110,15 +130,43 @@ class ClusterState:
     rollouts: Mapping[str, RolloutReport] = field(default_factory=dict)
     tasks: Sequence[Task] = ()
     homes: Mapping[str, set[str]] = field(default_factory=dict)
+    home_slots: Mapping[str, set[int]] = field(default_factory=dict)
     networks: Mapping[str, Network] = field(default_factory=dict)
     files: Mapping[FileName, Secret | Config] = field(default_factory=dict)
     local_networks: Sequence[str] = ()
     volumes: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     containers: Sequence[Container] = ()
+    inventories: Mapping[str, InventoryFacts] = field(default_factory=dict)
+    unasked: frozenset[str] = frozenset()
 
     def hostname(self, node_id: str) -> str:
         node = self.nodes.get(node_id)
         return node.description.hostname if node and node.description else node_id
+
+    def hostnames(self, node_ids: Iterable[str]) -> str:
+        """List nodes by their host names, adding the ID of those that share theirs."""
+        taken = [self.hostname(node_id) for node_id in self.nodes]
+        names = {node_id: self.hostname(node_id) for node_id in node_ids}
+        return listed(
+            f"{name} ({key})" if taken.count(name) > 1 else name for key, name in names.items()
+        )
+
+    def holders(self, volume: str) -> set[str]:
+        """Return the IDs of the nodes that are known to have a volume."""
+        holders = {self.node_id} if volume in self.volumes else set()
+        for node_id, inventory in self.inventories.items():
+            if any(item.name == volume for item in inventory.volumes):
+                holders.add(node_id)
+        return holders
+
+    def surveyed(self) -> set[str]:
+        """Return the IDs of the nodes whose volumes are known."""
+        answers = self.inventories.items()
+        return {self.node_id, *(key for key, answer in answers if not answer.volumes_error)}
+
+    def without_volume_list(self) -> set[str]:
+        """Return the IDs of the nodes that were asked for their volumes in vain."""
+        return {*self.unasked, *self.inventories} - self.surveyed()
 
     def tasks_of(self, name: str) -> list[Task]:
         if name not in self.services:
@@ -126,9 +174,9 @@ class ClusterState:
         return [task for task in self.tasks if task.service_id == self.services[name].id]
 
     def running_on(self, name: str) -> set[str]:
-        """Return the IDs of the nodes on which a service has a running task."""
+        """Return the IDs of the nodes on which a service has a task that runs, healthy or not."""
         tasks = self.tasks_of(name)
-        return {task.node_id for task in tasks if task.status.state == types_pb2.TASK_STATE_RUNNING}
+        return {task.node_id for task in tasks if task.status.state in _WRITING}
 
     def stack_services(self, stack: str) -> dict[str, Service]:
         return {name: item for name, item in self.services.items() if stack_of(item.spec) == stack}
@@ -162,12 +210,22 @@ class StackService:
         spec: its spec, which refers to networks, secrets and configs by name only.
         dependencies: its ``depends_on`` entries, by the names of the services in the swarm.
         notes: decisions of the translation that the plan shows.
+        data_nodes: the IDs of the nodes that already have data for it.
+        first_node: the ID of the node to which it is pinned only until that is its home.
+        new_home: the ID of the node that has its volumes, if its recorded home is another.
+        replaces: the leftover services that ``--prune`` must remove before it is submitted.
+        waits_for: the services that must be submitted before it, because they give up a port.
     """
 
     key: str
     spec: ServiceSpec = field(repr=False)
     dependencies: dict[str, Json]
     notes: list[str] = field(default_factory=list)
+    data_nodes: set[str] = field(default_factory=set)
+    first_node: str = ""
+    new_home: str = ""
+    replaces: set[str] = field(default_factory=set)
+    waits_for: set[str] = field(default_factory=set)
 
     @property
     def name(self) -> str:
@@ -184,6 +242,7 @@ class Stack:
         networks: the specs of the project's own networks, by name.
         files: the specs of its own secrets and configs, by their key in the Compose file.
         report: what cannot take effect. A stack with errors must not be deployed.
+        prunes: whether the services that the project no longer has are removed.
     """
 
     name: str
@@ -191,3 +250,8 @@ class Stack:
     networks: dict[str, NetworkSpec]
     files: dict[FileName, FileSpec] = field(repr=False)
     report: Report
+    prunes: bool = False
+
+    def orphans(self, cluster: ClusterState) -> list[str]:
+        """Return the deployed services that the project no longer has."""
+        return sorted(cluster.stack_services(self.name).keys() - self.services.keys())

@@ -15,7 +15,7 @@ from swarm.api.docker.swarmkit.types_pb2 import (
 )
 from swarm.docker.convert import Json
 from swarm.docker.network_options import is_overlay_option
-from swarm.settings import addressing
+from swarm.settings import addressing, compose
 from swarm.util.ip import IPNetwork
 from swarmctl.deploy.lifecycle import replicas_of
 from swarmctl.deploy.model import Project, Report
@@ -93,6 +93,14 @@ def address_labels(service: Json, report: Report) -> dict[str, str]:
     if replicas_of(service) > 1:
         report.warn("only the first replica gets the fixed address")
     return {f"{addressing.ADDRESS}.1": ", ".join(addresses)}
+
+
+def name_labels(project: Project, key: str) -> dict[str, str]:
+    """Return the label that gives tasks the default names of containers, such as ``shop-web-1``."""
+    service = project.services[key]
+    if "container_name" in service or "network_mode" in service:
+        return {}
+    return {compose.CONTAINER_NAME: f"{project.name}-{key}"}
 
 
 def _names(project: Project, key: str) -> set[str]:

@@ -1,91 +1,100 @@
 """Keeps services on the nodes that have their data, as if the project ran on one host.
 
-A service with local data is sticky: it starts anywhere, and stays there. If only one node will do
-from the start, the service is also pinned to that node by a constraint.
+A service with local data is sticky. If only one node will do, the service is also pinned to that
+node by a constraint. A pin that only chooses its first node is removed once that is its home, so
+that ``swarm service release`` can move it.
 """
 
 from __future__ import annotations
 
 import re
-from pathlib import PurePosixPath
-from typing import Final
+from typing import Final, NamedTuple
 
-from swarm.api.docker.swarmkit import specs_pb2
-from swarm.api.docker.swarmkit.specs_pb2 import Mount, ServiceSpec
+from swarm.api.docker.swarmkit import types_pb2
+from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.contract import STICKY_LABEL
-from swarm.docker.convert import Json
 from swarm.model import Node, NodeAvailability, NodeState
-from swarm.scheduler.constraints import satisfies
+from swarm.scheduler.constraints import has_platform
 from swarm.settings import devices
-from swarm.settings.label_values import boolean_of
-from swarm.settings.local_data import is_local_data
-from swarm.settings.policy import STACK_LABEL
+from swarm.settings.label_values import is_on
+from swarmctl.deploy.data import local_data, locate_data, may_leave_data, named_volumes
+from swarmctl.deploy.host_ties import host_address, host_need, is_for_several_hosts, project_path
 from swarmctl.deploy.lifecycle import replicas_of
 from swarmctl.deploy.model import ClusterState, Project, Stack, StackService
-from swarmctl.deploy.specs import is_global, labels_of, mounts_of
+from swarmctl.deploy.specs import is_global, is_job, labels_of, may_run_on, runs_once
 from swarmctl.text import listed
 
 _PIN: Final = "node.id=="
+_FIRST_PIN: Final = "node.id == "
+"""Prefix of a pin that only chooses a service's first node. The spaces tell it from the others."""
 _NAMES_NODE: Final = re.compile(r"\s*node\.(id|hostname)\s*==", re.IGNORECASE)
-_ON_EVERY_NODE: Final = ("/etc/localtime", "/etc/timezone", "/lib/modules", "/dev/net/tun")
+
+
+class _Choice(NamedTuple):
+    """The nodes that a group must run on, and why. More than one node is a conflict."""
+
+    nodes: set[str]
+    reason: str
+    is_for_start: bool = False
 
 
 def place(project: Project, stack: Stack, cluster: ClusterState) -> None:
     """Add stickiness and constraints to the stack's services, or report why no node will do."""
     for group in _volume_groups(stack):
-        _place_group(project, stack, cluster, group)
+        is_spread = _is_spread(project, group)
+        data_nodes = locate_data(stack, cluster, group, is_spread=is_spread)
+        choice = _choose_nodes(project, cluster, group, data_nodes)
+        for service in group:
+            service.data_nodes = data_nodes
+            _check_host_address(stack, cluster, service, choice.nodes if choice else data_nodes)
+            _make_sticky(service)
+            if choice is not None:
+                _apply(stack, cluster, service, choice)
+
+
+def start_new_data_here(project: Project, stack: Stack, cluster: ClusterState) -> None:
+    """Let services whose volumes are all new start on this node, where Compose would create them.
+
+    Their images must have been chosen, because those decide which platforms will do.
+    """
+    node = cluster.nodes[cluster.node_id]
     for service in stack.services.values():
-        data = local_data(service.spec)
-        if data and not is_global(service.spec) and not _may_leave_data(service):
-            if STICKY_LABEL not in labels_of(service.spec):
-                labels_of(service.spec)[STICKY_LABEL] = "true"
-            service.notes.append(f"sticky: stays with its data in {listed(data.values())}")
-
-
-def local_data(spec: ServiceSpec) -> dict[str, str]:
-    """Return the local volumes and host paths that a service writes to, each with its target."""
-    return {mount.source: mount.target for mount in mounts_of(spec) if is_local_data(mount)}
-
-
-def may_run_on(spec: ServiceSpec, node: Node) -> bool:
-    """Return whether a node meets a service's constraints."""
-    return satisfies(spec.task.placement.SerializeToString(), node)
+        spec = service.spec
+        is_single = 1 in {spec.replicated.replicas, spec.replicated_job.total_completions}
+        has_new_data = (
+            is_on(labels_of(spec), STICKY_LABEL) and local_data(spec) and not service.data_nodes
+        )
+        if STICKY_LABEL in project.services[service.key].get("deploy", {}).get("labels", {}):
+            continue  # The file was written for a cluster.
+        if is_job(spec) and not (runs_once(spec) and named_volumes(spec)):
+            continue  # A job's pin stays, because removing it would run the job again.
+        if is_single and has_new_data and not _has_demands(spec) and _suits(spec, node):
+            choice = _Choice({node.id}, "its volumes are new", is_for_start=not is_job(spec))
+            _apply(stack, cluster, service, choice)
 
 
 def pinned_node(spec: ServiceSpec) -> str:
-    """Return the ID of the node to which a deployment has pinned a service, if any."""
+    """Return the ID of the node to which a deployment has pinned a service for good, if any."""
     for constraint in spec.task.placement.constraints:
         if constraint.startswith(_PIN):
             return constraint.removeprefix(_PIN)
     return ""
 
 
-def has_traefik_labels(service: Json) -> bool:
-    """Return whether a Compose service expects Traefik to find its containers in the engine."""
-    labels = service.get("labels", {})
-    is_disabled = labels.get("traefik.enable") == "false"
-    return not is_disabled and any(label.startswith("traefik.") for label in labels)
+def remove_first_pin(spec: ServiceSpec, node_id: str) -> None:
+    """Remove the constraint that has made a service start on a node."""
+    constraints = spec.task.placement.constraints
+    constraints[:] = [text for text in constraints if text != _FIRST_PIN + node_id]
 
 
-def _may_leave_data(service: StackService) -> bool:
-    return boolean_of(labels_of(service.spec), STICKY_LABEL) is False
-
-
-def _volumes(spec: ServiceSpec) -> set[str]:
-    """Return the local volumes that a service reads or writes, except those of single tasks."""
-    if is_global(spec) or boolean_of(labels_of(spec), STICKY_LABEL) is False:
-        return set()
-    names = set()
-    for mount in mounts_of(spec):
-        writable = Mount(type=mount.type, source=mount.source, volume_options=mount.volume_options)
-        if mount.type == specs_pb2.MOUNT_TYPE_VOLUME and is_local_data(writable):
-            names.add(mount.source)
-    return {name for name in names if "{{" not in name}
+def is_available(node: Node) -> bool:
+    is_active = node.spec.availability is NodeAvailability.ACTIVE
+    return is_active and node.status.state is NodeState.READY
 
 
 def _volume_groups(stack: Stack) -> list[list[StackService]]:
     """Partition the services, so that those that share a local volume are in one group."""
-    volumes = {name: _volumes(service.spec) for name, service in stack.services.items()}
+    volumes = {name: named_volumes(service.spec) for name, service in stack.services.items()}
     groups: list[list[StackService]] = []
     for service in stack.services.values():
         merged = [service]
@@ -97,149 +106,162 @@ def _volume_groups(stack: Stack) -> list[list[StackService]]:
     return groups
 
 
-def _host_paths(spec: ServiceSpec) -> list[str]:
-    """Return the host paths that a service mounts, directly or as the device of a volume."""
-    paths = []
-    for mount in mounts_of(spec):
-        options = mount.volume_options.driver_config.options
-        if mount.type == specs_pb2.MOUNT_TYPE_BIND:
-            paths.append(mount.source)
-        elif "bind" in options.get("o", "") and "device" in options:
-            paths.append(options["device"])
-    return paths
+def _is_spread(project: Project, group: list[StackService]) -> bool:
+    """Return whether the file gives a service's replicas a volume on each of their nodes."""
+    spec = group[0].spec
+    is_wanted = bool(spec.task.placement.max_replicas) or STICKY_LABEL in labels_of(spec)
+    return len(group) == 1 and replicas_of(project.services[group[0].key]) > 1 and is_wanted
 
 
-def _host_need(project: Project, service: StackService) -> str:
-    """Return what ties a service to one host, unless its file was written for several."""
-    spec = service.spec
-    if spec.task.placement.constraints or is_global(spec) or _may_leave_data(service):
-        return ""
-    if project.services[service.key].get("network_mode") == "host":
-        return "the host's network"
-    if has_traefik_labels(project.services[service.key]):
-        return "container labels for Traefik"
-    paths = _host_paths(spec)
-    paths += [device.source for device in devices.parse_lenient(labels_of(spec)).devices]
-    return next((path for path in paths if path not in _ON_EVERY_NODE), "")
+def _choose_nodes(
+    project: Project, cluster: ClusterState, group: list[StackService], data_nodes: set[str]
+) -> _Choice | None:
+    here = {cluster.node_id}
+    for service in group:
+        if path := project_path(project, service.spec):
+            return _Choice(data_nodes | here, f"{service.key} mounts {path}")
+    for service in group:
+        if need := host_need(project, service):
+            nodes = data_nodes or _earlier_pin(cluster, service) or here
+            return _Choice(nodes, f"{service.key} uses {need}")
+    for service in group:
+        nodes = _earlier_pin(cluster, service) or here
+        if (
+            _is_tied(cluster, service)
+            and data_nodes <= nodes
+            and _all_may_run(cluster, group, nodes)
+        ):
+            return _Choice(nodes, f"{service.key} uses {host_address(service.spec)}")
+    volumes = named_volumes(*(service.spec for service in group))
+    if not volumes:
+        return None
+    service = group[0]
+    is_single = len(group) == 1 and replicas_of(project.services[service.key]) <= 1
+    if not is_single and not _is_spread(project, group):
+        nodes = data_nodes or {_common_node(cluster, group)}
+        return _Choice(nodes, f"several tasks share {listed(volumes)}")
+    if len(data_nodes) != 1:
+        known = cluster.homes.get(service.name) or cluster.running_on(service.name)
+        is_split = is_single and not data_nodes <= known
+        return _Choice(data_nodes, f"it uses {listed(volumes)}") if is_split else None
+    choice = _Choice(data_nodes, f"it uses the volume {listed(volumes)}")
+    if _earlier_pin(cluster, service):
+        return choice
+    if not local_data(service.spec):  # It only reads, so it has no home.
+        has_copies = all(len(cluster.holders(volume)) > 1 for volume in volumes)
+        return None if has_copies and service.name in cluster.services else choice
+    if cluster.homes.get(service.name) == data_nodes:
+        return None
+    return choice._replace(is_for_start=is_single and not is_job(service.spec))
 
 
 def _earlier_pin(cluster: ClusterState, service: StackService) -> set[str]:
     """Return the node to which a service is pinned, unless its file now names a node itself."""
     deployed = cluster.services.get(service.name)
-    if deployed is None or any(map(_NAMES_NODE.match, service.spec.task.placement.constraints)):
+    if deployed is None or _names_node(service.spec):
         return set()
     return {pinned_node(deployed.spec)} & cluster.nodes.keys()
 
 
-def _nodes_with_data(cluster: ClusterState, name: str) -> set[str]:
-    """Return the nodes on which a service has left data, if it stores any."""
-    if name in cluster.homes:
-        return cluster.homes[name]
-    if running := cluster.running_on(name):
-        return running
-    has_run = [task for task in cluster.tasks_of(name) if task.status.HasField("container")]
-    if not has_run:
-        return set()
-    return {max(has_run, key=lambda task: task.meta.created_at.ToNanoseconds()).node_id}
+def _names_node(spec: ServiceSpec) -> bool:
+    return any(map(_NAMES_NODE.match, spec.task.placement.constraints))
 
 
-def _data_owners(stack: Stack, cluster: ClusterState, group: list[StackService]) -> set[str]:
-    """Return the present and former services that have used the data of a group."""
-    sources: set[str] = set()
-    owners = set()
-    for service in group:
-        sources |= _volumes(service.spec) | local_data(service.spec).keys()
-        if local_data(service.spec) and service.name in cluster.homes:
-            owners.add(service.name)
-    for name, deployed in cluster.stack_services(stack.name).items():
-        if sources & (_volumes(deployed.spec) | local_data(deployed.spec).keys()):
-            owners.add(name)
-    return owners
+def _is_tied(cluster: ClusterState, service: StackService) -> bool:
+    """Return whether to pin a service because it uses an address of its host.
 
-
-def _needs_one_node(project: Project, group: list[StackService]) -> bool:
-    """Return whether several tasks share a volume, and the file does not spread them on purpose."""
-    if len(group) > 1:
+    One that is deployed with that address and without a pin stays free: it may work on every node.
+    """
+    spec = service.spec
+    if not host_address(spec) or is_for_several_hosts(spec):
+        return False
+    if _earlier_pin(cluster, service):
         return True
-    spec = group[0].spec
-    is_spread = spec.task.placement.max_replicas or STICKY_LABEL in labels_of(spec)
-    return replicas_of(project.services[group[0].key]) > 1 and not is_spread
+    deployed = cluster.services.get(service.name)
+    if deployed is not None and host_address(deployed.spec):
+        return False
+    is_spread = spec.task.placement.max_replicas or spec.task.placement.preferences
+    return not is_spread and _suits(spec, cluster.nodes[cluster.node_id])
 
 
-def _choose_nodes(
-    project: Project, stack: Stack, cluster: ClusterState, group: list[StackService]
-) -> tuple[set[str], str]:
-    """Return the nodes that a group must run on, and why. More than one node is a conflict."""
-    owners = _data_owners(stack, cluster, group)
-    homes = {node for name in owners for node in _nodes_with_data(cluster, name)}
-    for service in group:
-        for path in _host_paths(service.spec):
-            if PurePosixPath(path).is_relative_to(project.directory):
-                return homes | {cluster.node_id}, f"{service.key} mounts {path}"
-    for service in group:
-        if need := _host_need(project, service):
-            nodes = homes or _earlier_pin(cluster, service) or {cluster.node_id}
-            return nodes, f"{service.key} uses {need}"
-    volumes = {name for service in group for name in _volumes(service.spec)}
-    if not volumes:
-        return set(), ""
-    service = group[0]
-    for name in sorted(volumes & cluster.volumes.keys()):
-        if cluster.volumes[name].get(STACK_LABEL) == stack.name:
-            continue
-        if not homes:
-            return {cluster.node_id}, f"the volume {name} already exists"
-        if cluster.node_id not in homes and service.name not in cluster.services:
-            stack.report.warn(
-                f"this node's volume {name} is not used: {service.name} returns to its data on"
-                f" {listed(map(cluster.hostname, homes))}"
-            )
-    if _needs_one_node(project, group):
-        return homes or {_common_node(cluster, group)}, f"several tasks share {listed(volumes)}"
-    # A renamed service, or one that was not sticky, has data but no home to return to.
-    lacks_home = service.name not in cluster.homes and local_data(service.spec)
-    if len(homes) == 1 and (lacks_home or _earlier_pin(cluster, service)):
-        return homes, f"it uses the volume {listed(volumes)}"
-    return set(), ""
+def _check_host_address(
+    stack: Stack, cluster: ClusterState, service: StackService, nodes: set[str]
+) -> None:
+    """Warn if a service that uses an address of its host is not going to stay on this one."""
+    address = host_address(service.spec)
+    if not address or is_for_several_hosts(service.spec) or len(cluster.nodes) == 1:
+        return
+    if nodes != (_earlier_pin(cluster, service) or {cluster.node_id}):
+        stack.report.warn(
+            f"service {service.key} uses {address}, but may run on another node than this one:"
+            " add a constraint for the nodes on which that works"
+        )
+
+
+def _all_may_run(cluster: ClusterState, group: list[StackService], nodes: set[str]) -> bool:
+    return all(may_run_on(service.spec, cluster.nodes[node]) for service in group for node in nodes)
 
 
 def _common_node(cluster: ClusterState, group: list[StackService]) -> str:
     """Return an available node that suits a whole group, preferring this one."""
     for node_id in (cluster.node_id, *sorted(cluster.nodes)):
-        node = cluster.nodes[node_id]
-        if is_available(node) and all(may_run_on(service.spec, node) for service in group):
+        if is_available(cluster.nodes[node_id]) and _all_may_run(cluster, group, {node_id}):
             return node_id
     return cluster.node_id
 
 
-def is_available(node: Node) -> bool:
-    is_active = node.spec.availability is NodeAvailability.ACTIVE
-    return is_active and node.status.state is NodeState.READY
+def _has_demands(spec: ServiceSpec) -> bool:
+    """Return whether a service says where it runs, or needs something that not every node has."""
+    placement = spec.task.placement
+    return bool(
+        placement.constraints
+        or placement.preferences
+        or spec.task.resources.HasField("reservations")
+        or devices.parse_lenient(labels_of(spec)) != devices.NONE
+        or any(port.publish_mode == types_pb2.PUBLISH_MODE_HOST for port in spec.endpoint.ports)
+    )
 
 
-def _place_group(
-    project: Project, stack: Stack, cluster: ClusterState, group: list[StackService]
-) -> None:
-    nodes, reason = _choose_nodes(project, stack, cluster, group)
-    if not nodes:
+def _suits(spec: ServiceSpec, node: Node) -> bool:
+    return is_available(node) and has_platform(spec.task.placement.SerializeToString(), node)
+
+
+def _make_sticky(service: StackService) -> None:
+    spec = service.spec
+    data = local_data(spec)
+    if data and not is_global(spec) and not may_leave_data(spec):
+        if STICKY_LABEL not in labels_of(spec):
+            labels_of(spec)[STICKY_LABEL] = "true"
+        service.notes.append(f"sticky: stays with its data in {listed(data.values())}")
+
+
+def _apply(stack: Stack, cluster: ClusterState, service: StackService, choice: _Choice) -> None:
+    report = stack.report.about(f"service {service.key}")
+    hostnames = cluster.hostnames(choice.nodes)
+    node = cluster.nodes.get(min(choice.nodes))
+    if len(choice.nodes) > 1:
+        advice = "copy its volumes to one node, and remove them from the others"
+        if service.name in cluster.services:
+            advice = "bring the data to one node, and record that with 'swarm service release --to'"
+        report.refuse(f"{choice.reason}, but its data would be split between {hostnames}: {advice}")
+    elif node is None:
+        report.refuse("the node with its data has left the swarm: see 'swarm service homes'")
+    elif not may_run_on(service.spec, node):
+        report.refuse(f"{choice.reason} on {hostnames}, which its constraints exclude: change them")
+    else:
+        _pin(service, node.id, is_for_start=choice.is_for_start)
+        is_sticky = is_on(labels_of(service.spec), STICKY_LABEL) and local_data(service.spec)
+        if is_sticky and cluster.homes.get(service.name, choice.nodes) != choice.nodes:
+            service.new_home = node.id
+        verb = "starts" if choice.is_for_start else "runs only"
+        service.notes.append(f"{verb} on {hostnames}: {choice.reason}")
+        if not is_available(node):
+            report.warn(f"it can start only on {hostnames}, which is down, paused or drained")
+
+
+def _pin(service: StackService, node_id: str, *, is_for_start: bool) -> None:
+    if _names_node(service.spec):
         return
-    hostnames = listed(map(cluster.hostname, nodes))
-    for service in group:
-        report = stack.report.about(f"service {service.key}")
-        node = cluster.nodes.get(min(nodes))
-        if len(nodes) > 1:
-            report.refuse(
-                f"{reason}, but its data would be split between {hostnames}: bring the data to one"
-                " node, and record that with 'swarm service release --to'"
-            )
-        elif node is None:
-            report.refuse("the node with its data has left the swarm: see 'swarm service homes'")
-        elif not may_run_on(service.spec, node):
-            report.refuse(f"{reason} on {hostnames}, which its constraints exclude: change them")
-        else:
-            constraints = service.spec.task.placement.constraints
-            if not any(map(_NAMES_NODE.match, constraints)):
-                constraints.append(_PIN + node.id)
-            service.notes.append(f"runs only on {hostnames}: {reason}")
-            if not is_available(node):
-                report.warn(f"it can start only on {hostnames}, which is down, paused or drained")
+    service.spec.task.placement.constraints.append((_FIRST_PIN if is_for_start else _PIN) + node_id)
+    if is_for_start:
+        service.first_node = node_id

@@ -10,17 +10,13 @@ from enum import StrEnum
 from typing import Final
 
 from swarm.api.docker.swarmkit import types_pb2
-from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.reports.rollout import RolloutPhase
-from swarm.settings import labels
-from swarmctl.deploy.changes import LABEL, changed_settings
+from swarmctl.deploy.changes import FOR_NEW_TASKS, changed_settings, replaces_tasks
 from swarmctl.deploy.model import IMAGE_LABEL, ClusterState, FileName, Stack, StackService
-from swarmctl.deploy.placement import may_run_on
 from swarmctl.deploy.ports import describe_ports
 from swarmctl.deploy.specs import is_job, labels_of, runs_once
 from swarmctl.text import listed
 
-_WITHOUT_RESTART: Final = frozenset({"replicas", "update_config", "rollback_config"})
 _PAUSED: Final = (types_pb2.UPDATE_STATE_PAUSED, types_pb2.UPDATE_STATE_ROLLBACK_PAUSED)
 
 
@@ -65,12 +61,7 @@ def plan(stack: Stack, cluster: ClusterState) -> list[Step]:
     return list(steps.values())
 
 
-def orphans(stack: Stack, cluster: ClusterState) -> list[str]:
-    """Return the deployed services that the project no longer has."""
-    return sorted(cluster.stack_services(stack.name).keys() - stack.services.keys())
-
-
-def describe(stack: Stack, cluster: ClusterState, steps: list[Step], *, prune: bool) -> list[str]:
+def describe(stack: Stack, cluster: ClusterState, steps: list[Step]) -> list[str]:
     """Return the lines of a plan."""
     rows: list[tuple[str, str, list[str]]] = []
     for name in sorted(stack.networks.keys() - cluster.networks.keys()):
@@ -82,9 +73,10 @@ def describe(stack: Stack, cluster: ClusterState, steps: list[Step], *, prune: b
     for step in steps:
         kind = "job" if is_job(step.service.spec) else "service"
         rows.append((step.action, f"{kind} {step.service.name}", _details(step)))
-    for name in orphans(stack, cluster):
-        if prune:
-            rows.append(("remove", f"service {name}", []))
+    for name in stack.orphans(cluster):
+        if stack.prunes:
+            heirs = [other.name for other in stack.services.values() if name in other.replaces]
+            rows.append(("remove", f"service {name}", [f"before {listed(heirs)}"] if heirs else []))
         else:
             rows.append(("keep", f"service {name}", ["not in the project; --prune removes it"]))
     width = max(len(subject) for _, subject, _ in rows)
@@ -102,8 +94,8 @@ def _details(step: Step) -> list[str]:
         return []
     service = step.service
     details = [step.reason, *describe_ports(service.spec), *service.notes]
-    if service.dependencies:
-        details.append(f"after {listed(service.dependencies)}")
+    if earlier := {*service.dependencies, *service.waits_for}:
+        details.append(f"after {listed(earlier)}")
     return details
 
 
@@ -122,12 +114,14 @@ def _step(service: StackService, cluster: ClusterState) -> Step:
         if report is None or report.phase is not RolloutPhase.COMPLETE:
             return Step(service, Action.RUN, "its last run has not succeeded")
     elif not is_job(spec):
-        if any(_replaces_tasks(change, spec, cluster) for change in changes):
+        if any(replaces_tasks(change, spec, cluster) for change in changes):
             return Step(service, Action.RESTART, reason)
         if deployed.update_status.state in _PAUSED:
             return Step(service, Action.RESTART, "resumes its paused update")
         if report is not None and report.has_given_up:
             return Step(service, Action.RESTART, "its tasks have stopped", force=True)
+    if FOR_NEW_TASKS.issuperset(changes):
+        reason += ", for new tasks"
     return Step(service, Action.UPDATE, reason) if changes else Step(service, Action.KEEP)
 
 
@@ -146,18 +140,3 @@ def _follow_dependencies(step: Step, earlier: dict[str, Step]) -> None:
             continue
         step.reason = "; ".join(filter(None, (step.reason, f"follows {name}")))
         return
-
-
-def _replaces_tasks(setting: str, spec: ServiceSpec, cluster: ClusterState) -> bool:
-    if setting == "placement":
-        in_use = cluster.running_on(spec.annotations.name) & cluster.nodes.keys()
-        return not all(may_run_on(spec, cluster.nodes[node_id]) for node_id in in_use)
-    if not setting.startswith(LABEL):
-        return setting not in _WITHOUT_RESTART
-    key = setting.removeprefix(LABEL)
-    label = labels.find(key, labels.Place.SERVICE)
-    if label is None:
-        return False
-    if label.change is labels.Change.FIRST_REPLACES_TASKS:
-        return key not in labels_of(cluster.services[spec.annotations.name].spec)
-    return label.change is labels.Change.REPLACES_TASKS

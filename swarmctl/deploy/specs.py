@@ -7,6 +7,8 @@ from collections.abc import MutableMapping, Sequence
 from swarm.api.docker.swarmkit.specs_pb2 import Mount, ServiceSpec
 from swarm.api.overswarm.v1.scheduler_pb2 import Process
 from swarm.contract import PROCESS_KIND, SCHEDULE_LABEL
+from swarm.model import Node
+from swarm.scheduler.constraints import satisfies
 from swarm.settings.policy import STACK_LABEL
 
 
@@ -45,6 +47,11 @@ def is_job(spec: ServiceSpec) -> bool:
 def runs_once(spec: ServiceSpec) -> bool:
     """Return whether a service is a job that deployments run, rather than a schedule."""
     return is_job(spec) and SCHEDULE_LABEL not in labels_of(spec)
+
+
+def may_run_on(spec: ServiceSpec, node: Node) -> bool:
+    """Return whether a node meets a service's constraints."""
+    return satisfies(spec.task.placement.SerializeToString(), node)
 
 
 def copy_of(spec: ServiceSpec) -> ServiceSpec:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import re
+from collections.abc import Container
 from graphlib import TopologicalSorter
 from typing import Final
 
@@ -17,7 +17,9 @@ from swarm.settings import addressing
 from swarmctl.deploy import lifecycle
 from swarmctl.deploy.conflicts import check_conflicts
 from swarmctl.deploy.container import access_labels, container_spec
-from swarmctl.deploy.files import add_files, file_specs
+from swarmctl.deploy.files import add_files, describe_files, file_specs
+from swarmctl.deploy.health import describe_health, set_health_mode
+from swarmctl.deploy.host_ties import has_traefik_labels
 from swarmctl.deploy.keys import check_keys
 from swarmctl.deploy.model import (
     IMAGE_LABEL,
@@ -30,27 +32,28 @@ from swarmctl.deploy.model import (
     StackService,
 )
 from swarmctl.deploy.mounts import mounts
-from swarmctl.deploy.networks import address_labels, attachments, network_spec
-from swarmctl.deploy.placement import has_traefik_labels, place
+from swarmctl.deploy.networks import address_labels, attachments, name_labels, network_spec
+from swarmctl.deploy.placement import place, start_new_data_here
 from swarmctl.deploy.ports import published_ports
 from swarmctl.deploy.resources import pids_limit, resources
+from swarmctl.deploy.restarts import adapt_restarts
 from swarmctl.deploy.specs import is_job, labels_of, mode_of
 from swarmctl.deploy.values import choice
 
-_SERVICE_NAME: Final = re.compile(r"[\w-]{1,62}[a-zA-Z0-9]", re.ASCII)
 _PULL_POLICIES: Final = ("always", "never", "missing", "if_not_present", "build")
 
 
-def translate(project: Project, cluster: ClusterState) -> Stack:
+def translate(project: Project, cluster: ClusterState, *, prune: bool = False) -> Stack:
     """Return the stack for a project. Its report has all warnings and errors, not only the first.
 
-    The services have the images that the file names; the caller pins them.
+    The services have the images that the file names; the caller pins them, and then calls
+    :func:`complete`.
     """
     report = Report()
     check_keys(project.config, report)
     if not project.services:
         report.refuse("the project has no active services: add one, or select a --profile")
-    stack = Stack(project.name, {}, {}, file_specs(project, cluster.id, report), report)
+    stack = Stack(project.name, {}, {}, file_specs(project, cluster.id, report), report, prune)
     for key, network in project.config.get("networks", {}).items():
         if not network.get("external"):
             network_report = report.about(f"network {key}")
@@ -72,10 +75,35 @@ def translate(project: Project, cluster: ClusterState) -> Stack:
         if name in stack.services:
             service_report.refuse(f"another service is also called {name}: rename one")
         dependencies = {project.service_name(other): entry for other, entry in graph[key].items()}
-        stack.services[name] = StackService(key, spec, dependencies)
+        stack.services[name] = StackService(key, spec, dependencies, _notes(project, key))
     place(project, stack, cluster)
     check_conflicts(project, stack, cluster)
     return stack
+
+
+def complete(
+    project: Project, stack: Stack, cluster: ClusterState, with_checks: Container[str] = ()
+) -> None:
+    """Make the decisions that depend on the images.
+
+    ``with_checks`` has the keys of the services whose image has a health check.
+    """
+    start_new_data_here(project, stack, cluster)
+    for service in stack.services.values():
+        adapt_restarts(project, service, cluster)
+        describe_health(service, cluster, image_has_check=service.key in with_checks)
+
+
+def _notes(project: Project, key: str) -> list[str]:
+    """Return lines for the plan about the settings that the service's own keys do not show."""
+    service = project.services[key]
+    notes = list(describe_files(project, service))
+    if project.proxies.keys() - service.get("environment", {}).keys():
+        notes.append("gets the proxies of Docker's config.json")
+    for mount in service.get("volumes", ()):
+        if mount.get("bind", {}).get("create_host_path") is False:
+            notes.append(f"starts only if {mount['source']} exists")
+    return notes
 
 
 def _dependencies(project: Project, key: str) -> dict[str, Json]:
@@ -90,7 +118,9 @@ def _service_spec(
     service = project.services[key]
     deploy = service.get("deploy", {})
     ports, port_labels = published_ports(project, service, report)
-    labels = project.labels_of(deploy) | {IMAGE_LABEL: project.image_of(key)}
+    labels = (
+        name_labels(project, key) | project.labels_of(deploy) | {IMAGE_LABEL: project.image_of(key)}
+    )
     derived = port_labels | address_labels(service, report) | access_labels(service, report)
     for label, value in derived.items():
         if labels.setdefault(label, value) != value:
@@ -109,10 +139,11 @@ def _service_spec(
         spec.MergeFrom(updates)
     elif updates.ListFields():
         report.warn("update_config and rollback_config are ignored: the service runs as a job")
+    set_health_mode(spec)
     container = container_spec(project, key, report)
     container.mounts.extend(mounts(project, key, report))
     container.pids_limit = pids_limit(service)
-    add_files(container, project, service, files)
+    add_files(container, project, service, files, report)
     logging = service.get("logging", {})
     log_driver = Driver(name=logging.get("driver"), options=logging.get("options"))
     task = TaskSpec(
@@ -147,11 +178,6 @@ def _placement(service: Json) -> Placement:
 
 def _check_spec(project: Project, key: str, spec: ServiceSpec, report: Report) -> None:
     """Report values that Compose accepts, but that would fail or be replaced later."""
-    if not _SERVICE_NAME.fullmatch(spec.annotations.name):
-        report.refuse(
-            f"the name {spec.annotations.name} must have at most 63 characters, and end with a"
-            " letter or digit: rename the service or the project"
-        )
     if SCHEDULE_LABEL in labels_of(spec) and lifecycle.must_complete(project, key):
         report.refuse("a deployment runs no scheduled job, so no service can wait for this one")
     service = project.services[key]

@@ -22,7 +22,12 @@ PREFIX: Final = "policy warning: "
 
 
 async def rule_warnings(call: Call, spec: specs_pb2.ServiceSpec) -> list[str]:
-    """Return warnings about the policy rules and ports of a new or updated service."""
+    """Return warnings about the policy rules and ports of a new or updated service.
+
+    ``swarm deploy`` turns them off. It has checked its whole stack, not only what exists so far.
+    """
+    if call.flag("policyChecked"):
+        return []
     if ALLOW not in spec.annotations.labels and not spec.endpoint.ports:
         return []
     findings = (await _specs(call, [spec])).rules_of_service(spec.annotations.name)

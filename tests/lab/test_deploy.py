@@ -175,3 +175,12 @@ def test_a_deployment_survives_interruptions_and_keeps_the_files_meaning(hosts, 
     assert inside("wget -qO- http://legacy/hostname") == "mapped-app"
     assert "size=1024k" in inside("grep /scratch /proc/mounts")
     assert "size=8192k" in inside("grep /dev/shm /proc/mounts")
+
+
+@pytest.mark.release
+def test_a_failed_deployment_shows_the_output_of_the_health_check(hosts, tmp_path):
+    check = "    healthcheck: {test: echo no database; exit 1, interval: 1s, retries: 1}\n"
+    strict = "      labels: {overswarm.health: strict}\n"
+    (tmp_path / "compose.yaml").write_text(FAILING + strict + check)
+    failure = run(hosts, tmp_path, "COMMAND='sleep 1000' swarm deploy -p ill", status=1)
+    assert "unhealthy container no database" in failure

@@ -1,8 +1,12 @@
 # Adds what "docker stack deploy" cannot do to stack.yml: build the application from its source,
 # and migrate the database before a new release starts.
 services:
+  proxy:
+    restart: always
+
   web:
     build: web
+    restart: always
     environment: {MIGRATE_ON_CONNECT: "false"}
     depends_on:
       migrate: {condition: service_completed_successfully}
@@ -17,6 +21,7 @@ services:
       db: {condition: service_healthy}
 
   db:
+    restart: always
     deploy:
       labels:
         overswarm.allow: 5432 from web, backup, migrate

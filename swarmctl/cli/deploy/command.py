@@ -50,12 +50,12 @@ def deploy(
     compose = Compose(Selection(**selection), api.address)
     try:
         with connect(host) as client:
-            deployment = Deployment(api, client, compose)
+            deployment = Deployment(api, client, compose, prune=prune)
             deployment.prepare_images(build=not no_build, pull=pull, dry_run=dry_run)
-            steps = deployment.show_plan(prune=prune)
+            steps = deployment.show_plan()
             if not dry_run:
                 deployment.roll_out(steps, timeout / 1e9, with_registry_auth=with_registry_auth)
-                deployment.clean_up(prune=prune)
+                deployment.clean_up(steps)
                 click.echo(f"{deployment.name} is deployed.")
     except BrokenPipeError as error:  # other commands exit with status 0 in this case
         raise HostError("the output was closed during the deployment: deploy again") from error

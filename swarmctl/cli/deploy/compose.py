@@ -6,15 +6,19 @@ import json
 import os
 import re
 import shutil
+import stat
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
 from swarm.docker.convert import Json
 from swarm.errors import HostError, InvalidArgumentError
+from swarmctl.cli.deploy import compat_compose
+from swarmctl.cli.deploy.proxies import proxy_variables
 from swarmctl.cli.docker_command import docker_environment
 from swarmctl.deploy.container import seccomp_file
 from swarmctl.deploy.files import KINDS, MAX_BYTES
@@ -23,6 +27,11 @@ from swarmctl.deploy.model import FileName, Project
 MIN_VERSION: Final = (2, 24)
 """Oldest supported version of Compose."""
 
+_PROBE: Final = {"image": "unused", "command": "a b", "volumes": ["/a:/a"]}
+"""A service whose translation shows how this release of Compose prints a project."""
+
+_UNSET: Final = "overswarm-unset"
+_NAME: Final = re.compile(rb'^name: "?([\w-]+)', re.MULTILINE)
 _DEFAULT_FILES: Final = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
 
 
@@ -74,21 +83,26 @@ class Compose:
         self._selection = selection
         self._environment = docker_environment() | {"DOCKER_HOST": address}
         self._program = self._find()
+        self._prints_yaml = False
         self._stdin = sys.stdin.buffer.read() if "-" in selection.files else b""
 
     def read(self) -> Project:
         """Resolve the project, and read its secrets and configs into memory."""
         config = self._config(self._selection.arguments(), self._stdin)
+        self._complete(config)
         directory = self._selection.directory()
         contents = {}
+        modes = {}
         for service in (config.get("services") or {}).values():
             for path in filter(None, map(seccomp_file, service.get("security_opt", ()))):
-                contents[FileName("seccomp", path)] = _read_file(Path(directory, path))
-        for kind in KINDS:
-            for key, definition in config.get(f"{kind}s", {}).items():
-                if not definition.get("external"):
-                    contents[FileName(kind, key)] = self._content(definition)
-        return Project(config, directory, contents)
+                contents[FileName("seccomp", path)], _ = _read_file(Path(directory, path))
+        for file in _mounted_files(config):
+            definition = config[f"{file.kind}s"][file.name]
+            if "file" in definition:
+                contents[file], modes[file] = _read_file(Path(definition["file"]))
+            else:
+                contents[file] = self._content(definition)
+        return Project(config, directory, contents, modes, proxy_variables())
 
     def build(self, keys: Sequence[str], *, pull: bool) -> None:
         """Build the images of some services, with Compose's output on stderr."""
@@ -113,8 +127,9 @@ class Compose:
     def _find(self) -> list[str]:
         too_old = ""
         for program in (["docker", "compose"], ["docker-compose"]):
-            if shutil.which(program[0]) is None:
+            if (path := shutil.which(program[0])) is None:
                 continue
+            program[0] = path
             command = [*program, "version", "--short"]
             done = subprocess.run(
                 command, env=self._environment, capture_output=True, text=True, check=False
@@ -132,23 +147,74 @@ class Compose:
             " described at https://docs.docker.com/compose/install/linux/"
         )
 
-    def _config(self, arguments: Sequence[str], stdin: bytes) -> Json:
+    def _complete(self, config: Json) -> None:
+        """Remove the differences between the outputs of Compose's releases."""
+        if isinstance(self._probe["command"], str) or self._prints_yaml:
+            names = self._output(
+                [*self._selection.arguments(), "config", "--services"], self._stdin
+            )
+            compat_compose.complete(config, names.decode().split(), self._read_variables)
+        # Compose 2 leaves out the value false, and later releases leave out true.
+        creates_by_default = "create_host_path" not in self._probe["volumes"][0].get("bind", {})
+        for service in (config.get("services") or {}).values():
+            for mount in service.get("volumes", ()):
+                if mount.get("bind") is not None:
+                    mount["bind"].setdefault("create_host_path", creates_by_default)
+
+    @cached_property
+    def _probe(self) -> Json:
+        return self._resolve(_PROBE, [os.devnull])
+
+    def _resolve(
+        self, service: Json, env_files: Sequence[str], environment: Mapping[str, str] | None = None
+    ) -> Json:
+        """Return what Compose makes of a service outside the project."""
+        selection = Selection(
+            files=["-"],
+            project_name="probe",
+            project_directory=self._selection.directory(),
+            env_files=env_files,
+        )
+        document = json.dumps({"services": {"probe": service}}).encode()
+        resolved: Json = self._config(selection.arguments(), document, environment)["services"][
+            "probe"
+        ]
+        return resolved
+
+    def _config(
+        self, arguments: Sequence[str], stdin: bytes, environment: Mapping[str, str] | None = None
+    ) -> Json:
+        output = self._output([*arguments, "config", "--format=json"], stdin, environment)
+        if not output.lstrip().startswith(b"{"):
+            # Compatibility with Compose 2.25.0: it prints JSON only without interpolation.
+            self._prints_yaml = True
+            name = _NAME.search(output)
+            again = Selection(
+                files=["-"], project_name=name[1].decode() if name else None
+            ).arguments()
+            output = self._output([*again, "config", "--no-interpolate", "--format=json"], output)
+        try:
+            # Compose doubles every dollar sign, so that its output is a valid Compose file.
+            config: Json = json.loads(output.replace(b"$$", b"$"))
+        except ValueError as error:
+            raise HostError("Compose has not printed the project as JSON: upgrade it") from error
+        return config
+
+    def _output(
+        self, words: Sequence[str], stdin: bytes, environment: Mapping[str, str] | None = None
+    ) -> bytes:
         done = subprocess.run(
-            [*self._program, *arguments, "config", "--format=json"],
-            env=self._environment,
+            [*self._program, *words],
+            env=environment or self._environment,
             input=stdin,
             stdout=subprocess.PIPE,
             check=False,
         )
         if done.returncode:
             raise InvalidArgumentError("Compose cannot read the project: see its message above")
-        # Compose doubles every dollar sign, so that its output is a valid Compose file.
-        config: Json = json.loads(done.stdout.replace(b"$$", b"$"))
-        return config
+        return done.stdout
 
     def _content(self, definition: Json) -> bytes:
-        if "file" in definition:
-            return _read_file(Path(definition["file"]))
         if "environment" in definition and "content" not in definition:
             return self._variable(definition["environment"]).encode()
         return str(definition.get("content", "")).encode()
@@ -159,26 +225,46 @@ class Compose:
         Compose interpolates a small document, because ``config --environment`` is ambiguous for
         values with several lines.
         """
-        selection = Selection(
-            files=["-"],
-            project_name="variables",
-            project_directory=self._selection.directory(),
-            env_files=self._selection.env_files,
-        )
         service = {"image": "unused", "environment": {"VALUE": "${" + name + ":-}"}}
-        document = json.dumps({"services": {"probe": service}})
-        config = self._config(selection.arguments(), document.encode())
-        value: str = config["services"]["probe"]["environment"]["VALUE"]
+        value: str = self._resolve(service, self._selection.env_files)["environment"]["VALUE"]
         if not value:
             raise InvalidArgumentError(f"a secret or config needs the variable {name}: set it")
         return value
 
+    def _read_variables(self, path: str, names: Collection[str]) -> dict[str, str]:
+        """Have Compose read the values of some variables from a service's ``env_file``."""
+        default = Path(self._selection.directory(), ".env")
+        env_files = self._selection.env_files or ([str(default)] if default.is_file() else [])
+        # This process's variables would win. Docker must still find its plugins without HOME.
+        environment = {"DOCKER_CONFIG": str(Path.home() / ".docker")}
+        environment |= {key: text for key, text in self._environment.items() if key not in names}
+        service = {
+            "image": "unused",
+            "environment": {name: f"${{{name}-{_UNSET}}}" for name in names},
+        }
+        values = self._resolve(service, [*env_files, path], environment).get("environment", {})
+        return {name: value for name, value in values.items() if value != _UNSET}
 
-def _read_file(path: Path) -> bytes:
-    """Read a file, up to a length that shows whether it is too large for the managers."""
+
+def _mounted_files(config: Json) -> list[FileName]:
+    """Return the project's own secrets and configs that services use, and not only their builds."""
+    files = []
+    for service in (config.get("services") or {}).values():
+        for kind in KINDS:
+            files += [FileName(kind, entry["source"]) for entry in service.get(f"{kind}s", ())]
+    return [
+        file
+        for file in dict.fromkeys(files)
+        if not config[f"{file.kind}s"][file.name].get("external")
+    ]
+
+
+def _read_file(path: Path) -> tuple[bytes, int]:
+    """Return a file's content, as far as it shows whether the file is too large, and its mode."""
     try:
         with path.open("rb") as file:
-            return file.read(max(MAX_BYTES.values()))
+            mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
+            return file.read(max(MAX_BYTES.values())), mode
     except OSError as error:
         raise InvalidArgumentError(
             f"cannot read the file {path}, which the project needs: {error.strerror}"

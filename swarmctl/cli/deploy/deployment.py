@@ -10,14 +10,19 @@ from swarmctl.cli.api import Api, path
 from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.deploy.images import Images
 from swarmctl.cli.deploy.rollout import Rollout
-from swarmctl.cli.deploy.state import read_state
-from swarmctl.cli.deploy.submit import Submitter, create_prerequisites
+from swarmctl.cli.deploy.state import has_health_check, read_state, with_inventories
+from swarmctl.cli.deploy.submit import (
+    Submitter,
+    create_prerequisites,
+    remove_first_pins,
+    remove_services,
+)
 from swarmctl.cli.printing.output import print_error, print_warning
 from swarmctl.deploy.files import obsolete_files
 from swarmctl.deploy.image_volumes import deployed_volumes, with_volumes
 from swarmctl.deploy.model import ClusterState
-from swarmctl.deploy.plan import Step, describe, orphans, plan
-from swarmctl.deploy.translate import translate
+from swarmctl.deploy.plan import Step, describe, plan
+from swarmctl.deploy.translate import complete, translate
 from swarmctl.text import printable
 
 
@@ -28,14 +33,15 @@ class Deployment:
         PreconditionError: the project cannot be deployed; the reasons have been printed.
     """
 
-    def __init__(self, api: Api, client: Client, compose: Compose) -> None:
+    def __init__(self, api: Api, client: Client, compose: Compose, *, prune: bool) -> None:
         self._api = api
         self._client = client
         self._compose = compose
+        self._prune = prune
         self._project = compose.read()
         self._warned: set[str] = set()
         self.name = self._project.name
-        self._cluster = self._read_state()
+        self._cluster = self._survey()
         self._without_image_volumes = translate(self._project, self._cluster)
         self._translate(deployed_volumes(self._without_image_volumes, self._cluster))
 
@@ -52,14 +58,19 @@ class Deployment:
             images.build(self._compose)
         images.pin()
         volumes = images.volumes(self._without_image_volumes, self._compose)
-        self._cluster = self._read_state()  # it may have changed during a long build
+        self._cluster = self._survey()  # it may have changed during a long build
         self._translate(volumes)
         for service in self._stack.services.values():
             images.apply(service)
+        keys = self._project.services
+        with_checks = {
+            key for key in keys if has_health_check(self._api, self._project.image_of(key))
+        }
+        complete(self._project, self._stack, self._cluster, with_checks)
 
-    def show_plan(self, *, prune: bool) -> list[Step]:
+    def show_plan(self) -> list[Step]:
         steps = plan(self._stack, self._cluster)
-        for line in describe(self._stack, self._cluster, steps, prune=prune):
+        for line in describe(self._stack, self._cluster, steps):
             click.echo(printable(line))
         return steps
 
@@ -67,28 +78,33 @@ class Deployment:
         create_prerequisites(self._api, self._stack, self._cluster)
         submitter = Submitter(
             api=self._api,
+            client=self._client,
             stack=self._stack,
             read_state=self._read_state,
             with_registry_auth=with_registry_auth,
         )
         Rollout(api=self._api, submitter=submitter, steps=steps).run(timeout)
 
-    def clean_up(self, *, prune: bool) -> None:
-        if prune:
-            for name in orphans(self._stack, self._cluster):
-                self._api.call("DELETE", path("services", self._cluster.services[name].id))
+    def clean_up(self, steps: list[Step]) -> None:
+        if self._prune:
+            remove_services(self._api, self._cluster, self._stack.orphans(self._cluster))
         try:
             cluster = self._read_state()
+            remove_first_pins(self._api, steps, cluster)
             for file in obsolete_files(self._stack, cluster):
                 self._api.call("DELETE", path(f"{file.kind}s", cluster.files[file].id))
         except SwarmError as error:
-            print_warning(f"old secrets and configs remain until the next deployment: {error}")
+            print_warning(f"the next deployment will finish cleaning up: {error}")
 
     def _read_state(self) -> ClusterState:
         return read_state(self._api, self._client, self.name)
 
+    def _survey(self) -> ClusterState:
+        return with_inventories(self._read_state(), self._client, self._project)
+
     def _translate(self, image_volumes: dict[str, set[str]]) -> None:
-        self._stack = translate(with_volumes(self._project, image_volumes), self._cluster)
+        project = with_volumes(self._project, image_volumes)
+        self._stack = translate(project, self._cluster, prune=self._prune)
         report = self._stack.report
         for warning in report.warnings:
             if warning not in self._warned:

@@ -17,6 +17,7 @@ from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.printing.output import print_warning
 from swarmctl.cli.services.images import push_with_progress
 from swarmctl.cli.services.registry import registry_auth
+from swarmctl.deploy.data import local_data
 from swarmctl.deploy.image_volumes import can_gain_volumes, choose_volumes, is_disposable
 from swarmctl.deploy.model import (
     IMAGE_LABEL,
@@ -25,8 +26,8 @@ from swarmctl.deploy.model import (
     Stack,
     StackService,
 )
-from swarmctl.deploy.placement import is_available, local_data, may_run_on
-from swarmctl.deploy.specs import labels_of
+from swarmctl.deploy.placement import is_available
+from swarmctl.deploy.specs import labels_of, may_run_on
 from swarmctl.images import reference_of
 
 

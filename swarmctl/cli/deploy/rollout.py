@@ -60,7 +60,9 @@ class Rollout:
         """Submit a service if its turn has come, check on it, and return whether it is done."""
         name = step.service.name
         try:
-            if name not in self._watches and all(map(self._is_ready, step.service.dependencies)):
+            has_ports = step.service.waits_for <= self._watches.keys()
+            is_due = has_ports and all(map(self._is_ready, step.service.dependencies))
+            if name not in self._watches and is_due:
                 self._start(step)
             return name in self._watches and self._poll(name)
         except _TRANSIENT as error:

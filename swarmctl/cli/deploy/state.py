@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 import contextlib
+from dataclasses import replace
 from typing import Final
+from urllib.parse import quote
 
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.api.docker.swarmkit.objects_pb2 import Config, Secret, Service
 from swarm.client import Client
 from swarm.docker.convert import Json
-from swarm.errors import NotFoundError
+from swarm.errors import NotFoundError, SwarmError
+from swarm.reports.facts import InventoryQuestion, Question
 from swarm.reports.rollout import RolloutReport
 from swarm.settings.policy import STACK_LABEL
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.services.rollouts import read_rollout
-from swarmctl.deploy.model import ClusterState, Container, FileName, TaskCounts
+from swarmctl.deploy.model import ClusterState, Container, FileName, Project, TaskCounts
 from swarmctl.deploy.specs import stack_of
+from swarmctl.diagnose.nodes import Nodes
 
+MAX_CHECKED_PORTS: Final = 10_000
+"""Number of ports that nodes are asked about, so that the question is not too large to relay."""
+
+_MAX_PORT: Final = 65535
 _BATCH: Final = 1000
 """Number of IDs that managers accept in one request."""
 
@@ -25,9 +33,11 @@ def read_state(api: Api, client: Client, stack: str) -> ClusterState:
     """Return the state that decides a stack's plan. Raises SwarmError on a worker."""
     cluster = client.cluster()
     homes: dict[str, set[str]] = {}
+    home_slots: dict[str, set[int]] = {}
     for home in cluster.slot_homes:
         if home.node_id:
             homes.setdefault(home.service, set()).add(home.node_id)
+            home_slots.setdefault(home.service, set()).add(home.slot)
     control = client.control
     networks = control.ListNetworks(control_pb2.ListNetworksRequest()).networks
     services = control.ListServices(control_pb2.ListServicesRequest()).services
@@ -49,12 +59,46 @@ def read_state(api: Api, client: Client, stack: str) -> ClusterState:
         rollouts=_rollouts(api, own),
         tasks=control.ListTasks(control_pb2.ListTasksRequest(filters=filters)).tasks,
         homes=homes,
+        home_slots=home_slots,
         networks={network.spec.annotations.name: network for network in networks},
         files=_files(client),
         local_networks=[item["Name"] for item in visible_networks if item["Scope"] == "local"],
         volumes={item["Name"]: item.get("Labels") or {} for item in volumes.get("Volumes") or ()},
         containers=standalone,
     )
+
+
+def with_inventories(cluster: ClusterState, client: Client, project: Project) -> ClusterState:
+    """Ask all nodes about a project's volumes and ports, and add their answers to a state."""
+    volumes = tuple(volume["name"] for volume in project.config.get("volumes", {}).values())
+    ports = set()
+    for service in project.services.values():
+        for port in service.get("ports", ()):
+            number = str(port.get("published", "")).partition("-")[0]
+            if number.isdecimal() and int(number) <= _MAX_PORT:
+                ports.add(int(number))
+    if not volumes and not ports:
+        return cluster
+    question = InventoryQuestion(volumes=volumes, ports=tuple(sorted(ports)[:MAX_CHECKED_PORTS]))
+    inventories = {}
+    for answer in Nodes(client).ask(Question(inventory=question)):
+        if answer.facts.inventory is not None:
+            inventories[answer.node_id] = answer.facts.inventory
+    return replace(
+        cluster,
+        inventories=inventories,
+        unasked=frozenset(cluster.nodes.keys() - inventories.keys()),
+    )
+
+
+def has_health_check(api: Api, image: str) -> bool:
+    """Return whether this node has an image, and that image has a health check."""
+    try:
+        config = api.get(f"/images/{quote(image, '/:@')}/json").get("Config") or {}
+    except SwarmError:
+        return False
+    test: list[str] = (config.get("Healthcheck") or {}).get("Test") or ["NONE"]
+    return test[0] != "NONE"
 
 
 def _counts(client: Client, services: list[Service]) -> dict[str, TaskCounts]:

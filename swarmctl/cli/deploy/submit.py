@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
 
 from swarm.api.docker.swarmkit.objects_pb2 import Service
 from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
+from swarm.api.overswarm.v1.slots_pb2 import ReleaseSlotRequest
+from swarm.client import Client
 from swarm.docker.convert import Json, to_json
-from swarm.errors import PreconditionError
+from swarm.errors import NotFoundError, PreconditionError
 from swarm.images.reference import is_swarm_image
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.printing.output import print_warning
@@ -20,11 +20,9 @@ from swarmctl.cli.services.registry import registry_auth
 from swarmctl.deploy.changes import as_update, changed_settings
 from swarmctl.deploy.files import set_file_ids
 from swarmctl.deploy.model import ClusterState, FileName, Stack
-from swarmctl.deploy.placement import pinned_node
+from swarmctl.deploy.placement import pinned_node, remove_first_pin
 from swarmctl.deploy.plan import Action, Step
 from swarmctl.deploy.specs import copy_of, runs_once
-
-_UNMATCHED_CLIENT: Final = re.compile(r"'.*' in the rules of \S+ matches ")
 
 
 def create_prerequisites(api: Api, stack: Stack, cluster: ClusterState) -> None:
@@ -40,6 +38,33 @@ def create_prerequisites(api: Api, stack: Stack, cluster: ClusterState) -> None:
     for service in stack.services.values():
         if pinned_node(service.spec) == cluster.node_id:
             _create_bind_sources(service.spec)
+
+
+def remove_services(api: Api, cluster: ClusterState, names: Iterable[str]) -> None:
+    """Remove services, unless they are gone. Managers hold back new writers of their data."""
+    for name in sorted(cluster.services.keys() & set(names)):
+        with contextlib.suppress(NotFoundError):
+            api.call("DELETE", path("services", cluster.services[name].id))
+
+
+def remove_first_pins(api: Api, steps: Iterable[Step], cluster: ClusterState) -> None:
+    """Unpin the new services that now have a home. This restarts nothing.
+
+    The next deployment unpins the others, so that they can be rolled back until then.
+    """
+    for step in steps:
+        service = step.service
+        deployed = cluster.services.get(service.name)
+        is_home = cluster.homes.get(service.name) == {service.first_node}
+        if step.action is Action.CREATE and deployed is not None and is_home:
+            spec = copy_of(deployed.spec)
+            remove_first_pin(spec, service.first_node)
+            version = deployed.meta.version.index
+            api.call(
+                "POST",
+                path("services", deployed.id, "update", version=version, policyChecked=1),
+                to_json(spec),
+            )
 
 
 def network_request(spec: NetworkSpec) -> Json:
@@ -66,6 +91,7 @@ class Submitter:
     """Creates and updates the services of a stack. Their prerequisites must exist."""
 
     api: Api
+    client: Client
     stack: Stack
     read_state: Callable[[], ClusterState]
     with_registry_auth: bool
@@ -90,14 +116,22 @@ class Submitter:
         """Create a step's service, or update it from its present version ``deployed``."""
         spec = copy_of(step.service.spec)
         set_file_ids(spec, self._file_id)
-        target = "/services/create"
+        remove_services(self.api, self.cluster, step.service.replaces)
+        target = path("services", "create", policyChecked=1)
         if deployed is not None:
-            target = path("services", deployed.id, "update", version=deployed.meta.version.index)
+            version = deployed.meta.version.index
+            target = path("services", deployed.id, "update", version=version, policyChecked=1)
             spec = as_update(spec, deployed.spec, self.cluster)
             spec.task.force_update += int(step.force)
         headers = {"X-Registry-Auth": self._login(spec)}
         response = self.api.call("POST", target, to_json(spec), headers)
         _print_warnings(response.get("Warnings") or (), self.stack)
+        if step.service.new_home:
+            for slot in sorted(self.cluster.home_slots.get(step.service.name, ())):
+                request = ReleaseSlotRequest(
+                    service=step.service.name, slot=slot, node_id=step.service.new_home, force=True
+                )
+                self.client.slots.ReleaseSlot(request)
 
     def _file_id(self, file: FileName) -> str:
         if file not in self.cluster.files:
@@ -126,8 +160,5 @@ def _create_bind_sources(spec: ServiceSpec) -> None:
 
 def _print_warnings(warnings: Iterable[str], stack: Stack) -> None:
     for warning in warnings:
-        # The rules were checked for the whole stack, including services that do not exist yet.
-        if _UNMATCHED_CLIENT.match(warning):
-            continue
         if warning and warning not in stack.report.warnings:
             print_warning(warning)

@@ -24,7 +24,7 @@ def placements(stack):
     assert stack.report.errors == []
     return {
         service.key: (
-            pinned_node(service.spec),
+            pinned_node(service.spec) or service.first_node,
             "overswarm.sticky" in service.spec.annotations.labels,
         )
         for service in stack.services.values()
@@ -72,7 +72,7 @@ def test_a_volume_from_compose_is_reused(database, cluster, deployed):
     stack = translate(database, replace(cluster, volumes={"shop_data": {}}))
     assert placements(stack) == {"db": ("m1", True)}
     on_other_manager = translate(database, replace(deployed(stack), node_id="m2"))
-    assert placements(on_other_manager) == {"db": ("m1", True)}
+    assert on_other_manager.services["shop_db"].data_nodes == {"m1"}
 
 
 def test_a_new_bind_mount_does_not_move_a_database(database, resolve, cluster, deployed):

@@ -83,6 +83,6 @@ def test_a_plan_names_changes_without_their_values(project, running):
     project.contents[FileName("secret", "key")] = b"hush-3"
     project.services["web"].update(environment={"PASSWORD": "hush-4"}, command=["-phush-5"])
     stack = translate(project, running)
-    text = "\n".join(describe(stack, running, plan(stack, running), prune=False))
+    text = "\n".join(describe(stack, running, plan(stack, running)))
     assert "changes command, secrets, variable PASSWORD" in text
     assert "hush" not in text

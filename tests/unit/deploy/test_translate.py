@@ -1,5 +1,7 @@
 """The specs that Compose's real output is translated to."""
 
+import json
+
 import pytest
 
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
@@ -116,7 +118,7 @@ def test_single_host_keys_are_mapped(resolve, directory, cluster):
         "SwapBytes": 50 << 20,
     }
     container = task["ContainerSpec"]
-    assert (container["Command"], container.get("Args")) == (["serve"], None)
+    assert (container["Command"], container.get("Args")) == ([""], ["serve"])
     assert container["StopGracePeriod"] == 60_500_000_000
     assert container["Hosts"] == ["::1 six"]
     assert container["Ulimits"] == [{"Name": "core", "Soft": 0, "Hard": 0}]
@@ -197,3 +199,43 @@ def test_all_problems_are_reported_together(resolve, directory, cluster):
 def test_a_missing_file_is_named(resolve):
     with pytest.raises(InvalidArgumentError, match=r"cannot read the file .*/missing"):
         resolve("{services: {web: {image: web, secrets: [key]}}, secrets: {key: {file: missing}}}")
+
+
+def test_files_builds_and_proxies(resolve, directory, cluster, monkeypatch):
+    for name, mode in (("script", 0o755), ("private", 0o600)):
+        (directory / name).write_text(name)
+        (directory / name).chmod(mode)
+    proxies = {"default": {"httpProxy": "http://proxy:3128", "noProxy": "db"}}
+    (directory / "config.json").write_text(json.dumps({"proxies": proxies}))
+    monkeypatch.setenv("DOCKER_CONFIG", str(directory))
+    project = resolve("""
+        services:
+          web:
+            build: {context: ., secrets: [npm]}
+            entrypoint: []
+            environment: {NO_PROXY: own}
+            configs: [script]
+            secrets: [private, {source: private, target: strict, mode: 0400}]
+            volumes:
+              - /srv/a:/a
+              - {type: bind, source: /srv/b, target: /b, bind: {create_host_path: false}}
+          a-service-whose-name-is-longer-than-any-that-a-swarm-would-accept: {image: web}
+        configs: {script: {file: script}}
+        secrets: {private: {file: private}, npm: {file: absent}}
+    """)
+    stack = translate(project, cluster)
+    container = web_spec(stack).task.container
+    assert {file.name for file in stack.files} == {"script", "private"}
+    modes = [file.file.mode for file in (*container.configs, *container.secrets)]
+    assert modes == [0o555, 0o444, 0o400]
+    (warning,) = stack.report.warnings
+    assert "the secret private, although its file has the mode 0600" in warning
+    assert container.env == [
+        "HTTP_PROXY=http://proxy:3128",
+        "NO_PROXY=own",
+        "http_proxy=http://proxy:3128",
+        "no_proxy=db",
+    ]
+    assert [mount.bind_options.create_mountpoint for mount in container.mounts] == [True, False]
+    assert (container.command, container.args) == ([""], [])
+    assert max(map(len, stack.services)) == 63

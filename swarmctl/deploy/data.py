@@ -1,0 +1,152 @@
+"""Finds the nodes that have a service's data.
+
+As under Compose, data belongs to the name of a volume, whichever service mounts it. The nodes say
+which volumes they have. The services' homes and tasks decide between several copies, and stand in
+for a node that cannot be asked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from swarm.api.docker.swarmkit import specs_pb2
+from swarm.api.docker.swarmkit.specs_pb2 import Mount, ServiceSpec
+from swarm.contract import STICKY_LABEL
+from swarm.settings.label_values import boolean_of
+from swarm.settings.local_data import is_local_data
+from swarm.settings.policy import STACK_LABEL
+from swarmctl.deploy.model import ClusterState, Stack, StackService
+from swarmctl.deploy.specs import is_global, labels_of, may_run_on, mounts_of
+
+
+def local_data(spec: ServiceSpec) -> dict[str, str]:
+    """Return the local volumes and host paths that a service writes to, each with its target."""
+    return {mount.source: mount.target for mount in mounts_of(spec) if is_local_data(mount)}
+
+
+def may_leave_data(spec: ServiceSpec) -> bool:
+    return boolean_of(labels_of(spec), STICKY_LABEL) is False
+
+
+def named_volumes(*specs: ServiceSpec) -> set[str]:
+    """Return the local volumes that services read or write, except those of single tasks."""
+    names = set()
+    for spec in specs:
+        for mount in () if is_global(spec) or may_leave_data(spec) else mounts_of(spec):
+            writable = Mount(
+                type=mount.type, source=mount.source, volume_options=mount.volume_options
+            )
+            if mount.type == specs_pb2.MOUNT_TYPE_VOLUME and is_local_data(writable):
+                names.add(mount.source)
+    return {name for name in names if "{{" not in name}
+
+
+def locate_data(
+    stack: Stack, cluster: ClusterState, group: Sequence[StackService], *, is_spread: bool
+) -> set[str]:
+    """Return the nodes that have data of services that share volumes, and warn of any doubt.
+
+    ``is_spread`` says that each of a service's nodes is meant to have a copy of its volumes.
+    """
+    volumes = named_volumes(*(service.spec for service in group))
+    homes: set[str] = set()
+    nodes: set[str] = set()
+    for service in filter(lambda member: local_data(member.spec), group):
+        own = cluster.homes.get(service.name, set())
+        homes |= own
+        deployed = cluster.services.get(service.name)
+        if deployed is not None and _sources(deployed.spec) != _sources(service.spec):
+            nodes |= own  # A rollback needs its earlier data.
+    unclaimed = []
+    for source in sorted(set().union(*(_sources(service.spec) for service in group))):
+        in_use = _in_use_on(stack, cluster, source)
+        if source not in volumes:
+            nodes |= in_use or homes
+            continue
+        holders = cluster.holders(source)
+        lacking = set() if is_spread else cluster.surveyed() - holders
+        claimed = (in_use or homes) - lacking
+        if claimed and not in_use:
+            _warn_of_copies(stack, cluster, source, used=claimed)
+        if claimed or (in_use and not holders):
+            nodes |= claimed or in_use
+        else:
+            unclaimed.append(source)
+    for volume in unclaimed:
+        nodes |= _choose_copy(stack, cluster, group, volume, nodes, is_spread=is_spread)
+    return nodes
+
+
+def _sources(spec: ServiceSpec) -> set[str]:
+    return named_volumes(spec) | local_data(spec).keys()
+
+
+def _in_use_on(stack: Stack, cluster: ClusterState, source: str) -> set[str]:
+    """Return the nodes on which the project's deployed services use a volume or host path."""
+    nodes: set[str] = set()
+    for name, deployed in cluster.stack_services(stack.name).items():
+        if source in _sources(deployed.spec):
+            nodes |= cluster.homes.get(name) or cluster.running_on(name) or _ran_on(cluster, name)
+    return nodes
+
+
+def _ran_on(cluster: ClusterState, name: str) -> set[str]:
+    has_run = [task for task in cluster.tasks_of(name) if task.status.HasField("container")]
+    if not has_run:
+        return set()
+    return {max(has_run, key=lambda task: task.meta.created_at.ToNanoseconds()).node_id}
+
+
+def _choose_copy(
+    stack: Stack,
+    cluster: ClusterState,
+    group: Sequence[StackService],
+    volume: str,
+    preferred: Collection[str],
+    *,
+    is_spread: bool,
+) -> set[str]:
+    """Return the node whose copy of a volume a group gets, or nothing if it gets a new one."""
+    report = stack.report.about(f"volume {volume}")
+    holders = cluster.holders(volume)
+    allowed = set()
+    for node in cluster.nodes.values():
+        if all(may_run_on(service.spec, node) for service in group):
+            allowed.add(node.id)
+    if not holders:
+        if unknown := allowed & cluster.without_volume_list():
+            report.warn(
+                f"a new, empty one is created, but {cluster.hostnames(unknown)} could not be asked"
+                " for an existing one: if your data is there, add a constraint for that node"
+            )
+        return set()
+    is_imported = (
+        volume in cluster.volumes and cluster.volumes[volume].get(STACK_LABEL) != stack.name
+    )
+    if is_spread and not is_imported:
+        report.warn(
+            f"it exists on {cluster.hostnames(holders)}, but replicas may start on other nodes with"
+            " a new, empty one: add constraints to prevent that"
+        )
+        return set()
+    if not holders & allowed:
+        report.warn(
+            f"it exists on {cluster.hostnames(holders)}, which the constraints exclude, so a new,"
+            " empty one is created"
+        )
+        return set()
+
+    def rank(node_id: str) -> tuple[bool, bool, str]:
+        return node_id not in preferred, node_id != cluster.node_id, cluster.hostname(node_id)
+
+    chosen = {min(holders & allowed, key=rank)}
+    _warn_of_copies(stack, cluster, volume, used=chosen)
+    return chosen
+
+
+def _warn_of_copies(stack: Stack, cluster: ClusterState, volume: str, used: set[str]) -> None:
+    if others := cluster.holders(volume) - used:
+        stack.report.warn(
+            f"volume {volume}: the one on {cluster.hostnames(used)} is used, and not the one on"
+            f" {cluster.hostnames(others)}: to change that, remove the wrong one before deploying"
+        )

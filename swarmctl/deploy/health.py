@@ -1,0 +1,65 @@
+"""Translates health checks, and says how their meaning differs from Compose's."""
+
+from __future__ import annotations
+
+from swarm.api.docker.swarmkit import specs_pb2
+from swarm.api.docker.swarmkit.specs_pb2 import HealthConfig, ServiceSpec
+from swarm.docker.convert import Json
+from swarm.features import FEATURES_LABEL, Feature
+from swarm.model import Node
+from swarm.settings.compose import HEALTH, HealthMode, container_names, health_mode
+from swarmctl.deploy.model import ClusterState, StackService
+from swarmctl.deploy.specs import is_job, labels_of, may_run_on
+from swarmctl.deploy.values import nonzero_duration
+
+
+def health_check(check: Json) -> HealthConfig | None:
+    """Translate ``healthcheck``. The image's check provides whatever this leaves out."""
+    if not any(value != [] for key, value in check.items() if not key.startswith("x-")):
+        return None
+    if check.get("disable"):
+        return HealthConfig(test=["NONE"])
+    return HealthConfig(
+        test=check.get("test"),
+        interval=nonzero_duration(check.get("interval")),
+        timeout=nonzero_duration(check.get("timeout")),
+        start_period=nonzero_duration(check.get("start_period")),
+        start_interval=nonzero_duration(check.get("start_interval")),
+        retries=check.get("retries", 0),
+    )
+
+
+def set_health_mode(spec: ServiceSpec) -> None:
+    """Let new tasks take any time to become healthy, unless a failure is to cause a rollback."""
+    if HEALTH not in labels_of(spec):
+        rolls_back = spec.update.failure_action == specs_pb2.UPDATE_FAILURE_ACTION_ROLLBACK
+        labels_of(spec)[HEALTH] = HealthMode.STRICT if rolls_back else HealthMode.PATIENT
+
+
+def describe_health(service: StackService, cluster: ClusterState, *, image_has_check: bool) -> None:
+    """Note in the plan what a health check does here, and what older nodes do differently."""
+    spec = service.spec
+    test = spec.task.container.healthcheck.test
+    has_check = test[0] != "NONE" if test else image_has_check
+    is_patient = health_mode(labels_of(spec)) is HealthMode.PATIENT
+    if has_check and not is_job(spec):
+        when = "if it fails after that" if is_patient else "if it fails, even at the start"
+        service.notes.append(f"gets traffic once its health check passes, and is replaced {when}")
+    older = {
+        node.id for node in cluster.nodes.values() if _is_older(node) and may_run_on(spec, node)
+    }
+    if service.data_nodes:
+        older &= service.data_nodes
+    differences = [f"lacks the name {name}" for name in container_names(labels_of(spec), 1)]
+    if has_check:
+        differences.append("has Swarm's health checks")
+    if older and differences:
+        where = f"on {cluster.hostnames(older)} (Docker or an older release)"
+        service.notes.append(f"{' and '.join(differences)} {where}")
+
+
+def _is_older(node: Node) -> bool:
+    engine = node.description.engine if node.description else None
+    return engine is not None and Feature.COMPOSE not in engine.labels.get(
+        FEATURES_LABEL, ""
+    ).split(",")

@@ -1,0 +1,58 @@
+"""Handles services that may be meant to exit, because their file has no ``restart``.
+
+Compose never restarts such a container. Here it is restarted after a failure, which includes the
+failure of its node, but not after the exit status 0.
+"""
+
+from __future__ import annotations
+
+from swarm.api.docker.swarmkit import specs_pb2, types_pb2
+from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
+from swarmctl.deploy.changes import changed_settings, replaces_tasks
+from swarmctl.deploy.lifecycle import has_restart_policy
+from swarmctl.deploy.model import ClusterState, Project, StackService
+from swarmctl.deploy.specs import copy_of, is_job
+
+
+def adapt_restarts(project: Project, service: StackService, cluster: ClusterState) -> None:
+    """Fit a service's restart and update settings to what its tasks have done so far."""
+    spec = service.spec
+    if is_job(spec):
+        return
+    tasks = sorted(
+        cluster.tasks_of(service.name), key=lambda task: task.meta.created_at.ToNanoseconds()
+    )
+    exits = [task.status.state == types_pb2.TASK_STATE_COMPLETE for task in tasks]
+    if not has_restart_policy(project.services[service.key]):
+        is_repeating = sum(exits) > 1
+        if not is_repeating and _only_policy_restarts(spec, cluster):
+            spec.task.restart.condition = specs_pb2.RESTART_CONDITION_ANY
+            service.notes.append("has no restart: always restarted, until its tasks next change")
+        else:
+            service.notes.append(
+                "has no restart: always restarted after a failure, but not after exit 0"
+            )
+    stays_down = spec.task.restart.condition != specs_pb2.RESTART_CONDITION_ANY
+    if (
+        stays_down
+        and exits[-1:] == [True]
+        and not spec.endpoint.ports
+        and not spec.HasField("update")
+    ):
+        # Managers would take its next exit for a failure, and pause the update.
+        spec.update.parallelism = 1
+        spec.update.failure_action = specs_pb2.UPDATE_FAILURE_ACTION_CONTINUE
+
+
+def _only_policy_restarts(spec: ServiceSpec, cluster: ClusterState) -> bool:
+    """Return whether a service's tasks would be replaced only to stop restarting them.
+
+    Compatibility with 0.5: it gave these services the restart condition ``any``.
+    """
+    deployed = cluster.services.get(spec.annotations.name)
+    if deployed is None or deployed.spec.task.restart.condition != specs_pb2.RESTART_CONDITION_ANY:
+        return False
+    unchanged = copy_of(spec)
+    unchanged.task.restart.condition = specs_pb2.RESTART_CONDITION_ANY
+    changes = changed_settings(unchanged, deployed.spec, cluster)
+    return not any(replaces_tasks(change, unchanged, cluster) for change in changes)

@@ -1,0 +1,219 @@
+"""A deployment follows what the nodes say about their volumes and ports."""
+
+from dataclasses import replace
+
+import pytest
+
+from swarm.model import Node, NodeAvailability, NodeDescription, NodeSpec, NodeState, NodeStatus
+from swarm.reports.facts import InventoryFacts, ListenerFacts, VolumeFacts
+from swarmctl.deploy.model import Project
+from swarmctl.deploy.placement import pinned_node
+from swarmctl.deploy.plan import describe, plan
+from swarmctl.deploy.translate import complete, translate
+
+DATA = {"volumes": [{"type": "volume", "source": "data", "target": "/data"}]}
+PORT = {"ports": [{"target": 80, "published": "8080"}]}
+GATEWAY = {"extra_hosts": ["host.docker.internal=host-gateway"]}
+
+
+def deploy(cluster, *, prune=False, **services):
+    config = {
+        "name": "shop",
+        "services": {key: {"image": "app", **settings} for key, settings in services.items()},
+        "volumes": {key: {"name": f"shop_{key}"} for key in ("data", "more")},
+    }
+    project = Project(config, "/project")
+    stack = translate(project, cluster, prune=prune)
+    complete(project, stack, cluster)
+    return stack
+
+
+@pytest.fixture
+def cluster(cluster):
+    status = NodeStatus(state=NodeState.READY)
+    third = Node(id="m3", description=NodeDescription(hostname="m3"), status=status)
+    nodes = {**cluster.nodes, "m3": third}
+    return replace(cluster, nodes=nodes, inventories=dict.fromkeys(nodes, InventoryFacts()))
+
+
+def having(cluster, *nodes, name="shop_data", writers=()):
+    facts = InventoryFacts(volumes=(VolumeFacts(name=name, writers=writers),))
+    return replace(cluster, inventories=cluster.inventories | dict.fromkeys(nodes, facts))
+
+
+def silent(cluster, node):
+    answers = {key: facts for key, facts in cluster.inventories.items() if key != node}
+    return replace(cluster, inventories=answers, unasked=frozenset({node}))
+
+
+def answering(state, cluster):
+    return replace(state, nodes=cluster.nodes, inventories=cluster.inventories)
+
+
+def only(stack, *warnings):
+    """Return a stack's only service, after checking that it has exactly these warnings."""
+    assert stack.report.errors == []
+    assert len(stack.report.warnings) == len(warnings), stack.report.warnings
+    for text, warning in zip(warnings, stack.report.warnings, strict=True):
+        assert text in warning
+    (service,) = stack.services.values()
+    return service
+
+
+def test_a_new_volume_starts_here_and_is_not_pinned_for_good(cluster, deployed):
+    stack = deploy(cluster, db=DATA)
+    assert (only(stack).first_node, pinned_node(only(stack).spec)) == ("m1", "")
+    later = deploy(having(deployed(stack), "m1"), db=DATA)
+    assert not only(later).spec.task.placement.constraints
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"deploy": {"placement": {"constraints": ["node.role==worker"]}}},
+        {"deploy": {"labels": {"overswarm.sticky": "false"}}},
+        {"deploy": {"labels": {"overswarm.sticky": "true"}}},
+        {"deploy": {"mode": "replicated-job", "labels": {"overswarm.schedule": "@daily"}}},
+        {"mem_reservation": "1000"},
+        {"platform": "linux/riscv64"},
+    ],
+)
+def test_a_new_volume_is_elsewhere_if_the_file_says_so(cluster, settings):
+    service = deploy(cluster, db=DATA | settings).services["shop_db"]
+    assert (service.first_node, pinned_node(service.spec)) == ("", "")
+
+
+def test_a_drained_node_gets_no_new_volume(cluster):
+    drained = replace(cluster.nodes["m1"], spec=NodeSpec(availability=NodeAvailability.DRAIN))
+    assert not only(
+        deploy(replace(cluster, nodes=cluster.nodes | {"m1": drained}), db=DATA)
+    ).first_node
+
+
+def test_a_volume_is_found_under_any_service_name(cluster):
+    assert only(deploy(having(cluster, "m2"), renamed=DATA)).first_node == "m2"
+    reader = {"volumes": [DATA["volumes"][0] | {"read_only": True}]}
+    assert pinned_node(only(deploy(having(cluster, "m2"), reader=reader)).spec) == "m2"
+
+
+def test_a_home_yields_to_the_volume_only_if_it_is_known_to_lack_it(cluster):
+    moved = replace(having(cluster, "m3"), homes={"shop_db": {"m2"}})
+    service = only(deploy(moved, db=DATA))
+    assert (service.first_node, service.new_home) == ("m3", "m3")
+    for state in (silent(moved, "m2"), having(moved, "m2")):
+        service = only(deploy(state, db=DATA), "the one on m2 is used, and not the one on m3")
+        assert (service.first_node, service.new_home) == ("", "")
+
+
+def test_a_running_service_keeps_its_copy(cluster, deployed):
+    running = answering(deployed(deploy(cluster, db=DATA), "m2"), having(cluster, "m1", "m2"))
+    assert only(deploy(running, db=DATA)).data_nodes == {"m2"}
+
+
+def test_doubts_are_named(cluster):
+    only(deploy(silent(cluster, "m2"), db=DATA), "m2 could not be asked")
+    outage = cluster.inventories | {"m3": InventoryFacts(volumes_error="the engine is down")}
+    only(deploy(replace(cluster, inventories=outage), db=DATA), "m3 could not be asked")
+    only(deploy(having(cluster, "m2", "m3"), db=DATA), "not the one on m3")
+    elsewhere = {"deploy": {"placement": {"constraints": ["node.hostname==m3"]}}}
+    only(deploy(having(cluster, "m2"), db=DATA | elsewhere), "which the constraints exclude")
+    spread = {"scale": 2, "deploy": {"placement": {"max_replicas_per_node": 1}}}
+    only(deploy(having(cluster, "m2", "m3"), db=DATA | spread), "replicas may start on other nodes")
+
+
+def test_volumes_on_two_nodes_are_an_error(cluster):
+    both = {"volumes": [*DATA["volumes"], {"type": "volume", "source": "more", "target": "/more"}]}
+    (error,) = deploy(having(having(cluster, "m2"), "m3", name="shop_more"), db=both).report.errors
+    assert "split between m2, m3" in error
+
+
+def test_a_writer_on_the_volumes_node_is_an_error(cluster):
+    (error,) = deploy(having(cluster, "m2", writers=("old",)), db=DATA).report.errors
+    assert "container old on m2" in error
+
+
+def test_nodes_with_one_name_are_told_apart(cluster):
+    twin = replace(cluster.nodes["m2"], description=NodeDescription(hostname="m1"))
+    twins = replace(cluster, nodes=cluster.nodes | {"m2": twin})
+    assert twins.hostnames(["m1", "m2", "m3"]) == "m1 (m1), m1 (m2), m3"
+
+
+def listening(cluster, address, protocol="tcp"):
+    listener = ListenerFacts(protocol=protocol, address=address, port=8080)
+    facts = InventoryFacts(listeners=(listener,), addresses=("127.0.0.1", "10.0.0.2"))
+    return replace(cluster, inventories=cluster.inventories | {"m2": facts})
+
+
+@pytest.mark.parametrize(
+    ("listener", "host_ip", "errors", "warnings"),
+    [
+        ("0.0.0.0", "", 1, 0),
+        ("::", "127.0.0.1", 1, 0),
+        ("10.0.0.2", "10.0.0.2", 1, 0),
+        ("127.0.0.1", "", 0, 1),
+        ("127.0.0.53", "", 0, 0),
+        ("10.0.0.2", "127.0.0.1", 0, 0),
+        ("0.0.0.0", "10.0.0.1", 0, 0),
+    ],
+)
+def test_a_port_that_is_taken_on_any_node(cluster, listener, host_ip, errors, warnings):
+    web = {"ports": [PORT["ports"][0] | {"host_ip": host_ip}]}
+    report = deploy(replace(listening(cluster, listener), node_id="m2"), web=web).report
+    assert (len(report.errors), len(report.warnings)) == (errors, warnings)
+    from_elsewhere = deploy(listening(cluster, listener), web=web).report
+    assert (from_elsewhere.errors, from_elsewhere.warnings) == ([], report.errors + report.warnings)
+    assert all("8080/tcp" in text and "m2" in text for text in report.errors + report.warnings)
+
+
+def test_an_older_conflict_blocks_no_release(cluster, deployed):
+    running = answering(deployed(deploy(cluster, web=PORT)), listening(cluster, "0.0.0.0"))
+    only(deploy(replace(running, node_id="m2"), web=PORT), "port 8080/tcp on m2")
+    only(deploy(listening(cluster, "0.0.0.0", "udp"), web=PORT))
+    only(deploy(silent(cluster, "m2"), web=PORT), "m2 could not be asked whether port 8080/tcp")
+
+
+@pytest.mark.parametrize("settings", [PORT, DATA])
+def test_prune_makes_way_for_a_renamed_service(cluster, deployed, settings):
+    running = deployed(deploy(cluster, old=settings, other={}))
+    (error,) = deploy(running, new=settings).report.errors
+    assert "--prune" in error
+    stack = deploy(running, prune=True, new=settings)
+    assert only(stack).replaces == {"shop_old"}
+    assert "shop_old before shop_new" in " ".join(
+        " ".join(describe(stack, running, plan(stack, running))).split()
+    )
+
+
+def test_a_port_moves_between_services_unless_each_waits_for_the_other(cluster, deployed):
+    running = deployed(deploy(cluster, web=PORT))
+    stack = deploy(running, proxy=PORT, web={})
+    assert (stack.report.errors, stack.services["shop_proxy"].waits_for) == ([], {"shop_web"})
+    (error,) = deploy(running, proxy=PORT, web={"depends_on": {"proxy": {}}}).report.errors
+    assert "shop_web already publishes" in error
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        GATEWAY,
+        {"environment": {"DB": "postgres://172.17.0.1:5432"}},
+        {"dns": ["172.17.0.1"]},
+        {"logging": {"driver": "fluentd"}},
+        {"logging": {"driver": "gelf", "options": {"gelf-address": "udp://127.0.0.1:12201"}}},
+        {"ports": [PORT["ports"][0] | {"mode": "host"}]},
+    ],
+)
+def test_an_address_of_the_host_ties_a_service_to_it(cluster, deployed, settings):
+    stack = deploy(cluster, app=settings)
+    assert pinned_node(only(stack).spec) == "m1"
+    from_another_manager = deploy(replace(deployed(stack), node_id="m2"), app=settings)
+    assert pinned_node(only(from_another_manager).spec) == "m1"
+
+
+def test_a_tie_moves_neither_data_nor_a_service_that_already_has_it(cluster, deployed):
+    warning = "uses host-gateway, but may run on another node"
+    assert only(deploy(having(cluster, "m2"), app=DATA | GATEWAY), warning).first_node == "m2"
+    running = deployed(deploy(cluster, app=GATEWAY), "m2")
+    running.services["shop_app"].spec.task.placement.ClearField("constraints")
+    assert not pinned_node(only(deploy(running, app=GATEWAY), warning).spec)
+    assert not pinned_node(only(deploy(cluster, app={"dns": ["172.17.0.10"]})).spec)

@@ -1,0 +1,89 @@
+"""Services without ``restart``, health checks, and projects that release 0.5 has deployed."""
+
+import pytest
+
+from swarm.api.docker.swarmkit import specs_pb2, types_pb2
+from swarm.api.docker.swarmkit.objects_pb2 import Task
+from swarm.settings.compose import CONTAINER_NAME, HEALTH
+from swarmctl.deploy.model import Project
+from swarmctl.deploy.plan import describe, plan
+from swarmctl.deploy.translate import complete, translate
+
+SERVICES = {
+    "migrate": {},
+    "web": {
+        "entrypoint": [],
+        "command": ["serve"],
+        "depends_on": {"migrate": {"condition": "service_completed_successfully"}},
+    },
+}
+
+
+def deploy(cluster, with_checks=(), **changes):
+    services = {key: {"image": "app", **settings} for key, settings in SERVICES.items()}
+    services["web"] |= changes
+    project = Project({"name": "shop", "services": services}, "/project")
+    stack = translate(project, cluster)
+    complete(project, stack, cluster, with_checks)
+    lines = describe(stack, cluster, plan(stack, cluster))
+    return stack, stack.services["shop_web"].spec, " ".join(" ".join(lines).split())
+
+
+@pytest.fixture
+def from_0_5(cluster, deployed):
+    state = deployed(deploy(cluster)[0])
+    for service in state.services.values():
+        for label in (HEALTH, CONTAINER_NAME):
+            del service.spec.annotations.labels[label]
+    task = state.services["shop_web"].spec.task
+    task.restart.condition = specs_pb2.RESTART_CONDITION_ANY
+    task.container.command[:] = ["serve"]
+    task.container.ClearField("args")
+    return state
+
+
+def test_a_service_without_restart_may_finish(cluster):
+    _, spec, text = deploy(cluster)
+    assert spec.task.restart.condition == specs_pb2.RESTART_CONDITION_ON_FAILURE
+    assert "restarted after a failure, but not after exit 0" in text
+    assert "has no restart" not in deploy(cluster, restart="always")[2]
+
+
+def test_an_upgrade_restarts_nothing(from_0_5):
+    _, spec, text = deploy(from_0_5)
+    assert text.startswith("keep job shop_migrate update service shop_web")
+    assert spec.task.restart.condition == specs_pb2.RESTART_CONDITION_ANY
+
+
+def test_the_policy_of_0_5_ends_with_the_next_change(from_0_5):
+    assert "shop_web changes image, label" in (text := deploy(from_0_5, image="app:2")[2])
+    assert "restart_policy" in text
+
+
+def test_a_command_that_0_5_repeats_is_stopped(from_0_5):
+    status = types_pb2.TaskStatus(state=types_pb2.TASK_STATE_COMPLETE)
+    from_0_5.tasks.extend([Task(service_id="shop_web", status=status)] * 2)
+    _, spec, text = deploy(from_0_5)
+    assert "restart service shop_web" in text
+    assert spec.task.restart.condition == specs_pb2.RESTART_CONDITION_ON_FAILURE
+    assert spec.update.failure_action == specs_pb2.UPDATE_FAILURE_ACTION_CONTINUE
+
+
+@pytest.mark.parametrize(
+    ("settings", "mode"),
+    [
+        ({}, "patient"),
+        ({"update_config": {"failure_action": "rollback"}}, "strict"),
+        ({"labels": {HEALTH: "strict"}}, "strict"),
+    ],
+)
+def test_a_slow_start_fails_only_if_the_file_asks_for_it(cluster, settings, mode):
+    _, spec, text = deploy(cluster, healthcheck={"test": ["CMD", "check"]}, deploy=settings)
+    assert spec.annotations.labels[HEALTH] == mode
+    assert ("even at the start" in text) is (mode == "strict")
+
+
+def test_the_plan_mentions_the_check_of_an_image(cluster):
+    assert "health check" in deploy(cluster, {"web"})[2]
+    assert "health check" not in deploy(cluster)[2]
+    assert "health check" not in deploy(cluster, {"web"}, healthcheck={"disable": True})[2]
