@@ -19,8 +19,10 @@ from manager.migrate.report import describe
 from manager.store import Store
 from manager.store.limits import MAX_STATE_BYTES, MIB
 from swarm.api.overswarm.v1.backup_pb2 import ClusterState
+from swarm.docker.network_choice import NetworkChoice
 from swarm.errors import ExhaustedError, SwarmError
 from swarm.identity.unlock import parse_unlock_key
+from swarm.util.files import from_json
 
 
 def main() -> int:
@@ -30,12 +32,16 @@ def main() -> int:
     parser.add_argument(
         "--drained", action="append", default=[], metavar="TASK", help="replace this stopped task"
     )
+    parser.add_argument(
+        "--networks", type=json.loads, default={}, metavar="JSON", help="a NetworkChoice"
+    )
     options = parser.parse_args()
     try:
         text = sys.stdin.readline().strip()
         unlock_key = parse_unlock_key(text) if text else None
         docker = read_docker_state(options.directory, unlock_key)
-        converted = convert(docker, time.time_ns(), set(options.drained))
+        networks = from_json(NetworkChoice, options.networks)
+        converted = convert(docker, time.time_ns(), set(options.drained), networks)
         size = len(converted.state.snapshot)
         limit = min(MAX_STATE_BYTES.values())
         if size > limit:
@@ -51,7 +57,8 @@ def main() -> int:
     except SwarmError as error:
         print(json.dumps({"Error": str(error), "Status": error.status}))
         return 1
-    print(json.dumps(describe(docker, converted.view, converted.findings)), flush=True)
+    report = describe(docker, converted.view, converted.findings, converted.bridged)
+    print(json.dumps(report), flush=True)
     sys.stdout.buffer.write(output)
     return 0
 

@@ -25,6 +25,7 @@ from manager.cluster.network_spec import (
 from manager.cluster.secrets import check_file
 from manager.cluster.service_spec import check_service_spec, service_networks
 from manager.cluster.services import ACTIVE, update_service
+from manager.migrate.bridging import Bridging
 from manager.migrate.docker_state import DockerState
 from manager.migrate.report import Code, Finding, hostname_of
 from manager.migrate.sealing import parse_untrusted
@@ -40,6 +41,7 @@ from swarm.api.docker.swarmkit import objects_pb2, types_pb2
 from swarm.api.overswarm.v1 import backup_pb2, store_pb2
 from swarm.contract import AVAILABILITY_LABEL, PREDEFINED_LABEL
 from swarm.docker.jobs import take_literally
+from swarm.docker.network_choice import NetworkChoice
 from swarm.docker.network_options import is_overlay_option
 from swarm.errors import (
     InvariantError,
@@ -85,23 +87,32 @@ _OLD_INGRESS_LABEL: Final = "com.docker.swarm.internal"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Converted:
-    """The result of converting a Docker swarm. ``state`` and ``view`` omit rejected objects."""
+    """The result of converting a Docker swarm. ``state`` and ``view`` omit rejected objects.
+
+    ``bridged`` has the names of the networks that were given the option for bridging.
+    """
 
     state: backup_pb2.ClusterState
     view: View
     findings: list[Finding]
+    bridged: list[str]
 
 
-def convert(docker: DockerState, now: int, drained: Collection[str] = ()) -> Converted:
+def convert(
+    docker: DockerState,
+    now: int,
+    drained: Collection[str] = (),
+    networks: NetworkChoice | None = None,
+) -> Converted:
     """Convert a Docker swarm's state. ``now`` is in nanoseconds since the epoch.
 
     ``drained`` are the IDs of tasks that the migration has stopped. They are replaced, whatever
-    their restart condition.
+    their restart condition. ``networks`` helps to decide which networks stay bridged.
 
     Raises:
         WireError: the state is malformed, or lacks the cluster or its manager.
     """
-    return _Conversion(docker, now, drained).run()
+    return _Conversion(docker, now, drained).run(networks or NetworkChoice())
 
 
 class _Conversion:
@@ -117,19 +128,24 @@ class _Conversion:
         self._findings: list[Finding] = []
         self._refused: set[str] = set()
 
-    def run(self) -> Converted:
+    def run(self, choice: NetworkChoice) -> Converted:
         # Convert each kind of object after the kinds that it refers to.
         for message in self._messages(TableId.CLUSTER):
             self._add(TableId.CLUSTER, message, self._check_cluster)
+        users = map(self._messages, (TableId.NODE, TableId.SERVICE, TableId.TASK))
+        bridging = Bridging(choice, self._docker.node_id, *users)
         for message in self._messages(TableId.NETWORK):
+            self._findings += bridging.decide(message)
             self._add_network(message)
+        self._findings += bridging.unknown_names()
         for table in (TableId.SECRET, TableId.CONFIG):
             for message in self._messages(table):
                 self._add(table, message, lambda item: check_file(item.spec))
         for message in self._messages(TableId.NODE):
             self._add_node(message)
         if len(self._view.clusters) != 1 or self._docker.node_id not in self._view.nodes:
-            reasons = f" ({self._findings[0].problem})" if self._findings else ""
+            refusals = [found for found in self._findings if found.code is Code.UNSUPPORTED]
+            reasons = f" ({refusals[0].problem})" if refusals else ""
             raise WireError(f"Docker's files lack the swarm's settings or this node{reasons}")
         for message in self._messages(TableId.SERVICE):
             take_literally(message.spec)
@@ -152,7 +168,9 @@ class _Conversion:
             snapshot=self._snapshot.SerializeToString(),
             node_id=self._docker.node_id,
         )
-        return Converted(state=state, view=self._view, findings=self._findings)
+        return Converted(
+            state=state, view=self._view, findings=self._findings, bridged=bridging.added
+        )
 
     def _messages(self, table: TableId) -> Iterator[Any]:
         for _, data in sorted(self._docker.objects[table.noun].items()):

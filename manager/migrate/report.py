@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final
@@ -24,9 +25,19 @@ class Code(StrEnum):
     """Tasks are running on this host. This is an error only if Overswarm cannot adopt them."""
     DIFFERENT = "different"
     """The migration changes or omits the object. This is only a warning."""
+    BRIDGED = "bridged"
+    """The network stays bridged. This is only a warning."""
+    ROUTED = "routed"
+    """The network becomes routed, although it has a container with NET_ADMIN. Only a warning."""
+    UNINSPECTED = "uninspected"
+    """The network becomes routed, and some of its containers are unknown. Only a warning."""
+    BAD_CHOICE = "bad-choice"
+    """The user has chosen a network that does not exist, or cannot be bridged."""
 
 
-_WARNINGS: Final = frozenset({Code.LOCAL_TASKS, Code.DIFFERENT})
+_WARNINGS: Final = frozenset(
+    {Code.LOCAL_TASKS, Code.DIFFERENT, Code.BRIDGED, Code.ROUTED, Code.UNINSPECTED}
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,8 +52,13 @@ class Finding:
     advice: str
 
 
-def describe(state: DockerState, view: View, findings: list[Finding]) -> dict[str, Any]:
-    """Return the migration report as a JSON-serializable dictionary."""
+def describe(
+    state: DockerState, view: View, findings: list[Finding], bridged: Iterable[str] = ()
+) -> dict[str, Any]:
+    """Return the migration report as a JSON-serializable dictionary.
+
+    ``bridged`` are the names of the networks that the conversion has given the option for bridging.
+    """
     cluster = view.clusters.only()
     addresses = {member.node_id: member.addr for member in state.members.values()}
     # Read the tasks from Docker's state, because the view lacks those of rejected services.
@@ -63,6 +79,7 @@ def describe(state: DockerState, view: View, findings: list[Finding]) -> dict[st
         },
         "Nodes": [_node(node, addresses.get(node.id, "")) for node in view.nodes.all()],
         "StrandedByDrain": stranded_data(view, state.node_id),
+        "Bridged": sorted(bridged),
         "Findings": [
             {
                 "Severity": "warning" if finding.code in _WARNINGS else "error",

@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import shlex
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any, Final
 
 from swarm.api.overswarm.v1.migration_pb2 import NodeWorkload
+from swarm.docker.network_choice import NetworkChoice
 from swarm.errors import PermissionDeniedError, PreconditionError
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.firewall import check_firewall
+from swarmctl.migrate import bridging
 from swarmctl.migrate.converter import Output, Report, convert
 from swarmctl.migrate.docker import Docker, hostname, manager_addresses
 from swarmctl.migrate.dockerd import is_mount_point
 from swarmctl.migrate.journal import SWARM_DIR, Plan
 from swarmctl.migrate.pauses import role_bound_services
 from swarmctl.migrate.plan import announce
-from swarmctl.migrate.rehearsal import Rehearsal
+from swarmctl.migrate.rehearsal import Rehearsal, engine_workload
 
 LOCAL_TASKS: Final = "local-tasks"
 UNSUPPORTED: Final = "unsupported"
+WARNING: Final = "{Kind} {Name}: {Problem}. What to do: {Advice}"
+"""The format in which a migration prints a finding that does not stop it."""
 MOUNT_ADVICE: Final = "stop Docker, and replace the mount by a directory or a symbolic link"
 DRAIN_OPTION: Final = "--drain (in the playbook, overswarm_drain: true)"
 
@@ -32,19 +37,22 @@ class CheckFailedError(PreconditionError):
         self.report = report
 
 
-def check_files(directory: Path, ask_key: Callable[[], str]) -> Report:
+def check_files(directory: Path, ask_key: Callable[[], str], networks: NetworkChoice) -> Report:
     """Check a Docker manager's state directory, calling ``ask_key`` if it needs an unlock key."""
-    report, _ = _convert(directory, ask_key)
+    report, _ = _convert(directory, ask_key, networks)
     return _concluded(report)
 
 
 def _convert(
-    directory: Path, ask_key: Callable[[], str], output: Output | None = None
+    directory: Path,
+    ask_key: Callable[[], str],
+    networks: NetworkChoice,
+    output: Output | None = None,
 ) -> tuple[Report, bytes]:
     try:
-        return convert(directory, "", output=output)
+        return convert(directory, "", output=output, networks=networks)
     except PermissionDeniedError:
-        return convert(directory, ask_key(), output=output)
+        return convert(directory, ask_key(), output=output, networks=networks)
 
 
 def check_swarm(
@@ -52,7 +60,8 @@ def check_swarm(
 ) -> Report:
     """Check whether the swarm that this host's engine manages can be taken over.
 
-    With ``force``, data that a drain would strand is a warning instead of an error.
+    With ``force``, data that a drain would strand is a warning instead of an error. The
+    networks that stay bridged are recorded in ``plan``.
     """
     docker = rehearsal.docker
     swarm = docker.swarm()
@@ -64,12 +73,13 @@ def check_swarm(
     nodes = docker.nodes()
     own = next(node for node in nodes if node["ID"] == swarm["NodeID"])
     directory = docker.root() / SWARM_DIR
-    report, workload = _convert(directory, ask_key, "workload")
+    report, workload = _convert(directory, ask_key, plan.networks, "workload")
+    plan.bridged = tuple(report["Bridged"])
     findings = [finding for finding in report["Findings"] if finding["Code"] != LOCAL_TASKS]
     findings += _unreachable_managers(nodes)
     findings += _election_stops_tasks(docker, own, nodes)
     findings += _host_findings(own, plan, directory)
-    findings += rehearsal.run(NodeWorkload.FromString(workload))
+    findings += _rehearse(rehearsal, NodeWorkload.FromString(workload), plan.bridged)
     findings += firewall_findings(docker)
     stranded = report["StrandedByDrain"] if plan.drains else ()
     for problem in stranded:
@@ -89,18 +99,41 @@ def check_host(rehearsal: Rehearsal, plan: Plan) -> Report:
     directory = docker.root() / SWARM_DIR
     findings = list(_host_findings(_own_node(docker), plan, directory))
     if swarm["ControlAvailable"]:
-        _, workload = _convert(directory, docker.unlock_key, "workload")
-        findings += rehearsal.run(NodeWorkload.FromString(workload))
+        report, data = _convert(directory, docker.unlock_key, plan.networks, "workload")
+        findings += _rehearse(rehearsal, NodeWorkload.FromString(data), report["Bridged"])
+        networks = engine_workload(docker).networks.networks
+        findings += bridging.unmet_needs(networks, plan.networks, is_taken_over=False)
         findings += firewall_findings(docker)
     else:
-        findings += check_worker(rehearsal)["Findings"]
+        findings += check_worker(rehearsal, plan)["Findings"]
     return _concluded({"Findings": findings, "Plan": list(announce(plan))})
 
 
-def check_worker(rehearsal: Rehearsal) -> Report:
-    """Rehearse a worker's networks and tasks, and check its firewall."""
-    findings = [*rehearsal.run_on_worker(), *firewall_findings(rehearsal.docker)]
+def check_worker(rehearsal: Rehearsal, plan: Plan) -> Report:
+    """Rehearse a worker's networks and tasks, and check its containers and its firewall.
+
+    If the managers cannot describe its workload, only the engine's networks are tried.
+    """
+    bridging.require_no_choice(plan.networks)
+    described = rehearsal.worker_workload()
+    workload = engine_workload(rehearsal.docker) if described is None else described
+    findings = rehearsal.run(workload)
+    findings += bridging.unmet_needs(
+        workload.networks.networks, plan.networks, is_taken_over=described is not None
+    )
+    findings += firewall_findings(rehearsal.docker)
     return _concluded({"Findings": findings})
+
+
+def _rehearse(
+    rehearsal: Rehearsal, workload: NodeWorkload, bridged: Collection[str]
+) -> Iterator[dict[str, str]]:
+    """Yield the agent's findings. A network that it refuses as bridged may still work as routed."""
+    for finding in rehearsal.run(workload):
+        name = finding["Name"]
+        if finding["Kind"] == "network" and name in bridged and finding["Code"] == "kernel":
+            finding["Advice"] += f", or let it become routed with --routed {shlex.quote(name)}"
+        yield finding
 
 
 def _own_node(docker: Docker) -> dict[str, Any]:

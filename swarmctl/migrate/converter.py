@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
+from swarm.docker.network_choice import NetworkChoice
 from swarm.errors import HostError, error_of
 
 Report: TypeAlias = dict[str, Any]
@@ -19,11 +21,17 @@ Output: TypeAlias = Literal["state", "workload"]
 
 
 def convert(
-    directory: Path, unlock_key: str, *, output: Output | None = None, drained: Iterable[str] = ()
+    directory: Path,
+    unlock_key: str,
+    *,
+    output: Output | None = None,
+    drained: Iterable[str] = (),
+    networks: NetworkChoice | None = None,
 ) -> tuple[Report, bytes]:
     """Check a Docker manager's directory. Return the report and the serialized ``output``, if any.
 
     ``drained`` are ids of tasks that must be replaced, whatever their restart condition.
+    ``networks`` helps to decide which networks stay bridged.
 
     Raises:
         PermissionDeniedError: the unlock key is missing or wrong.
@@ -31,6 +39,8 @@ def convert(
     """
     options = [f"--output={output}"] if output else []
     options += [f"--drained={task_id}" for task_id in drained]
+    if networks is not None:
+        options.append(f"--networks={json.dumps(dataclasses.asdict(networks))}")
     result = subprocess.run(
         [sys.executable, "-P", "-m", "manager.migrate", *options, "--", str(directory)],
         input=unlock_key.encode(),

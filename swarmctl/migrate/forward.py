@@ -8,10 +8,11 @@ from functools import partial
 from typing import Final
 
 from swarm.contract import AGENT_VERSION_LABEL
+from swarm.docker.network_choice import NetworkChoice
 from swarm.errors import PreconditionError, SwarmError
 from swarm.model import Node, NodeRole
-from swarmctl.migrate import adoption, attached, plain_docker, takeover, worker
-from swarmctl.migrate.check import CheckFailedError, check_worker, require_active
+from swarmctl.migrate import adoption, attached, bridging, plain_docker, takeover, worker
+from swarmctl.migrate.check import WARNING, CheckFailedError, check_worker, require_active
 from swarmctl.migrate.docker import manager_addresses
 from swarmctl.migrate.host import Host, new_record
 from swarmctl.migrate.inventory import Promise
@@ -27,13 +28,16 @@ UNFINISHED: Final = (
 UNDOING: Final = "this host is going back to Docker: run 'swarm migrate undo' to continue"
 
 
-def migrate(host: Host, *, drain: bool, force: bool, accept: bool = False) -> Record:
+def migrate(
+    host: Host, *, drain: bool, force: bool, networks: NetworkChoice, accept: bool = False
+) -> Record:
     """Migrate this host, or resume an interrupted migration.
 
     Args:
         host: this host.
         drain: replace its tasks instead of adopting them.
         force: drain even if data or services may be lost, and do not wait for replacements.
+        networks: the networks that the user wants bridged or routed.
         accept: finish without comparing the inventory.
 
     Raises:
@@ -49,8 +53,11 @@ def migrate(host: Host, *, drain: bool, force: bool, accept: bool = False) -> Re
     if record is not None and record.undoing:
         raise PreconditionError(UNDOING)
     if record is None or not host.journal.aside.exists():
-        record = _prepare(host, record, drain=drain, force=force)
+        record = _prepare(host, record, drain=drain, force=force, networks=networks)
     plan = host.journal.load_plan()
+    if not record.manager:
+        bridging.require_no_choice(networks)
+    bridging.require_unchanged(networks, plan)
     if not host.is_member(record):
         if record.joined:
             raise PreconditionError(
@@ -98,7 +105,9 @@ def runs_our_agent(node: Node) -> bool:
     return engine is not None and AGENT_VERSION_LABEL in engine.labels
 
 
-def _prepare(host: Host, earlier: Record | None, *, drain: bool, force: bool) -> Record:
+def _prepare(
+    host: Host, earlier: Record | None, *, drain: bool, force: bool, networks: NetworkChoice
+) -> Record:
     if earlier is not None and earlier.joined:
         raise PreconditionError("this host has already been migrated")
     swarm = host.docker.swarm()
@@ -108,7 +117,7 @@ def _prepare(host: Host, earlier: Record | None, *, drain: bool, force: bool) ->
         raise PreconditionError(
             "the Swarm daemon and Docker are both running as this node: stop one of them"
         )
-    plan = make_plan(host.docker, drain=drain)
+    plan = make_plan(host.docker, drain=drain, networks=networks)
     rehearsal = Rehearsal(host.docker, host.daemon.info().state_dir)
     if record.manager:
         report = takeover.check(host, record, plan, rehearsal, force=force)
@@ -116,11 +125,11 @@ def _prepare(host: Host, earlier: Record | None, *, drain: bool, force: bool) ->
         record.managers = manager_addresses(swarm)
         for risk in worker.check(host.journal, record.managers, plan, force=force):
             host.progress.warn(risk)
-        report = check_worker(rehearsal)
+        report = check_worker(rehearsal, plan)
         if not report["Ready"]:
             raise CheckFailedError(report)
         for finding in report["Findings"]:
-            host.progress.warn(f"{finding['Problem']}; {finding['Advice']}")
+            host.progress.warn(WARNING.format_map(finding))
     plan.before = with_answers(host.docker, plan, swarm["NodeAddr"])
     if earlier is not None and earlier.node_id == record.node_id:
         # Keep the original values: an interrupted attempt may have changed them in Docker.

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from swarm.docker.network_choice import NetworkChoice
 from swarm.errors import HostError, PreconditionError
 from swarm.util.files import load, read_json, sync_directory, write_json
 from swarmctl.migrate.dockerd import Config
@@ -86,6 +87,8 @@ class Plan:
         dependents: units that systemd may restart with Docker.
         redirects_socket: the migration gives Docker's socket to our daemon.
         awaits_promotion: containers with Docker's socket stay until the node is a manager again.
+        networks: the user's choices of bridged and routed networks, and this host's containers.
+        bridged: the names of the networks to which the takeover adds the option for bridging.
     """
 
     before: Inventory = field(default_factory=Inventory)
@@ -96,6 +99,8 @@ class Plan:
     dependents: tuple[str, ...] = ()
     redirects_socket: bool = False
     awaits_promotion: bool = False
+    networks: NetworkChoice = field(default_factory=NetworkChoice)
+    bridged: tuple[str, ...] = ()
 
     @property
     def adopts(self) -> bool:

@@ -8,8 +8,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Final
 
+from swarm.contract import LAYER2_OPTION
+from swarm.docker.network_choice import NetworkChoice
 from swarm.errors import HostError
-from swarmctl.migrate import attached, inventory, leftovers, plain_docker, probes
+from swarmctl.migrate import attached, bridging, inventory, leftovers, plain_docker, probes
 from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.dockerd import Dockerd
 from swarmctl.migrate.inventory import Container, Inventory, OverlayPath
@@ -20,11 +22,12 @@ KEEPS_TEMPORARY: Final = (24, 0, 9)
 """First Docker version in which ``docker run --rm`` containers survive a live-restore restart."""
 
 
-def make_plan(docker: Docker, *, drain: bool) -> Plan:
+def make_plan(docker: Docker, *, drain: bool, networks: NetworkChoice) -> Plan:
     """Plan this host's migration. With ``drain``, its tasks are replaced instead of adopted."""
     containers = inventory.read_containers(docker)
     before = Inventory(containers=containers, plain_docker=plain_docker.sees(docker))
     plan = Plan(before=before, drains=drain, redirects_socket=plain_docker.can_redirect(docker))
+    plan.networks = bridging.complete(networks, docker)
     dropped = attached.dropped_on_leave(docker)
     is_affected = any(dropped & container.networks.keys() for container in containers)
     if (before.tasks or is_affected) and not drain:
@@ -108,6 +111,12 @@ def announce(plan: Plan) -> Iterator[str]:
         yield (
             "Standalone containers keep running. They are off their attachable networks, and this"
             " host's published ports are down, for about 10 s. Docker is not restarted."
+        )
+    if plan.bridged:
+        yield (
+            f"These networks stay bridged, and get the option {LAYER2_OPTION}=true:"
+            f" {', '.join(plan.bridged)}. Broadcast and added addresses work between migrated"
+            " nodes; nodes on Docker keep its limits."
         )
     if plan.redirects_socket:
         yield "'swarm docker-socket on' is run, so that plain 'docker' still sees the swarm."

@@ -50,18 +50,17 @@ class Rehearsal:
             options.append(f"--state-dir={self.state_dir}")
         return run_agent(workload, options)
 
-    def run_on_worker(self) -> list[dict[str, str]]:
-        """Rehearse the workload that the managers have for this worker.
+    def worker_workload(self) -> NodeWorkload | None:
+        """Fetch the workload that the managers have for this worker.
 
-        If they cannot describe it, as Docker's cannot, only the engine's networks are tried.
+        Return None if they cannot describe it, as Docker's cannot.
         Compatibility with 0.5 and earlier: their managers cannot either.
         """
         credentials = drain.worker_credentials(Journal(self.docker.root()).swarm_dir)
         try:
-            workload = drain.workload(manager_addresses(self.docker.swarm()), credentials)
+            return drain.workload(manager_addresses(self.docker.swarm()), credentials)
         except (UnimplementedError, UnavailableError):
-            workload = engine_workload(self.docker)
-        return self.run(workload)
+            return None
 
 
 def run_agent(workload: NodeWorkload, options: list[str]) -> list[dict[str, str]]:
@@ -104,6 +103,7 @@ def engine_workload(docker: Docker) -> NodeWorkload:
 def _network(listed: dict[str, Any]) -> objects_pb2.Network:
     network = objects_pb2.Network(id=listed["Id"])
     network.spec.annotations.name = listed["Name"]
+    network.spec.annotations.labels.update(listed["Labels"] or {})
     network.spec.internal = listed["Internal"]
     network.spec.ingress = listed["Ingress"]
     network.driver_state.name = listed["Driver"]

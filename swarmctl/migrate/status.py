@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from swarm.docker.network_choice import NetworkChoice
 from swarm.errors import PreconditionError
 from swarmctl.migrate.check import check_host, check_swarm, require_active
 from swarmctl.migrate.converter import Report
@@ -11,7 +12,7 @@ from swarmctl.migrate.plan import make_plan
 from swarmctl.migrate.rehearsal import Rehearsal
 
 
-def host_status(rehearsal: Rehearsal, *, drain: bool) -> Report:
+def host_status(rehearsal: Rehearsal, *, drain: bool, networks: NetworkChoice) -> Report:
     """Report this host's migration progress.
 
     Before the migration, this also checks the host and, on the leader, the whole swarm.
@@ -36,7 +37,7 @@ def host_status(rehearsal: Rehearsal, *, drain: bool) -> Report:
         }
     require_active(swarm)
     node_id = swarm["NodeID"]
-    plan = make_plan(docker, drain=drain)
+    plan = make_plan(docker, drain=drain, networks=networks)
     started = record is not None and record.node_id == node_id
     takes_over = swarm["ControlAvailable"] and (
         started or docker.call("GET", f"/nodes/{node_id}")["ManagerStatus"].get("Leader", False)

@@ -18,9 +18,9 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.errors import DeadlineError, PreconditionError
 from swarm.model import NodeState
 from swarm.net.sockets import split_target
-from swarmctl.migrate import pauses
+from swarmctl.migrate import bridging, pauses
 from swarmctl.migrate.changes import inventory
-from swarmctl.migrate.check import UNSUPPORTED, CheckFailedError, check_files, check_swarm
+from swarmctl.migrate.check import UNSUPPORTED, WARNING, CheckFailedError, check_files, check_swarm
 from swarmctl.migrate.converter import Report, convert
 from swarmctl.migrate.docker import hostname
 from swarmctl.migrate.host import Host
@@ -40,7 +40,7 @@ def check(host: Host, record: Record, plan: Plan, rehearsal: Rehearsal, *, force
     host.progress.step("Checking the swarm")
     report = _require_ready(check_swarm(rehearsal, host.unlock_key, plan, force=force))
     for finding in report["Findings"]:
-        host.progress.warn(f"{finding['Kind']} {finding['Name']}: {finding['Problem']}")
+        host.progress.warn(WARNING.format_map(finding))
     running, elsewhere = docker_tasks(host.docker, record.node_id)
     plan.before = replace(plan.before, running=running, elsewhere=elsewhere)
     return report
@@ -70,7 +70,7 @@ def prepare(host: Host, record: Record, plan: Plan, report: Report) -> None:
     if record.demoted or plan.drains or _other_managers(report):
         host.progress.step("Checking the swarm again")
         host.wait(partial(_unsettled_nodes, host))
-        host.wait(partial(_remaining_managers, host))
+        host.wait(partial(_remaining_managers, host, plan))
 
 
 def converted(host: Host, record: Record, plan: Plan) -> bytes:
@@ -78,7 +78,9 @@ def converted(host: Host, record: Record, plan: Plan) -> bytes:
     key = host.unlock_key() if record.autolock else ""
     tasks = plan.before.tasks if plan.drains else []
     drained = [task.task_id for task in tasks if task.service in plan.before.running]  # no jobs
-    report, state = convert(host.journal.aside, key, output="state", drained=drained)
+    report, state = convert(
+        host.journal.aside, key, output="state", drained=drained, networks=bridging.final(plan)
+    )
     # An update that has begun since the check is finished by our scheduler.
     for finding in report["Findings"]:
         if finding["Code"] == UNSUPPORTED:
@@ -169,8 +171,9 @@ def _unsettled_nodes(host: Host) -> str:
     return f"{', '.join(sorted(names))} to reconnect" if names else ""
 
 
-def _remaining_managers(host: Host) -> str:
-    names = _other_managers(_require_ready(check_files(host.journal.swarm_dir, host.unlock_key)))
+def _remaining_managers(host: Host, plan: Plan) -> str:
+    report = check_files(host.journal.swarm_dir, host.unlock_key, bridging.final(plan))
+    names = _other_managers(_require_ready(report))
     return f"{names} to get a worker's certificate" if names else ""
 
 

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final
 
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.contract import AGENT_VERSION_LABEL, CERTIFICATES
+from swarm.contract import AGENT_VERSION_LABEL, CERTIFICATES, LAYER2_OPTION
 from swarm.docker.client import EngineError
 from swarm.errors import DeadlineError, PreconditionError, SwarmError, UnimplementedError
 from swarm.identity.certs import CertificateError, verify_chain
@@ -62,7 +62,7 @@ def undo(
         if not record.undoing:
             _check_certificate(host)
             if record.manager:
-                losses = _swarm_losses(host, record, force=force)
+                losses = _swarm_losses(host, record, plan, force=force)
             else:
                 losses = _node_losses(host, record, force=force)
             now = _inventory(host, record, plan)
@@ -220,7 +220,7 @@ def _check_certificate(host: Host) -> None:
         ) from error
 
 
-def _swarm_losses(host: Host, record: Record, *, force: bool) -> list[str]:
+def _swarm_losses(host: Host, record: Record, plan: Plan, *, force: bool) -> list[str]:
     """List the changes that undoing the takeover would lose.
 
     Raises PreconditionError if other Overswarm managers could keep running alongside Docker's.
@@ -248,6 +248,11 @@ def _swarm_losses(host: Host, record: Record, *, force: bool) -> list[str]:
     if not record.inventory:
         return ["all changes since the takeover, which was interrupted; they cannot be listed"]
     lines = lost_changes(record.inventory, now)
+    for name in plan.bridged:
+        lines.append(
+            f"network {name} loses {LAYER2_OPTION}: broadcast and added addresses stop crossing"
+            " hosts, and it is routed on any node that keeps our agent"
+        )
     for spec in specs:
         if key := effective_key(spec):
             name = spec.annotations.name

@@ -269,6 +269,17 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
             )
         mixed.idle("m2", "left", "shop_blue")
         mixed.idle("m3", "right", "shop_blue")
+        # The takeover sees the capabilities of "vpn", but not those of "router".
+        for number, name in enumerate(("lan", "far", "plain"), 61):
+            subnet = f"--subnet=10.{number}.0.0/24"
+            docker("network", "create", "-d", "overlay", "--attachable", subnet, name)
+        mixed.idle("m1", "vpn", "lan", ("--cap-add=net_admin", "--ip=10.61.0.20"))
+        mixed.idle("m2", "router", "far", ("--cap-add=ALL",))
+        docker("network", "connect", "plain", "vpn")
+        for network in ("lan", "far"):
+            swarm["m3"].docker("network", "connect", network, "right")
+        swarm["m2"].docker("network", "connect", "lan", "router")
+        docker("exec", "vpn", "ip", "address", "add", "198.18.0.1/32", "dev", "lo")
         jobs = ("job", "everywhere", "once")
         wait_until(
             lambda: (
@@ -285,14 +296,27 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
         assert (report["Ready"], report["Counts"]["Services"]) == (True, 9)
         # The first backup fails until the database is ready. On a slow host, that leaves more tasks
         # than the history limit, which only our managers apply to jobs.
-        (finding,) = (found for found in report["Findings"] if found["Name"] != "shop_backup")
+        findings = {found["Name"]: found for found in report["Findings"]}
+        findings.pop("shop_backup", None)
+        assert {name: found["Code"] for name, found in findings.items()} == {
+            "shop_back": "different",
+            "lan": "bridged",
+            "plain": "bridged",
+            "far": "uninspected",
+            "shop_blue": "uninspected",
+        }
         remove_failed_containers(swarm)
-        assert finding["Advice"].endswith("swarm network update --policy enforce shop_back")
+        assert findings["shop_back"]["Advice"].endswith("network update --policy enforce shop_back")
+        assert "run 'swarm migrate --bridged far'" in swarm.swarm("m2", "migrate", "status").stdout
+        choice = ("--bridged", "far", "--routed", "plain")
         assert "take the swarm over on m1" in swarm.migrate("m2", "check", status=2)
         assert "--unlock-key-file" in mixed.cluster.refused(
             "m1", "migrate", "check", "--docker-dir", str(swarm["m1"].folder / "data/swarm")
         )
         before, containers = identity(docker), swarm.containers()
+        for name, _, options in before["networks"].values():
+            if name in {"lan", "far"}:
+                options["overswarm.l2"] = "true"
         macs = mac_addresses(swarm, "left", "right", "pair.")
         assert all(macs.values())
 
@@ -304,7 +328,13 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
         mixed.eventually_pings("m2", "left", "right")
         with site.client.writing():
             with lossless_ping(swarm["m2"], "left", "right"):
-                output = swarm.migrate("m1")
+                output = swarm.migrate("m1", *choice)
+            assert "lan: it stays bridged, because container vpn has NET_ADMIN" in output
+            assert "too late" in swarm.migrate("m1", "--routed", "lan", status=1)
+            # A container that is still on Docker uses a gateway on the migrated host.
+            route = ("ip", "route", "replace", "198.18.0.0/24", "via", "10.61.0.20")
+            swarm["m2"].docker("exec", "router", *route)
+            mixed.eventually_pings("m2", "router", "198.18.0.1")
             assert "on m2: swarm migrate" in output
             assert "on m1: swarm node promote m3" in output
             assert replaced() == ["m1"], set(containers.values()) - set(swarm.containers().values())
@@ -336,6 +366,8 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
         assert swarm.ours("node", "ls", "--format", "{{.Availability}}") == "Active\n" * 3
         assert without(swarm.containers(), "shop_proxy.") == without(containers, "shop_proxy.")
         await_page(swarm, "m2", "left", "pair")
+        swarm["m2"].docker("exec", "router", *route)  # it went with the old interface
+        mixed.eventually_pings("m2", "router", "198.18.0.1")
 
         running = without(swarm.containers(), "shop_backup.")
         site.stack.operator.socket = site.socket("m1")
@@ -399,7 +431,7 @@ def test_the_swarm_goes_back_to_docker() -> None:
     ) as swarm:
         docker = swarm["m1"].docker
         docker("network", "create", "-d", "overlay", "--attachable", "blue")
-        swarm.service("steady", "--network", "blue")
+        swarm.service("steady", "--network", "blue", "--cap-add", "NET_ADMIN")
         swarm.service("grows", "--network", "blue")
         swarm.await_running(steady=1, grows=1)
         assert "nothing to undo" in swarm.migrate("m1", "undo", status=1)
@@ -424,6 +456,7 @@ def test_the_swarm_goes_back_to_docker() -> None:
         refusal = swarm.migrate("m1", "undo", status=1)
         assert "service grows was changed" in refusal
         assert "network later is new" in refusal
+        assert "network blue loses overswarm.l2" in refusal
         assert "steady" not in refusal
         assert "the tasks on this host are stopped now" in refusal
         assert "--yes" in refusal

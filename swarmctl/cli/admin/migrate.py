@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import os
+import shlex
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -14,14 +15,16 @@ from typing import Any, BinaryIO, Final, NoReturn
 import click
 
 from swarm.client import connect
+from swarm.docker.network_choice import NetworkChoice
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.process.daemon_socket import DaemonUnreachableError, socket_path
 from swarm.process.log import configure
 from swarm.util.text import first_line
 from swarmctl.cli.parsing.groups import Group
-from swarmctl.cli.parsing.options import add_options, flag, option
+from swarmctl.cli.parsing.options import add_options, flag, option, repeatable
 from swarmctl.cli.printing.output import printable
 from swarmctl.migrate import forward, worker
+from swarmctl.migrate.bridging import choice_of
 from swarmctl.migrate.check import (
     CheckFailedError,
     check_files,
@@ -64,6 +67,14 @@ _COMMON: Final = (
     ),
 )
 _DRAIN: Final = flag("--drain", "Replace this host's tasks instead of keeping them running")
+_KINDS: Final = (
+    repeatable(
+        "--bridged",
+        "Keep this network bridged (default: those with a container that has NET_ADMIN)",
+        "NETWORK",
+    ),
+    repeatable("--routed", "Make this network routed, whatever its containers are", "NETWORK"),
+)
 _FORCE: Final = flag("--force", "Drain although tasks may lose their data or have no replacement")
 _ACCEPT: Final = flag("--accept", "Finish although containers or services differ from before")
 _FORMAT: Final = option(
@@ -79,9 +90,18 @@ _TIMEOUT: Final = option(
 
 
 @click.group(cls=Group, invoke_without_command=True, subcommand_metavar="[COMMAND]")
-@add_options((*_COMMON, _TIMEOUT, _DRAIN, _FORCE, _ACCEPT))
+@add_options((*_COMMON, _TIMEOUT, _DRAIN, _FORCE, *_KINDS, _ACCEPT))
 @click.pass_context
-def migrate(ctx: click.Context, /, drain: bool, force: bool, accept: bool, **flags: Any) -> int:
+def migrate(
+    ctx: click.Context,
+    /,
+    drain: bool,
+    force: bool,
+    bridged: tuple[str, ...],
+    routed: tuple[str, ...],
+    accept: bool,
+    **flags: Any,
+) -> int:
     """Take over a running Docker swarm.
 
     Run this on one of Docker's managers first: the swarm continues with an Overswarm manager on
@@ -97,9 +117,12 @@ def migrate(ctx: click.Context, /, drain: bool, force: bool, accept: bool, **fla
         if any(ctx.get_parameter_source(name) is not default for name in ctx.params):
             raise click.UsageError(f"options must come after '{ctx.invoked_subcommand}'", ctx)
         return 0
+    networks = choice_of(bridged, routed)
     with _host(ctx.obj, **flags) as host:
         try:
-            record = forward.migrate(host, drain=drain, force=force, accept=accept)
+            record = forward.migrate(
+                host, drain=drain, force=force, networks=networks, accept=accept
+            )
         except DiffersError as failed:
             _exit_with_differences(failed)
         except CheckFailedError as failed:
@@ -125,7 +148,7 @@ def migrate(ctx: click.Context, /, drain: bool, force: bool, accept: bool, **fla
 
 
 @migrate.command()
-@add_options((*_COMMON, _DRAIN, _FORCE))
+@add_options((*_COMMON, _DRAIN, _FORCE, *_KINDS))
 @option(
     "--docker-dir",
     "Check this copy of /var/lib/docker/swarm, without asking Docker",
@@ -141,6 +164,8 @@ def check(
     key_file: BinaryIO | None,
     drain: bool,
     force: bool,
+    bridged: tuple[str, ...],
+    routed: tuple[str, ...],
     docker_dir: Path | None,
     form: str,
 ) -> int:
@@ -150,8 +175,9 @@ def check(
     be made.
     """
     ask_key = _key_source(key_file)
+    networks = choice_of(bridged, routed)
     if docker_dir is not None:
-        report = check_files(docker_dir, ask_key)
+        report = check_files(docker_dir, ask_key, networks)
     else:
         _require_root()
         rehearsal = _rehearsal(daemon, engine)
@@ -162,31 +188,39 @@ def check(
         if record and not record.is_obsolete(swarm) and (record.undoing or journal.aside.exists()):
             raise PreconditionError(_progress_of(record))
         require_active(swarm)
-        plan = make_plan(docker, drain=drain)
+        plan = make_plan(docker, drain=drain, networks=networks)
         if swarm["ControlAvailable"]:
             get_key = ask_key if key_file else docker.unlock_key
             report = check_swarm(rehearsal, get_key, plan, force=force)
         else:
             risks = worker.check(journal, manager_addresses(swarm), plan, force=force)
-            report = check_worker(rehearsal) | {"Plan": [*announce(plan), *risks]}
+            report = check_worker(rehearsal, plan) | {"Plan": [*announce(plan), *risks]}
     if form == "json":
         click.echo(json.dumps(report, indent=2))
     else:
-        _print_report(report, drain=drain)
+        _print_report(report, _command(networks, drain=drain))
     return 0 if report["Ready"] else NOT_READY
 
 
 @migrate.command()
-@add_options((_ENGINE, _DRAIN, _FORMAT))
+@add_options((_ENGINE, _DRAIN, *_KINDS, _FORMAT))
 @click.pass_obj
-def status(daemon: str | None, engine: str, drain: bool, form: str) -> int:
+def status(
+    daemon: str | None,
+    engine: str,
+    drain: bool,
+    bridged: tuple[str, ...],
+    routed: tuple[str, ...],
+    form: str,
+) -> int:
     """Show this host's migration progress and any obstacles. Nothing is changed.
 
     Unlike 'check', this works on every node before the takeover, and after a migration.
     The exit status is 2 if there are errors to resolve.
     """
     _require_root()
-    report = host_status(_rehearsal(daemon, engine), drain=drain)
+    networks = choice_of(bridged, routed)
+    report = host_status(_rehearsal(daemon, engine), drain=drain, networks=networks)
     if form == "json":
         click.echo(json.dumps(report, indent=2))
     else:
@@ -327,7 +361,17 @@ def _key_source(file: BinaryIO | None) -> Callable[[], str]:
     return unlock_key
 
 
-def _print_report(report: Report, *, drain: bool) -> None:
+def _command(networks: NetworkChoice, *, drain: bool) -> str:
+    """Return the command that migrates this host with the options that were checked."""
+    words = ["swarm", "migrate", *(["--drain"] if drain else [])]
+    for name in networks.bridged:
+        words += ["--bridged", name]
+    for name in networks.routed:
+        words += ["--routed", name]
+    return shlex.join(words)
+
+
+def _print_report(report: Report, command: str) -> None:
     others = _print_swarm(report) if "Counts" in report else []
     _print_findings(report)
     if not report["Ready"]:
@@ -336,8 +380,7 @@ def _print_report(report: Report, *, drain: bool) -> None:
             outcome = "The swarm cannot be taken over"
         click.echo(f"{outcome} until these errors are resolved.")
         return
-    command = "swarm migrate --drain" if drain else "swarm migrate"
-    click.echo(f"Ready. Next, on this host: {command}")
+    click.echo(printable(f"Ready. Next, on this host: {command}"))
     if others:
         click.echo(printable(f"It demotes {', '.join(others)}; their containers keep running."))
         click.echo(

@@ -38,6 +38,9 @@ overswarm_open_esp: true
 # migrate.yml
 # Replace a host's tasks instead of keeping them running.
 overswarm_drain: false
+# Networks stay bridged if one of their containers has NET_ADMIN. These lists of names override that.
+overswarm_bridged: []
+overswarm_routed: []
 
 # upgrade.yml
 # Required. Keep it in a vault.

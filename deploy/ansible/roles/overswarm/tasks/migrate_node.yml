@@ -5,6 +5,7 @@
       vars: &migration
         overswarm_command: >-
           {{ ['swarm', 'migrate', '--timeout=' ~ overswarm_timeout] + overswarm_drain_option
+             + (overswarm_network_options if inventory_hostname in groups.overswarm_first else [])
              + (['--unlock-key-file=-'] if overswarm_unlock_key else []) }}
         overswarm_input: "{{ overswarm_unlock_key }}"
       when: not overswarm_status.Finished

@@ -37,6 +37,24 @@
          | sort(attribute='overswarm_status.Started', reverse=true)
          | map(attribute='inventory_hostname') | list }}
 
+- name: Check the swarm again with the networks that are to be bridged or routed
+  when: inventory_hostname in groups.overswarm_first | default([]) and overswarm_network_options | length > 0
+  block:
+    - name: Repeat the check
+      ansible.builtin.command:
+        argv: >-
+          {{ ['swarm', 'migrate', 'status', '--format=json'] + overswarm_drain_option
+             + overswarm_network_options }}
+      register: overswarm_answer
+      changed_when: false
+      failed_when: overswarm_answer.rc not in [0, 2]
+
+    - name: Show the final findings
+      ansible.builtin.debug:
+        msg: "{{ overswarm_final.Findings + overswarm_final.Plan }}"
+      failed_when: not overswarm_final.Ready
+      vars: {overswarm_final: "{{ overswarm_answer.stdout | from_json }}"}
+
 - name: Compare the inventory with the swarm
   ansible.builtin.assert:
     that:

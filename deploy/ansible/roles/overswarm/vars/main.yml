@@ -17,3 +17,11 @@ overswarm_existing_managers: >-
   {{ groups.managers | map('extract', hostvars) | rejectattr('overswarm_info.Swarm', 'eq', 'inactive')
      | map(attribute='inventory_hostname') | list }}
 overswarm_drain_option: "{{ ['--drain'] if overswarm_drain | bool else [] }}"
+# The networks on which the hosts have found standalone containers with NET_ADMIN.
+overswarm_needs_bridge: >-
+  {{ overswarm_nodes | map('extract', hostvars, ['overswarm_status', 'Findings']) | flatten
+     | selectattr('Code', 'eq', 'needs-bridge') | map(attribute='Name') | list }}
+overswarm_network_options: >-
+  {{ ((overswarm_bridged + overswarm_needs_bridge | difference(overswarm_routed))
+      | unique | map('regex_replace', '^', '--bridged=') | list)
+     + (overswarm_routed | map('regex_replace', '^', '--routed=') | list) }}

@@ -1,0 +1,38 @@
+"""The input from which a migration decides which of Docker's networks stay bridged."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NetworkChoice:
+    """The user's choices, and the facts that only the engine knows. Networks are given by name.
+
+    Attributes:
+        bridged, routed: the networks whose kind the user has chosen.
+        admins: this host's standalone containers with ``NET_ADMIN``, by network. None if the engine
+            was not asked.
+        is_final: the decision has been announced, so no other network may become bridged.
+    """
+
+    bridged: tuple[str, ...] = ()
+    routed: tuple[str, ...] = ()
+    admins: Mapping[str, tuple[str, ...]] | None = field(default=None, hash=False)
+    is_final: bool = False
+
+
+def has_net_admin(added: Iterable[str], dropped: Iterable[str]) -> bool:
+    """Return whether a container's ``--cap-add`` and ``--cap-drop`` leave it with ``NET_ADMIN``.
+
+    Source: ``TweakCapabilities`` in Docker's ``oci/caps/utils.go``.
+    """
+    names = _canonical(added)
+    if "ALL" in names:
+        return "NET_ADMIN" not in _canonical(dropped)
+    return "NET_ADMIN" in names
+
+
+def _canonical(capabilities: Iterable[str]) -> set[str]:
+    return {name.strip().upper().removeprefix("CAP_") for name in capabilities}
