@@ -8,6 +8,8 @@ documents them.
 - ``connections`` tests connectivity with real packets.
 - ``listeners`` lists a container's listening sockets.
 - ``inventory`` finds the volumes and ports that a deployment asks about.
+- ``foreign_answers`` reports the addresses and routes that containers have added. ``foreign`` reads
+  them, and ``spoofing`` watches a router for source addresses that it drops.
 - ``disks`` measures the container engine's file systems.
 - ``outdated_rules`` finds firewall rules that were written for an earlier release.
 - ``kernel`` tests kernel features in a separate process.

@@ -17,6 +17,7 @@ from agent.dataplane import Dataplane
 from agent.diagnostics import outdated_rules
 from agent.diagnostics.connections import Place, connect
 from agent.diagnostics.disks import engine_disks
+from agent.diagnostics.foreign_answers import ForeignAnswers, locate
 from agent.diagnostics.inventory import find_listeners, find_volumes
 from agent.diagnostics.listeners import listeners
 from agent.dns.names import fold
@@ -37,6 +38,8 @@ from swarm.reports.facts import (
     ContainerFacts,
     EndpointFacts,
     Facts,
+    ForeignFacts,
+    ForeignQuestion,
     HostsQuestion,
     InventoryFacts,
     InventoryQuestion,
@@ -70,6 +73,7 @@ class Answers:
     def __init__(self, member: Member, runtime: Runtime) -> None:
         self._member = member
         self._runtime = runtime
+        self._foreign = ForeignAnswers()
 
     async def answer(self, question: Question) -> Facts:
         if question.find is not None:
@@ -93,6 +97,8 @@ class Answers:
             return Facts(answering=await self._answering(question.hosts))
         if question.inventory is not None:
             return Facts(inventory=await self._inventory(question.inventory))
+        if question.foreign is not None:
+            return Facts(foreign=await self._foreign_uses(question.foreign))
         if question.flows is not None:
             return await self._flows().answer(question.flows)
         raise InvalidArgumentError("this node does not support this query: update its agent")
@@ -195,6 +201,14 @@ class Answers:
                 vteps[host.node_id] = peer.vtep
         answering = await self._dataplane().answering(set(vteps.values()))
         return tuple(node_id for node_id, vtep in vteps.items() if vtep in answering)
+
+    async def _foreign_uses(self, question: ForeignQuestion) -> tuple[ForeignFacts, ...]:
+        in_use = self._member.networks().local.in_use()
+        networks = [network for network in in_use if not network.network.spec.ingress]
+        ids = frozenset(_limited(question.endpoint_ids))
+        if question.address:
+            return await locate(networks, ids, _address(question.address))
+        return await self._foreign.dropped(self._dataplane(), networks, ids)
 
     def _dataplane(self) -> Dataplane:
         self._member.networks()  # raises unless this node is in a cluster and ready

@@ -9,7 +9,8 @@ import dataclasses
 import json
 import sys
 
-from agent.dataplane.kernel.features import try_features
+from agent.dataplane.kernel.features import require_bridges, try_features
+from swarm.errors import HostError
 
 if __name__ == "__main__":
     # A host without IPsec is healthy: it refuses encrypted networks and runs all others.
@@ -19,4 +20,9 @@ if __name__ == "__main__":
         if feature.name == "IPsec":
             result["optional"] = True
         results.append(result)
+    try:
+        require_bridges()
+    except HostError as error:
+        bridges = {"name": "bridge filtering", "needed_for": "bridged networks", "optional": True}
+        results.append(bridges | {"error": str(error)})
     json.dump(results, sys.stdout)

@@ -85,6 +85,7 @@ _IFLA_AF_SPEC = 26
 _IFLA_GROUP = 27
 _IFLA_NET_NS_FD = 28
 _IFLA_EXT_MASK = 29
+_IFLA_LINK_NETNSID = 37
 _RTEXT_FILTER_SKIP_STATS = 8
 _NEWLINKPROP = 108
 _IFLA_PROP_LIST = 52
@@ -127,6 +128,7 @@ _RTA_VIA = 18
 _RTA_PRIORITY: Final = 6
 _RTNH_F_ONLINK: Final = 4
 _RTM_F_CLONED: Final = 0x200
+_RTM_F_FIB_MATCH: Final = 0x2000
 _SCOPE_UNIVERSE = 0
 _SCOPE_LINK = 253
 _SCOPE_HOST = 254
@@ -540,6 +542,7 @@ class Link:
     Attributes:
         group: its interface group.
         peer: index of a veth's other end, in that end's namespace.
+        parent: index of the link that it is stacked on, if that is in the same namespace.
         vni, port, local, source_ports, learns: set for VXLAN devices.
         bridge_port: set if it is in a bridge.
         ipv6: whether IPv6 is enabled on it, with a link-local address.
@@ -555,6 +558,7 @@ class Link:
     kind: str
     group: int = 0
     peer: int = 0
+    parent: int = 0
     vni: int = 0
     port: int = 0
     local: IPAddress | None = None
@@ -670,6 +674,17 @@ class RouteSocket(NetlinkSocket):
                 routes.append(parse_route(body))
         return routes
 
+    def route_to(self, ip: IPAddress) -> RouteEntry | None:
+        """Return the route that packets to ``ip`` would take, or None if they would be refused."""
+        header = _RTMSG.pack(
+            FAMILY[ip.version], ip.max_prefixlen, 0, 0, 0, 0, 0, 0, _RTM_F_FIB_MATCH
+        )
+        try:
+            body = self.get(Message(_GETROUTE, 0, header + attribute(_RTA_DST, ip)))
+        except NetlinkError:  # there is no route, or it is unreachable, prohibited or a black hole
+            return None
+        return None if body is None else parse_route(body)
+
     def rules(self, version: int) -> list[Rule]:
         """Return the routing rules of an IP version."""
         request = Message(_GETRULE, 0, _RTMSG.pack(FAMILY[version], 0, 0, 0, 0, 0, 0, 0, 0))
@@ -748,6 +763,7 @@ def parse_link(body: bytes) -> Link:
         kind=kind,
         group=to_int(attrs.get(_IFLA_GROUP)),
         peer=to_int(attrs.get(_IFLA_LINK)),
+        parent=0 if _IFLA_LINK_NETNSID in attrs else to_int(attrs.get(_IFLA_LINK)),
         vni=to_int(vxlan.get(_IFLA_VXLAN_ID)),
         port=int.from_bytes(vxlan.get(_IFLA_VXLAN_PORT, b""), "big"),
         local=ipaddress.ip_address(local) if local else None,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Final
 
 from swarm.reports.flows import FlowFacts, FlowsQuestion, RecordingFacts
@@ -91,6 +92,12 @@ class InventoryQuestion:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ForeignQuestion:
+    endpoint_ids: tuple[str, ...] = ()
+    address: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Question:
     find: FindQuestion | None = None
     path: PathQuestion | None = None
@@ -102,6 +109,7 @@ class Question:
     policy: PolicyQuestion | None = None
     hosts: HostsQuestion | None = None
     inventory: InventoryQuestion | None = None
+    foreign: ForeignQuestion | None = None
 
 
 # Answers
@@ -182,6 +190,40 @@ class PathFacts:
     differences: tuple[DifferenceFacts, ...] = ()
     keys: tuple[KeyFacts, ...] = ()
     delivery: DeliveryFacts | None = None
+    bridged: bool = False
+
+
+class ForeignKind(StrEnum):
+    """The values of :attr:`ForeignUse.kind`."""
+
+    ADDRESS = "address"
+    LINK = "link"
+    ROUTE = "route"
+    SOURCE = "source"
+    SUSPECT = "suspect"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ForeignUse:
+    kind: str = ""
+    container: str = ""
+    own_address: str = ""
+    target: str = ""
+    interface: str = ""
+    via: str = ""
+    gateway: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ForeignFacts:
+    network_id: str = ""
+    network: str = ""
+    bridged: bool = False
+    subnets: tuple[str, ...] = ()
+    options: Mapping[str, str] = field(default_factory=dict, hash=False)
+    router_settings: tuple[str, ...] = ()
+    uses: tuple[ForeignUse, ...] = ()
+    dropped: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -296,3 +338,4 @@ class Facts:
     policy: PolicyFacts | None = None
     answering: tuple[str, ...] = ()
     inventory: InventoryFacts | None = None
+    foreign: tuple[ForeignFacts, ...] = ()

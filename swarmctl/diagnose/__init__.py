@@ -15,6 +15,9 @@ result, and then read the module of one command:
 - :mod:`~swarmctl.diagnose.connectivity` tests every pair of nodes. ``workload`` starts the test
   containers, which run ``echo``.
 
+``foreign`` explains what routers drop for addresses that containers have added, for both of the
+first two commands, and ``foreign_paths`` asks the nodes about them.
+
 ``nodes`` sends the queries, and ``output`` prints the results. See also
 ``docs/operations/troubleshoot.md``.
 """

@@ -48,12 +48,12 @@ def judge_delivery(source: Located, facts: PathFacts, delivery: DeliveryFacts) -
             "router",
         )
     if delivery.kind in GROUPS:
-        yield from _judge_group(source, delivery)
+        yield from _judge_group(source, delivery, is_bridged=facts.bridged)
     else:
         yield _judge_route(source, delivery)
 
 
-def _judge_group(source: Located, delivery: DeliveryFacts) -> Iterator[Check]:
+def _judge_group(source: Located, delivery: DeliveryFacts, *, is_bridged: bool) -> Iterator[Check]:
     kind = delivery.kind
     network = source.endpoint.network
     node = source.node
@@ -67,11 +67,15 @@ def _judge_group(source: Located, delivery: DeliveryFacts) -> Iterator[Check]:
         yield failed(kind, text, fix, "no-multicast")
         return
     if not delivery.routed:
+        interface = source.endpoint.interface
+        add_route = f"{recreate}, which adds the route"
+        if is_bridged:  # it refuses that option
+            prefix = "224.0.0.0/4" if kind == "multicast" else "255.255.255.255"
+            add_route = f"run 'ip route add {prefix} dev {interface}' in the container"
         yield warning(
             "route",
             f"{source.endpoint.container} has no route that sends {kind} to network {network}",
-            f"configure the program to use {source.endpoint.interface}, or {recreate}, which adds "
-            "the route",
+            f"configure the program to use {interface}, or {add_route}",
             "no-route",
         )
     receivers = _count(delivery.receivers, "other container")

@@ -16,6 +16,7 @@ from swarm.errors import SwarmError
 from swarm.net.sockets import split_target
 from swarm.reports.facts import (
     ConnectQuestion,
+    ForeignQuestion,
     NodeFacts,
     NodeQuestion,
     ProbeFacts,
@@ -34,6 +35,8 @@ from swarmctl.diagnose.compat_problems import (
     split_status,
 )
 from swarmctl.diagnose.confinement import judge_confinement
+from swarmctl.diagnose.foreign import judge_networks
+from swarmctl.diagnose.foreign_paths import ask_foreign
 from swarmctl.diagnose.host import check_cgroups, check_host
 from swarmctl.diagnose.images import check_images
 from swarmctl.diagnose.members import judge_engine, judge_problem
@@ -104,6 +107,8 @@ def examine(
         yield warning("cluster", text, "run 'swarm doctor' on a manager")
     facts = _collect(client, nodes, progress)
     yield from _shortened(judge_cluster(facts))
+    progress("Looking for dropped packets")
+    yield from judge_networks(ask_foreign(nodes, ForeignQuestion()))
     yield from check_images(client, facts)
     yield from judge_unencrypted_traffic(facts)
 

@@ -129,9 +129,10 @@ def _judge_node(
 ) -> Iterator[Check]:
     """Check the interface, router, neighbour and forwarding entries on the source's node."""
     address = target.endpoint.addresses[0]
+    network = "bridged network" if facts.bridged else "network"
     descriptions = {
         "interface": f"{source.endpoint.interface} of {source.endpoint.container}, MTU {facts.mtu}",
-        "router": f"of network {source.endpoint.network} on {source.node}",
+        "router": f"of {network} {source.endpoint.network} on {source.node}",
         "neighbour": f"{address} has MAC address {facts.mac}",
         "forwarding": f"{facts.mac} is behind {facts.vtep}",
     }
@@ -352,6 +353,11 @@ def _judge_container(path: Path) -> Check:
         fix = (
             "a firewall rule in one of the containers drops them: look at 'nft list ruleset' there"
         )
+        if path.there is not None and path.there.bridged:
+            fix += (
+                ". Or another container has announced its address: 'ip neigh' in"
+                f" {path.source.endpoint.container} must show {path.target.endpoint.mac} for it"
+            )
         is_probed = all(probe and probe.encryption for probe in (path.probe, path.probe_back))
         if path.there is not None and path.there.encrypted and not is_probed:
             fix = f"a firewall between the hosts drops ESP, IP protocol 50: allow it. Or {fix}"

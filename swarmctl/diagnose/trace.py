@@ -23,10 +23,11 @@ from swarm.reports.facts import (
     Question,
     Target,
 )
-from swarmctl.diagnose import delivery
+from swarmctl.diagnose import delivery, foreign_paths
 from swarmctl.diagnose.addressing import explain
 from swarmctl.diagnose.allowlists import explain_refusal, explain_unknown_source, from_outside
 from swarmctl.diagnose.check import Check, first_failure, passed
+from swarmctl.diagnose.foreign import judge_unreachable
 from swarmctl.diagnose.names import Located, Names, describe, judge_source, judge_target
 from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.diagnose.path import Path, judge_outside, judge_path
@@ -83,6 +84,8 @@ def trace(
             if by_address.targets:
                 names = by_address
         routed = [] if names.targets else _follow_delivery(client, nodes, names, port)
+        if not names.targets and not routed:
+            routed = _follow_foreign(client, nodes, names, port)
         if routed:
             hops += routed
         elif not names.targets and _is_outside(names):
@@ -91,6 +94,7 @@ def trace(
             hops.append(judge_target(names))
             if first_failure(hops) is None:
                 hops += _follow(nodes, names, port, progress)
+                hops += foreign_paths.judge_ends(nodes, names, hops)
     if len(hops) == 2 and not nodes.limit:  # the target was not found, or is outside
         services = client.services()
         refusal = explain_refusal(hops[1], names, port, services, nodes.all)
@@ -98,6 +102,7 @@ def trace(
     elif _is_address(source) and not names.sources and not nodes.limit:
         outside = from_outside(names, port, client.services(), nodes.all)
         hops = outside or [explain_unknown_source(hops[0], names, port)]
+        hops = foreign_paths.judge_source_address(nodes, source) or hops
     return Trace(source=source, target=target, port=port, hops=tuple(hops))
 
 
@@ -211,8 +216,8 @@ def _try_outside(nodes: Nodes, names: Names, port: int) -> Iterator[Check]:
 
 def _follow_delivery(client: Client, nodes: Nodes, names: Names, port: int) -> list[Check]:
     """Trace a multicast, broadcast, floating or gateway-routed address. Others give no hops."""
-    address = next(iter(names.resolved.addresses), "") if names.resolved else names.target
-    if not _is_address(address):
+    address = _target_address(names)
+    if not address:
         return []
     sources = (source for source in names.sources if source.endpoint.endpoint_id)
     chosen = delivery.choose((source, _ask_path(nodes, source, address)) for source in sources)
@@ -244,6 +249,34 @@ def _follow_delivery(client: Client, nodes: Nodes, names: Names, port: int) -> l
     target = Target(protocol=protocol, host=address, port=port)
     tried = _ask_source(nodes, source, target)[0] or ConnectionFacts(error="not tested")
     return [*hops, delivery.judge_destination(address, port, route, tried)]
+
+
+def _follow_foreign(client: Client, nodes: Nodes, names: Names, port: int) -> list[Check]:
+    """Trace an address that a container has added, or that the source routes through one."""
+    address = _target_address(names)
+    way = foreign_paths.find_way(nodes, names.sources, address) if address else None
+    if way is None:
+        return []
+    if not way.is_bridged:
+        return [judge_unreachable(way.reports)]
+    hops = way.hops
+    pairs = _find(client, nodes, names.source, way.holder).pairs if way.holder else []
+    for source, holder in pairs:
+        if source.endpoint.network_id == way.source.endpoint.network_id:
+            hops.append(passed("name", describe(holder)))
+            start = _with_version_first(source, way.holder)
+            path = _collect(nodes, start, _with_version_first(holder, way.holder), 0)
+            hops += (hop for hop in judge_path(path) if hop.name != "process")
+            break
+    target = Target(protocol="tcp" if port else "icmp", host=address, port=port)
+    tried = _ask_source(nodes, way.source, target)[0] or ConnectionFacts(error="not tested")
+    return [*hops, way.judge_destination(address, port, tried)]
+
+
+def _target_address(names: Names) -> str:
+    """Return the address that the target is or resolves to, or "" if there is none."""
+    address = next(iter(names.resolved.addresses), "") if names.resolved else names.target
+    return address if _is_address(address) else ""
 
 
 def _ask_path(nodes: Nodes, located: Located, address: str) -> PathFacts | None:

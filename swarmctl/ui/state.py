@@ -23,6 +23,7 @@ from swarm.model import (
 )
 from swarm.presence import meaning_of
 from swarm.scheduler import ClusterState
+from swarm.settings.network_options import is_bridged
 from swarm.settings.policy import ALLOW, OUTBOUND, STACK_LABEL, Mode, mode_of
 from swarm.util.port_ranges import show_ranges
 from swarmctl.diagnose.cluster_facts import ClusterFacts
@@ -131,6 +132,7 @@ def _network(network: Network) -> Json:
         "name": network.spec.annotations.name,
         "subnets": [config.subnet for config in configs],
         "encrypted": ENCRYPTED_OPTION in options,
+        "bridged": is_bridged(options),
         "created": (network.meta.created_at or 0) / 1e9,
     }
 

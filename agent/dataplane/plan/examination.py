@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from agent.dataplane import names
+from agent.dataplane.model import RemoteEndpoint
 from agent.dataplane.plan import multicast, objects
 from agent.dataplane.plan.delivery import delivery_facts
 from agent.dataplane.plan.objects import KernelObject, Operation, Put, ScopeState
@@ -45,7 +46,7 @@ def router_facts(
         operations = []
         for operation in plan(network.objects(), observed):
             if _is_for_multicast(operation.object):
-                is_relevant = is_group_address
+                is_relevant = is_group_address or _floods_to(operation.object, remote)
             else:
                 is_relevant = _is_on_path(operation.object, port, ip, mac)
             if is_relevant:
@@ -63,6 +64,7 @@ def router_facts(
         encrypted=network.requested.encrypted,
         differences=tuple(differences),
         delivery=delivery,
+        bridged=network.requested.l2,
     )
 
 
@@ -78,6 +80,13 @@ def _is_for_multicast(item: KernelObject) -> bool:
     return isinstance(item, objects.FloodEntry)
 
 
+def _floods_to(item: KernelObject, remote: RemoteEndpoint | None) -> bool:
+    """Return whether an object carries a bridge's ARP requests and unknown frames to a peer."""
+    if remote is None or not isinstance(item, objects.FloodEntry):
+        return False
+    return (item.mac, item.vtep) == (names.DEFAULT_MAC, remote.vtep)
+
+
 def _is_on_path(item: KernelObject, port: str, ip: IPAddress, mac: str) -> bool:
     if item.ifname is not None and item.ifname.startswith(names.PORT_PREFIX):
         return item.ifname == port
@@ -86,7 +95,7 @@ def _is_on_path(item: KernelObject, port: str, ip: IPAddress, mac: str) -> bool:
             return item.ip == ip
         case objects.Route():
             return item.kind == "unreachable" or ip in item.target
-        case objects.FdbEntry():
+        case objects.FdbEntry() | objects.BridgeEntry():
             return item.mac == mac
         case _:
             return True
@@ -114,6 +123,17 @@ def explain(operations: Iterable[Operation], observed: ScopeState) -> Iterator[D
 def _describe(item: KernelObject) -> tuple[str, str, str]:
     """Return the kind, name and value under which a kernel object is shown to users."""
     match item:
+        case objects.ProxyNeighbour():
+            return "router", f"the entry that answers ARP and NDP for {item.ip}", item.mac
+        case objects.Bridge():
+            return "router", f"the bridge {item.ifname}", f"MTU {item.mtu}"
+        case objects.Responder():
+            return "router", f"the device {item.ifname}, which answers ARP,", f"MTU {item.mtu}"
+        case objects.BridgePort():
+            kind = "interface" if item.ifname.startswith(names.PORT_PREFIX) else "router"
+            return kind, f"the bridge port {item.ifname}", ""
+        case objects.BridgeEntry():
+            return "router", f"the bridge's entry of {item.mac}", f"on {item.ifname}"
         case objects.Neighbour():
             return "neighbour", f"the neighbour entry of {item.ip}", item.mac
         case objects.FdbEntry():

@@ -142,6 +142,7 @@ def suggest(
     The exit status is 1 if flows are missing, or a rule cannot be written. The output then says
     why.
     """
+    from swarm.settings.bridging import asks_for_bridge
     from swarm.settings.policy import STACK_LABEL, Mode, mode_of
     from swarmctl.flows import stack_file
     from swarmctl.flows.collect import Collector
@@ -158,6 +159,8 @@ def suggest(
     name = selected.spec.annotations.name
     if selected.spec.ingress:
         raise PreconditionError(f"{name} carries published ports, and cannot have a policy")
+    if asks_for_bridge(selected.spec):
+        raise PreconditionError(f"{name} is bridged, and cannot have a policy")
     if not observed.only([selected.id], first).flows:
         if mode_of(selected.spec.annotations.labels) is Mode.OPEN:
             raise PreconditionError(
@@ -247,6 +250,7 @@ def _audit(network: str) -> str:
 
 def _open_network_hint(observed: Observed, network_ids: Sequence[str] | None) -> str:
     """Return a hint to enable audit mode if all selected networks are open, otherwise ""."""
+    from swarm.settings.bridging import asks_for_bridge
     from swarm.settings.policy import Mode, mode_of
 
     networks = [
@@ -258,6 +262,8 @@ def _open_network_hint(observed: Observed, network_ids: Sequence[str] | None) ->
         mode_of(network.spec.annotations.labels) != Mode.OPEN for network in networks
     ):
         return ""
+    if all(asks_for_bridge(network.spec) for network in networks):
+        return "Connections on bridged networks are not recorded, because they have no policy."
     name = networks[0].spec.annotations.name if network_ids else "NETWORK"
     return f"Connections on open networks are not recorded: {_audit(name)}."
 

@@ -168,6 +168,8 @@ const gaps = model => model.flowGaps.slice(0, 3).map((each, i) =>
 function empty(model, view) {
   const networks = view.network ? model.networks.filter(each => each.id === view.network) : model.networks
   if (networks.some(each => each.policy)) return html`<p class="hint">No connections have been recorded yet.</p>${gaps(model)}`
+  const routed = networks.filter(each => !each.bridged)
+  if (networks.length > 0 && routed.length === 0) return html`<p class="hint">Connections on bridged networks are not recorded, because they have no policy.</p>`
   return html`<div class="nothing"><p><b>Connections are recorded on networks in audit or enforce mode.</b> Audit mode refuses nothing:</p>${
-    command(`swarm network update --policy audit ${networks[0]?.name ?? 'NETWORK'}`)}</div>`
+    command(`swarm network update --policy audit ${routed[0]?.name ?? 'NETWORK'}`)}</div>`
 }

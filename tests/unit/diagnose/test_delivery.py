@@ -30,6 +30,13 @@ def test_faults(delivery, faults):
     assert [hop.fault for hop in hops if hop.fault] == faults
 
 
+def test_a_bridged_network_is_not_advised_an_option_that_it_refuses():
+    group = DeliveryFacts(**GROUP | {"routed": False})
+    hop, _ = judge_delivery(SOURCE, PathFacts(bridged=True), group)
+    assert "ip route add 224.0.0.0/4" in hop.fix
+    assert "--opt" not in hop.fix
+
+
 def test_the_holders_node_must_agree_and_have_its_route():
     wanted = DeliveryFacts(kind="floating", holder="10.0.1.2")
     for facts, faults in (
