@@ -7,7 +7,8 @@ because ``journal`` records its progress. ``docs/start/migrate.md`` describes th
   :mod:`agent.rehearsal`, which tries the host's networks and tasks.
 - ``takeover`` has the steps for a Docker manager, ``worker`` those for any other node, and ``host``
   the steps that they share. ``converter`` runs :mod:`manager.migrate` to convert Docker's state.
-- ``bridging`` finds the containers for which a network should stay bridged.
+- ``bridging`` finds the containers for which a network should stay bridged, and ``additions``
+  carries their routes over.
 - ``adoption``, ``dockerd`` and ``leftovers`` end swarm mode without stopping the tasks.
 - ``attached`` reconnects standalone containers, ``plain_docker`` redirects Docker's socket, and
   ``pauses`` keeps the tasks on other nodes in place.

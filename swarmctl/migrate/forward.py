@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -9,9 +10,9 @@ from typing import Final
 
 from swarm.contract import AGENT_VERSION_LABEL
 from swarm.docker.network_choice import NetworkChoice
-from swarm.errors import PreconditionError, SwarmError
+from swarm.errors import DeadlineError, PreconditionError, SwarmError
 from swarm.model import Node, NodeRole
-from swarmctl.migrate import adoption, attached, bridging, plain_docker, takeover, worker
+from swarmctl.migrate import additions, adoption, attached, bridging, plain_docker, takeover, worker
 from swarmctl.migrate.check import WARNING, CheckFailedError, check_worker, require_active
 from swarmctl.migrate.docker import manager_addresses
 from swarmctl.migrate.host import Host, new_record
@@ -197,6 +198,8 @@ def _finish(host: Host, record: Record, plan: Plan) -> None:
         worker.make_available(host, record)
     attached.reconnect(host, record)
     host.set_notice("")
+    if plan.additions:
+        _restore_routes(host, plan)
     if plan.config is not None:
         adoption.free_leaked_ports(host, plan, plan.config)
         adoption.restore_config(host, plan.config)
@@ -204,6 +207,13 @@ def _finish(host: Host, record: Record, plan: Plan) -> None:
             adoption.restart_socket_holders(host, plan)
     if record.manager:
         takeover.finish(host, record)
+
+
+def _restore_routes(host: Host, plan: Plan) -> None:
+    pending = partial(additions.unconnected, host.docker, plan.additions)
+    with contextlib.suppress(DeadlineError):  # what cannot be restored is reported
+        host.wait(pending, timeout=min(attached.CONNECT_TIMEOUT, host.timeout))
+    additions.restore(host.docker, plan.additions, host.progress.warn)
 
 
 def _renew_socket_holders(host: Host, plan: Plan, *, accept: bool) -> None:

@@ -22,6 +22,7 @@ from typing import Any, Final
 from swarm.docker.network_choice import NetworkChoice
 from swarm.errors import HostError, PreconditionError
 from swarm.util.files import load, read_json, sync_directory, write_json
+from swarmctl.migrate.additions import Additions
 from swarmctl.migrate.dockerd import Config
 from swarmctl.migrate.inventory import Inventory
 
@@ -89,6 +90,7 @@ class Plan:
         awaits_promotion: containers with Docker's socket stay until the node is a manager again.
         networks: the user's choices of bridged and routed networks, and this host's containers.
         bridged: the names of the networks to which the takeover adds the option for bridging.
+        additions: the addresses and routes that containers have added to their overlay interfaces.
     """
 
     before: Inventory = field(default_factory=Inventory)
@@ -101,6 +103,7 @@ class Plan:
     awaits_promotion: bool = False
     networks: NetworkChoice = field(default_factory=NetworkChoice)
     bridged: tuple[str, ...] = ()
+    additions: tuple[Additions, ...] = ()
 
     @property
     def adopts(self) -> bool:

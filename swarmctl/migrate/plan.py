@@ -11,7 +11,15 @@ from typing import Final
 from swarm.contract import LAYER2_OPTION
 from swarm.docker.network_choice import NetworkChoice
 from swarm.errors import HostError
-from swarmctl.migrate import attached, bridging, inventory, leftovers, plain_docker, probes
+from swarmctl.migrate import (
+    additions,
+    attached,
+    bridging,
+    inventory,
+    leftovers,
+    plain_docker,
+    probes,
+)
 from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.dockerd import Dockerd
 from swarmctl.migrate.inventory import Container, Inventory, OverlayPath
@@ -41,6 +49,9 @@ def make_plan(docker: Docker, *, drain: bool, networks: NetworkChoice) -> Plan:
             plan.obstacles = (str(error),)
     if not before.tasks:
         plan.obstacles = ()  # Docker leaves the swarm instead, and containers are connected again
+    kept = [container for container in containers if plan.adopts or not container.task_id]
+    with contextlib.suppress(HostError):  # dockerd is not visible
+        plan.additions = additions.read(docker, kept)
     return plan
 
 
@@ -112,6 +123,7 @@ def announce(plan: Plan) -> Iterator[str]:
             "Standalone containers keep running. They are off their attachable networks, and this"
             " host's published ports are down, for about 10 s. Docker is not restarted."
         )
+    yield from additions.announce(plan.additions)
     if plan.bridged:
         yield (
             f"These networks stay bridged, and get the option {LAYER2_OPTION}=true:"

@@ -280,6 +280,10 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
             swarm["m3"].docker("network", "connect", network, "right")
         swarm["m2"].docker("network", "connect", "lan", "router")
         docker("exec", "vpn", "ip", "address", "add", "198.18.0.1/32", "dev", "lo")
+        docker("exec", "vpn", "ip", "address", "add", "10.61.0.200/24", "dev", "eth0")
+        swarm["m2"].docker(
+            "exec", "router", "ip", "route", "replace", "default", "via", "10.61.0.20"
+        )
         jobs = ("job", "everywhere", "once")
         wait_until(
             lambda: (
@@ -331,10 +335,9 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
                 output = swarm.migrate("m1", *choice)
             assert "lan: it stays bridged, because container vpn has NET_ADMIN" in output
             assert "too late" in swarm.migrate("m1", "--routed", "lan", status=1)
-            # A container that is still on Docker uses a gateway on the migrated host.
-            route = ("ip", "route", "replace", "198.18.0.0/24", "via", "10.61.0.20")
-            swarm["m2"].docker("exec", "router", *route)
-            mixed.eventually_pings("m2", "router", "198.18.0.1")
+            assert "vpn loses the addresses that it has added: 10.61.0.200" in output
+            assert "vpn no longer has 10.61.0.200" in output
+            mixed.eventually_pings("m2", "router", "198.18.0.1")  # from a node on Docker
             assert "on m2: swarm migrate" in output
             assert "on m1: swarm node promote m3" in output
             assert replaced() == ["m1"], set(containers.values()) - set(swarm.containers().values())
@@ -366,8 +369,7 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
         assert swarm.ours("node", "ls", "--format", "{{.Availability}}") == "Active\n" * 3
         assert without(swarm.containers(), "shop_proxy.") == without(containers, "shop_proxy.")
         await_page(swarm, "m2", "left", "pair")
-        swarm["m2"].docker("exec", "router", *route)  # it went with the old interface
-        mixed.eventually_pings("m2", "router", "198.18.0.1")
+        mixed.eventually_pings("m2", "router", "198.18.0.1")  # it has kept its default route
 
         running = without(swarm.containers(), "shop_backup.")
         site.stack.operator.socket = site.socket("m1")
