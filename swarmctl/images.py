@@ -23,19 +23,27 @@ class Pushed(NamedTuple):
 
 
 def push_image(
-    client: Client, image: str, *, name: str = "", progress: PushProgress | None = None
+    client: Client,
+    image: str,
+    *,
+    name: str = "",
+    progress: PushProgress | None = None,
+    platform: str = "",
 ) -> Pushed:
     """Store an image on all reachable managers. ``name`` defaults to the image's repository.
+
+    ``platform``, such as ``linux/arm64``, selects a part of a multi-platform image.
 
     Raises:
         NotFoundError: the engine has no such image.
     """
-    return _push(client, pb.PushImageRequest(image=image, name=name), progress)
+    return _push(client, pb.PushImageRequest(image=image, name=name, platform=platform), progress)
 
 
-def reference_of(client: Client, image: str, *, name: str = "") -> str:
+def reference_of(client: Client, image: str, *, name: str = "", platform: str = "") -> str:
     """Return the reference that :func:`push_image` would, without storing anything."""
-    return _push(client, pb.PushImageRequest(image=image, name=name, dry_run=True), None).reference
+    request = pb.PushImageRequest(image=image, name=name, platform=platform, dry_run=True)
+    return _push(client, request, None).reference
 
 
 def _push(client: Client, request: pb.PushImageRequest, progress: PushProgress | None) -> Pushed:

@@ -63,7 +63,10 @@ async def stream(files: Mapping[str, bytes | Path]) -> AsyncGenerator[bytes]:
 
 
 def _oci_layout(record: ImageRecord, tag: str) -> dict[str, bytes]:
-    layers = [_descriptor(f"layer.v1.tar+{layer.compression}", layer) for layer in record.layers]
+    layers = [
+        _descriptor(f"layer.v1.tar+{layer.compression}".removesuffix("+"), layer)
+        for layer in record.layers
+    ]
     manifest = _json(
         {
             "schemaVersion": 2,

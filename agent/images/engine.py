@@ -7,18 +7,25 @@ import json
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import structlog
 
 from agent.engines.host import HostEngine
 from agent.images import archive
+from agent.images.zstd import without_zstd
 from swarm.api.overswarm.v1.images_pb2 import ImageRecord
 from swarm.docker.client import EngineError
 from swarm.errors import HostError
 from swarm.images.blobs import BlobDirectory
 from swarm.images.reference import PREFIX, Reference, is_local_tag, parse
 from swarm.util.files import load, write_json
+
+SMALL_DOWNLOAD_BYTES: Final = 4 << 20
+"""Size up to which downloading layers is cheaper than searching all of the engine's images."""
+
+_ZSTD_SINCE: Final = (1, 42)
+"""The API version of Docker 23, the first to load zstd layers."""
 
 log = structlog.get_logger(component="images")
 
@@ -50,8 +57,18 @@ class EngineImages:
         await self._engine.call("POST", f"/images/{image_id}/tag", query=query)
         return reference.local_tag
 
-    async def count_shared(self, diff_ids: Sequence[str]) -> int:
-        """Return how many of an image's lowest layers the engine has in another image."""
+    async def count_shared(self, record: ImageRecord) -> int:
+        """Return how many of an image's lowest layers the engine has in another image.
+
+        The result may be too low if the other layers are small.
+        """
+        diff_ids = [layer.diff_id for layer in record.layers]
+        known = {key: _common_length(diff_ids, layers) for key, layers in self._layers.items()}
+        closest = max(reversed(known), key=known.__getitem__, default="")
+        if shared := known.get(closest):
+            rest = sum(layer.size for layer in record.layers[shared:])
+            if rest <= SMALL_DOWNLOAD_BYTES and await self._exists(closest):
+                return shared
         current = {}
         async with self._layers_lock:
             for image in await self._list():
@@ -107,6 +124,8 @@ class EngineImages:
     async def _send_archive(self, record: ImageRecord, blobs: BlobDirectory, skip: int) -> str:
         """Return the error in the engine's output, or an empty string."""
         engine = await self._engine.require()
+        if not engine.version.podman and engine.version.api < _ZSTD_SINCE:
+            record = await asyncio.to_thread(without_zstd, record, blobs, skip=skip)
         files = archive.entries(record, blobs, skip=skip, for_podman=engine.version.podman)
         headers = {"Content-Type": "application/x-tar"}
         problem = ""
@@ -119,6 +138,12 @@ class EngineImages:
 
     async def _list(self) -> list[Any]:
         return await self._engine.call("GET", "/images/json") or []
+
+    async def _exists(self, image_id: str) -> bool:
+        try:
+            return bool(await self._inspect(image_id))
+        except EngineError:  # it is damaged
+            return False
 
     async def _layers_of(self, image_id: str) -> list[str]:
         try:

@@ -84,14 +84,14 @@ class ImageFetcher:
     async def _install(self, download: Download, progress: Progress) -> None:
         record = await download.fetch_config()
         diff_ids = [layer.diff_id for layer in record.layers]
-        shared = await self._images.count_shared(diff_ids)
+        shared = await self._images.count_shared(record)
         # Images that lack the same layer take turns, so that only the first one downloads it.
         first_missing = diff_ids[shared] if shared < len(diff_ids) else ""
         lock = self._lock(f"layer {first_missing}")
         has_to_wait = lock.locked()
         async with lock:
             if has_to_wait:
-                shared = await self._images.count_shared(diff_ids)
+                shared = await self._images.count_shared(record)
             try:
                 await self._load(download, progress, skip=shared)
             except LoadError as error:

@@ -60,7 +60,7 @@ from manager.rpc.services import manager_services
 from manager.scheduler import Scheduler
 from manager.store import Change, Store
 from swarm.api.docker.swarmkit import ca_pb2, ca_pb2_grpc
-from swarm.contract import BACKUP, CERTIFICATES, DOCKER_SOCKET, IMAGES, MANAGER_SOCKET, RAFT
+from swarm.contract import BACKUP, CERTIFICATES, IMAGES, MANAGER_SOCKET, RAFT
 from swarm.errors import HostError, InvariantError, PreconditionError, SwarmError, UnavailableError
 from swarm.identity.authority import new_key_and_csr, new_root
 from swarm.identity.certs import Credentials, Identity, PeerIdentity, Role
@@ -106,7 +106,7 @@ class Manager:
         self._log_dir = state_dir / RAFT
         self._backup = state_dir / BACKUP
         self._control_socket = run_dir / MANAGER_SOCKET
-        self._docker_socket = run_dir / DOCKER_SOCKET
+        self._run_dir = run_dir
         self._images = ImageStorage(state_dir / IMAGES)
         self._listener = listener
         self._keystore = KeyStore(state_dir / CERTIFICATES)
@@ -289,7 +289,7 @@ class Manager:
             apply_autolock=autolock.apply,
             evacuate=partial(evacuate, replicator),
             prepare_log=prepare_log,
-            images=Images(client, replicator, self._docker_socket),
+            images=Images(client, replicator, self._run_dir),
             image_transfer=ImageTransfer(client, replicator),
         )
         follower = LogFollower(

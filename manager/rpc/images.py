@@ -12,8 +12,8 @@ from typing import Any, Final
 import structlog
 
 from manager.cluster.images import images_in_use, needs_image
-from manager.images.engine import EngineExport
 from manager.images.evacuation import evacuate
+from manager.images.host import HostSockets
 from manager.images.importer import Importer
 from manager.images.replicator import Replicator
 from manager.images.storage import blobs_of
@@ -41,14 +41,14 @@ log = structlog.get_logger(__name__)
 class Images:
     """Pushes, lists and removes images (``overswarm.v1.Images``).
 
-    ``docker_socket`` leads to the engine of this host.
+    ``run_dir`` has the sockets of this host's daemon, which lead to its engine.
     """
 
-    def __init__(self, client: StoreClient, replicator: Replicator, docker_socket: Path) -> None:
+    def __init__(self, client: StoreClient, replicator: Replicator, run_dir: Path) -> None:
         self._client = client
         self._replicator = replicator
         self._storage = replicator.storage
-        self._docker_socket = docker_socket
+        self._host = HostSockets(run_dir)
         self._importing = asyncio.Lock()
 
     def PushImage(
@@ -101,8 +101,7 @@ class Images:
         return record
 
     def _new_importer(self) -> Importer:
-        engine = EngineExport(self._docker_socket)
-        return Importer(engine, self._storage.blobs, self._storage.layers())
+        return Importer(self._host, self._storage.blobs, self._storage.layers())
 
     async def ListImages(self, _: pb.ListImagesRequest, caller: Caller) -> pb.ListImagesResponse:
         users = images_in_use(await self._client.read())
@@ -248,8 +247,7 @@ async def _run_import(
     importer: Importer, request: pb.PushImageRequest, status: pb.ImageProgress
 ) -> pb.ImageRecord:
     """Run an importer in a thread, and copy its progress to ``status``."""
-    work = asyncio.to_thread(importer.run, request.image, request.name, dry_run=request.dry_run)
-    thread = asyncio.create_task(work)
+    thread = asyncio.create_task(asyncio.to_thread(importer.run, request))
     try:
         while not thread.done():
             status.step, status.done_bytes, status.total_bytes = importer.progress

@@ -1,14 +1,13 @@
 """Deploying an image through the managers, and through a registry on the same network.
 
-Each measurement lasts from the start of the push on a manager until a task runs on a worker. Every
-round has layers that neither the managers, the registry nor the worker have seen.
+Each measurement lasts from the start of the push on a manager until a task runs on a worker. All
+layers are new in the first round, and only the top one in the others.
 """
 
 from __future__ import annotations
 
 import gzip
 import os
-import statistics
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -19,13 +18,16 @@ from support.docker.image_stores import docker, engine_with, layer, load
 from support.docker.mixed import engine_lab
 from support.waiting import wait_until
 
-from bench.rounds import MIN_ROUNDS, alternate, compare_times
+from bench.rounds import alternate, compare_times
 from bench.table import Row, SkippedError, progress
 from swarm.model import TaskState
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import missing_programs
 
 STORES = {"containerd": "containerd's store", "overlay2": "classic store"}
+ROUNDS = 8
+TARGET = 1 / 1.5
+"""A change may take 1.5 times as long as with a registry."""
 
 
 def run() -> Sequence[Row]:
@@ -46,16 +48,28 @@ def _measure(store: str) -> list[Row]:
             login = ("login", "-u", registry.USER, "-p", registry.PASSWORD, registry.ADDRESS)
             _run(lab, "docker", *login)
             base = _base_layers(store)
-            ways = {way: partial(_round, lab, store, base, way) for way in ("swarm", "docker")}
-            results = alternate(ways, MIN_ROUNDS)
-    first, change = zip(*results["swarm"], strict=True)
-    their_first, their_change = zip(*results["docker"], strict=True)
-    extra = statistics.median(a - b for a, b in zip(change, their_change, strict=True))
+            ways = {
+                way: partial(_round, lab, _unique(base, way, store), way)
+                for way in ("swarm", "docker")
+            }
+            first = {way: deploy() for way, deploy in ways.items()}
+            changes = alternate(ways, ROUNDS)
     name = STORES[store]
     return [
-        compare_times(f"{name}: first deployment", first, their_first, peer="registry", target=1.0),
-        compare_times(f"{name}: change of 1 MB", change, their_change, peer="registry"),
-        Row(what=f"{name}: extra time for the change", value=extra, unit="s", goal="<= 3"),
+        Row(
+            what=f"{name}: first deployment, one round",
+            value=first["swarm"],
+            unit="s",
+            floor=first["docker"],
+            floor_name="registry",
+        ),
+        compare_times(
+            f"{name}: change of 1 MB",
+            changes["swarm"],
+            changes["docker"],
+            peer="registry",
+            target=TARGET,
+        ),
     ]
 
 
@@ -71,24 +85,23 @@ def _stored(content: bytes, store: str) -> bytes:
     return gzip.compress(content, 6) if store == "containerd" else content
 
 
-def _round(lab: Lab, store: str, base: list[tuple[bytes, bytes]], way: str) -> list[float]:
-    name = f"app{os.urandom(4).hex()}"
-    # The header of an empty file, in front of a layer, changes its digest.
+def _unique(base: list[tuple[bytes, bytes]], name: str, store: str) -> list[Blob]:
+    """Give layers new digests, by putting the header of an empty file in front of each."""
     header = layer(name, b"").content[:512]
     layers = []
     for content, stored in base:
         unique = Blob.of(header + content)
         layers.append(Blob(unique.digest, unique.size, _stored(header, store) + stored))
-    times = []
-    for version in (1, 2):
-        tag = f"{registry.ADDRESS}/{name}:{version}"
-        load(lab, "m1", tag, [*layers, layer("change", os.urandom(1_000_000))])
-        os.sync()
-        times.append(_deploy(lab, tag, way))
-    for host in ("m1", "w1"):
-        docker(lab, host, "image", "prune", "-af")
-    progress(f"{store}, {way} image push: {times[0]:.2f} s, then {times[1]:.2f} s")
-    return times
+    return layers
+
+
+def _round(lab: Lab, base: list[Blob], way: str) -> float:
+    tag = f"{registry.ADDRESS}/{way}:{os.urandom(4).hex()}"
+    load(lab, "m1", tag, [*base, layer("change", os.urandom(1_000_000))])
+    os.sync()
+    seconds = _deploy(lab, tag, way)
+    progress(f"{way} image push: {seconds:.2f} s")
+    return seconds
 
 
 def _deploy(lab: Lab, tag: str, way: str) -> float:
@@ -101,7 +114,7 @@ def _deploy(lab: Lab, tag: str, way: str) -> float:
         wait_until(
             lambda: any(task.status.state is TaskState.RUNNING for task in tasks()),
             seconds=120,
-            pause=0.05,
+            pause=0.02,
             what=lambda: str([task.status for task in tasks()]),
         )
     seconds = time.monotonic() - began

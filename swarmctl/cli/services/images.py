@@ -37,25 +37,28 @@ def image() -> None:
 @image.command()
 @click.argument("source", metavar="IMAGE")
 @option("--name", "Name in the reference (default: the image's repository)", metavar="NAME")
+@option("--platform", "Push this part of a multi-platform image", metavar="OS/ARCH[/VARIANT]")
 @flag("-q, --quiet", "Suppress progress output")
 @pass_client
-def push(client: Client, source: str, name: str, quiet: bool) -> None:
+def push(client: Client, source: str, name: str, platform: str, quiet: bool) -> None:
     """Copy an image from this manager's engine to all managers.
 
     Prints a reference that any service can use as its image.
     """
-    click.echo(push_with_progress(client, source, name=name, quiet=quiet))
+    click.echo(push_with_progress(client, source, name=name, platform=platform, quiet=quiet))
 
 
-def push_with_progress(client: Client, source: str, *, name: str = "", quiet: bool = False) -> str:
+def push_with_progress(
+    client: Client, source: str, *, name: str = "", platform: str = "", quiet: bool = False
+) -> str:
     """Push an image and return its reference. Progress and warnings go to standard error."""
     from swarmctl.images import push_image  # loads gRPC
 
     if quiet:
-        pushed = push_image(client, source, name=name)
+        pushed = push_image(client, source, name=name, platform=platform)
     else:
         with _TransferLine() as line:
-            pushed = push_image(client, source, name=name, progress=line.show)
+            pushed = push_image(client, source, name=name, platform=platform, progress=line.show)
     for warning in pushed.warnings:
         print_warning(warning)
     return pushed.reference

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import io
 import random
 import shutil
+import tarfile
 import time
 from contextlib import suppress
-from dataclasses import replace
 
 import grpc.aio
 import pytest
@@ -49,16 +50,22 @@ async def group(short_dir, make_swarm):
     await group.close()
 
 
-async def push(swarm, version="1", *, omit_base=False, cut=None, **request):
+async def push(swarm, version="1", *, incomplete=False, cut=None, **request):
+    """Push an image. containerd exports only the manifest of an ``incomplete`` one."""
     layers = [BASE, layer("version", version.encode())]
     config = config_of(layers)
     path = swarm.run_dir / "image.tar"
-    exported = [replace(BASE, content=b""), layers[1]] if omit_base else layers
-    write_archive(path, "web:latest", config, exported)
+    write_archive(path, "web:latest", config, layers)
+    if incomplete:
+        with tarfile.open(path) as archive:
+            entry = archive.getmember("manifest.json")
+            manifest = io.BytesIO(archive.extractfile(entry).read())
+        with tarfile.open(path, "w") as archive:
+            archive.addfile(entry, manifest)
 
     async def answer(request):
         if request.path.endswith("/json"):
-            return web.json_response({"Id": f"sha256:{config.digest}"})
+            return web.json_response({"Id": f"sha256:{'0' * 64 if incomplete else config.digest}"})
         return web.Response(body=path.read_bytes()[:cut])
 
     runner = web.ServerRunner(web.Server(answer))
@@ -170,11 +177,14 @@ async def test_a_push_that_fails_or_is_a_dry_run_stores_no_image(swarm, code_of,
         patch.setattr(shutil, "disk_usage", lambda _: disk)
         assert "not enough space" in (await code_of(push(swarm)))[1]
     assert files(swarm) == set()
-    assert "out of its export" in (await code_of(push(swarm, omit_base=True)))[1]
+    assert "is incomplete: remove the" in (await code_of(push(swarm, incomplete=True)))[1]
+    assert "is not a platform" in (await code_of(push(swarm, platform="linux/")))[1]
+    assert "with --platform linux/s390x" in (await code_of(push(swarm, platform="s390x")))[1]
     await await_copies(swarm, {})
 
     assert (await push(swarm)).reference == planned
-    await push(swarm, "2", omit_base=True)  # now the manager has that layer
+    assert (await push(swarm, incomplete=True)).reference == planned  # now the manager has it
+    await push(swarm, "2")
     assert len(files(swarm)) == 5
 
 

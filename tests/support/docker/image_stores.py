@@ -10,8 +10,9 @@ import random
 import subprocess
 import tarfile
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -71,6 +72,44 @@ def write_archive(path: Path, tag: str, config: Blob, layers: Sequence[Blob]) ->
             _add(archive, name, blob.content)
         _add(archive, manifest["Config"], config.content)
         _add(archive, "manifest.json", json.dumps([manifest]).encode())
+
+
+def load_variants(
+    lab: Lab, host: str, tag: str, variants: Mapping[str, Sequence[Blob]], absent: Container[str]
+) -> None:
+    """Load an image with layers for each architecture into containerd's store.
+
+    ``absent`` has the digests of files to leave out, and architectures that were "not pulled".
+    """
+    files = {}
+
+    def describe(kind: str, blob: Blob, *, is_pulled: bool = True) -> dict[str, object]:
+        if is_pulled and blob.digest not in absent:
+            files[f"blobs/sha256/{blob.digest}"] = blob.content
+        media_type = f"application/vnd.oci.image.{kind}"
+        return {"mediaType": media_type, "digest": f"sha256:{blob.digest}", "size": blob.size}
+
+    def document(**fields: object) -> Blob:
+        return Blob.of(json.dumps({"schemaVersion": 2, **fields}).encode())
+
+    entries = []
+    for architecture, layers in variants.items():
+        add = partial(describe, is_pulled=architecture not in absent)
+        manifest = document(
+            config=add("config.v1+json", config_of(layers, architecture)),
+            layers=[add("layer.v1.tar", blob) for blob in layers],
+        )
+        target = {"os": "linux", "architecture": architecture}
+        entries.append({**add("manifest.v1+json", manifest), "platform": target})
+    image = describe("index.v1+json", document(manifests=entries))
+    image["annotations"] = {"io.containerd.image.name": f"docker.io/library/{tag}"}
+    files["index.json"] = document(manifests=[image]).content
+    files["oci-layout"] = b'{"imageLayoutVersion": "1.0.0"}'
+    with tempfile.NamedTemporaryFile() as file:
+        with tarfile.open(file.name, mode="w") as archive:
+            for name, content in files.items():
+                _add(archive, name, content)
+        docker(lab, host, "load", "-q", "-i", file.name)
 
 
 def docker(lab: Lab, host: str, *words: str) -> str:
