@@ -47,6 +47,8 @@ class Feature(StrEnum):
     BRIDGED_NETWORKS = "bridged-networks"
     COMPOSE = "compose"
     """Support for the labels in :mod:`swarm.settings.compose`."""
+    ONE_OFF = "one-off"
+    """Support for the tasks of ``swarm service run`` and, as a manager, for removing them."""
 
 
 SUPPORTED: Final = ",".join(sorted(Feature))

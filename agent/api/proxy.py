@@ -19,8 +19,8 @@ from swarm.net import grpc_options
 from swarm.net.grpc_errors import explain
 from swarm.net.grpc_streams import copy_responses
 
-EXEC: Final = "/overswarm.v1.Exec/Run"
-"""The only forwarded RPC that uses bidirectional streaming."""
+EXEC: Final = ("/overswarm.v1.Exec/Run", "/overswarm.v1.Exec/RunOneOff")
+"""The forwarded RPCs that use bidirectional streaming."""
 
 PREFIXES: Final = (
     "/docker.swarmkit.v1.Control/",
@@ -36,7 +36,7 @@ PREFIXES: Final = (
     "/overswarm.v1.ClientCertificates/",
     "/overswarm.v1.Scheduler/",
     "/overswarm.v1.Diagnostics/Ask",
-    EXEC,
+    *EXEC,
 )
 STREAMS: Final = frozenset(
     {
@@ -95,7 +95,7 @@ class ManagerProxy(grpc.GenericRpcHandler):
         method: str = handler_call_details.method
         if not method.startswith(PREFIXES):
             return None
-        if method == EXEC:
+        if method in EXEC:
             return grpc.stream_stream_rpc_method_handler(partial(self._stream, method))
         if method in STREAMS:
             return grpc.unary_stream_rpc_method_handler(partial(self._stream, method))
@@ -107,7 +107,7 @@ class ManagerProxy(grpc.GenericRpcHandler):
 
     async def _stream(self, method: str, request: object, context: Context) -> None:
         channel = await self._connect()
-        make_stub = channel.stream_stream if method == EXEC else channel.unary_stream
+        make_stub = channel.stream_stream if method in EXEC else channel.unary_stream
         stream: Any = make_stub(method)
         call = stream(request, metadata=context.invocation_metadata())
         try:

@@ -22,6 +22,7 @@ Start with ``task``, which implements this lifecycle.
 - ``spec``, ``endpoints``, ``names``: a task's command, ports, load balancing options and names.
 - ``logs``, ``engine_logs``: provide the output for ``service logs``.
 - ``exec``, ``engine_exec``, ``exec_output``: run the commands of ``service exec``.
+- ``one_off``, ``one_off_image``: the containers of ``service run``, which wait for their client.
 - ``devices``: the devices and privileges that this node offers.
 - ``health``, ``startup``, ``listening``: detect when a task is ready for connections.
 

@@ -75,7 +75,8 @@ class LogOptions:
 class Command:
     """A command to execute in a running container.
 
-    See :meth:`agent.runtime.runtime.Runtime.exec` for the fields.
+    See :meth:`agent.runtime.runtime.Runtime.exec` for the fields. If ``starts_task`` is true, it is
+    the main command of a one-off task, and may replace the ``entrypoint``.
     """
 
     argv: Sequence[str]
@@ -85,6 +86,8 @@ class Command:
     stdin: bool
     tty: bool
     size: tuple[int, int]
+    starts_task: bool = False
+    entrypoint: Sequence[str] | None = None
 
 
 class TaskContainer(Protocol):

@@ -53,13 +53,12 @@ async def execute(engine: Adapter, container_id: str, command: Command) -> Comma
     return session
 
 
-class _EngineExec(CommandSession):
-    def __init__(
-        self, engine: Adapter, container_id: str, exec_id: str, stream: RawStream, *, tty: bool
-    ) -> None:
+class EngineSession(CommandSession):
+    """A session with a command of an engine, which describes it below the URL path ``path``."""
+
+    def __init__(self, engine: Adapter, path: str, stream: RawStream, *, tty: bool) -> None:
         self._engine = engine
-        self._container_id = container_id
-        self._path = f"/exec/{exec_id}"
+        self._path = path
         self._stream = stream
         self._tty = tty
         self._rest = b""  # the start of an incomplete frame
@@ -98,7 +97,12 @@ class _EngineExec(CommandSession):
         return state["ExitCode"], was_in_time
 
     async def _has_ended(self) -> bool:
-        return _is_over(await self._engine.api.call("GET", f"{self._path}/json"))
+        return _is_over(await self._inspect())
+
+    async def _inspect(self) -> Mapping[str, Any]:
+        """Return the command's state, whose ``ExitCode`` is None until it has ended."""
+        state: Mapping[str, Any] = await self._engine.api.call("GET", f"{self._path}/json")
+        return state
 
     async def write_stdin(self, data: bytes) -> None:
         await self._stream.write(data)
@@ -114,6 +118,32 @@ class _EngineExec(CommandSession):
             with contextlib.suppress(EngineError):  # the command has ended
                 query = {"h": str(rows), "w": str(columns)}
                 await self._engine.api.call("POST", f"{self._path}/resize", query=query)
+
+    async def _state(self, is_settled: Callable[[Mapping[str, Any]], object]) -> Mapping[str, Any]:
+        now = asyncio.get_running_loop().time
+        deadline = now() + STATE_TIMEOUT
+        while True:
+            state = await self._inspect()
+            if is_settled(state):
+                return state
+            if now() > deadline:
+                raise UnavailableError("the engine does not report the state of the command")
+            await asyncio.sleep(POLL)
+
+    async def __aexit__(self, *_: object) -> None:
+        self._result.cancel()
+        try:
+            await asyncio.gather(self._result, return_exceptions=True)
+        finally:
+            self._stream.close()
+
+
+class _EngineExec(EngineSession):
+    def __init__(
+        self, engine: Adapter, container_id: str, exec_id: str, stream: RawStream, *, tty: bool
+    ) -> None:
+        super().__init__(engine, f"/exec/{exec_id}", stream, tty=tty)
+        self._container_id = container_id
 
     async def signal(self, number: int) -> None:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has ended
@@ -136,24 +166,6 @@ class _EngineExec(CommandSession):
         if self._container_id.encode() not in (directory / "cgroup").read_bytes():
             raise HostError("the daemon cannot send signals to the engine's processes")
         return pid
-
-    async def _state(self, is_settled: Callable[[Mapping[str, Any]], object]) -> Mapping[str, Any]:
-        now = asyncio.get_running_loop().time
-        deadline = now() + STATE_TIMEOUT
-        while True:
-            state: Mapping[str, Any] = await self._engine.api.call("GET", f"{self._path}/json")
-            if is_settled(state):
-                return state
-            if now() > deadline:
-                raise UnavailableError("the engine does not report the state of the command")
-            await asyncio.sleep(POLL)
-
-    async def __aexit__(self, *_: object) -> None:
-        self._result.cancel()
-        try:
-            await asyncio.gather(self._result, return_exceptions=True)
-        finally:
-            self._stream.close()
 
 
 def _has_started(state: Mapping[str, Any]) -> bool:

@@ -1,4 +1,4 @@
-"""Runs ``swarm service exec`` commands in this node's tasks, relaying I/O through a manager."""
+"""Runs the commands of ``swarm service exec`` and ``run``, relaying I/O through a manager."""
 
 from __future__ import annotations
 
@@ -85,7 +85,8 @@ class _Stream:
         except (SwarmError, OSError) as error:
             await self._send(StreamResponse(error=str(error)))
         else:
-            log.info("exec.started", task=opened.container, program=opened.argv[0][:200])
+            program = (*opened.entrypoint.words, *opened.argv, "")[0]
+            log.info("exec.started", task=opened.container, program=program[:200])
             async with command:
                 await self._copy(command)
             return
@@ -167,7 +168,9 @@ class _Stream:
 
 
 def _command(opened: StreamOpen) -> Command:
-    if any("\0" in text for text in (*opened.argv, *opened.env, opened.cwd, opened.user)):
+    entrypoint = tuple(opened.entrypoint.words)
+    texts = (*entrypoint, *opened.argv, *opened.env, opened.cwd, opened.user)
+    if any("\0" in text for text in texts):
         raise InvalidArgumentError("the command contains a NUL character")
     return Command(
         argv=tuple(opened.argv),
@@ -177,6 +180,8 @@ def _command(opened: StreamOpen) -> Command:
         stdin=opened.stdin_open,
         tty=opened.tty,
         size=window(opened.rows, opened.columns) if opened.rows and opened.columns else (0, 0),
+        starts_task=opened.starts_task,
+        entrypoint=entrypoint if opened.HasField("entrypoint") else None,
     )
 
 

@@ -11,6 +11,7 @@ from agent.networks import Networks
 from agent.runtime.logs import LogLine
 from agent.runtime.runtime import Runtime
 from agent.runtime.session import CommandSession
+from agent.runtime.spec import ContainerSpec
 from agent.tasks import endpoints, spec
 from agent.tasks.container import Command, LogOptions, Observed
 from swarm.errors import HostError, NotFoundError
@@ -60,16 +61,23 @@ class ProcessContainer:
         """Do nothing, because a host command has no image to pull."""
 
     async def create(self) -> None:
-        await self._runtime.create(spec.workload_spec(self._task, created_at=time.time()))
+        await self._runtime.create(self._workload())
         try:
             await self._runtime.set_addresses(self._id, endpoints.own_addresses(self._task))
         except OSError as error:
             raise HostError(f"cannot write the task's hosts file: {error}") from error
 
+    def _workload(self) -> ContainerSpec:
+        return spec.workload_spec(self._task, created_at=time.time())
+
+    def _alias(self) -> str:
+        """Return the hostname if it is to be a name of the task in DNS, or an empty string."""
+        hostname = self._runtime.get(self._id).spec.hostname
+        return "" if hostname == self._task.id else hostname
+
     async def connect(self) -> None:
         container = self._runtime.get(self._id)
-        hostname = "" if container.spec.hostname == self._task.id else container.spec.hostname
-        wanted = endpoints.task_endpoints(self._task, self._id, hostname=hostname)
+        wanted = endpoints.task_endpoints(self._task, self._id, hostname=self._alias())
         await endpoints.connect_namespace(self._networks, self._task, container.netns_path, wanted)
 
     async def resume(self) -> None:

@@ -17,6 +17,7 @@ from agent.tasks.container import Command, ResumeAgainError, TaskContainer
 from agent.tasks.exec import serve_commands
 from agent.tasks.host import ImageHost
 from agent.tasks.logs import publish_logs
+from agent.tasks.one_off import OneOff, OneOffProcess
 from agent.tasks.process import ProcessContainer, found_tasks
 from agent.tasks.secrets import remove_others
 from agent.tasks.spec import workload_id
@@ -24,6 +25,7 @@ from agent.tasks.task import ServiceTask, TaskTiming
 from agent.watched import Changes
 from swarm.errors import PermissionDeniedError, PreconditionError, SwarmError
 from swarm.model import Task, TaskState, TaskStatus
+from swarm.settings.one_off import origin_of
 
 log = structlog.get_logger(component="tasks")
 
@@ -160,6 +162,10 @@ class TaskRunner:
             )
         await self._adopted.until(lambda: task_id in self._tasks, ADOPT_SECONDS)
         known = self._tasks.get(task_id)
+        if command.starts_task:
+            if known is None or not isinstance(known.container, OneOff):
+                raise PreconditionError("the node has not received the task")
+            return await known.container.handshake.start(command)
         observed = None
         if known is not None:
             observed = known.container.observed or await known.container.observe()
@@ -197,22 +203,28 @@ class TaskRunner:
             log.warning("tasks.unknown", reason=str(error))
         return tasks
 
-    def _service_task(self, task: Task, *, has_image: bool) -> ServiceTask:
-        container: TaskContainer = ProcessContainer(self._runtime, self._host.networks, task)
-        if has_image:
-            # Imported lazily, so that hosts without image tasks never load the HTTP library.
-            from agent.tasks.adoption import AdoptedContainer
-            from agent.tasks.image import ImageContainer
+    def _container(self, task: Task, *, has_image: bool) -> TaskContainer:
+        is_one_off = origin_of(task.service_annotations.labels) is not None
+        if not has_image:
+            kind = OneOffProcess if is_one_off else ProcessContainer
+            return kind(self._runtime, self._host.networks, task)
+        # Imported lazily, so that hosts without image tasks never load the HTTP library.
+        from agent.tasks.adoption import AdoptedContainer
+        from agent.tasks.image import ImageContainer
+        from agent.tasks.one_off_image import OneOffContainer
 
-            if task.status.state is TaskState.ASSIGNED:
-                container = ImageContainer(self._host, task)
-            else:
-                container = AdoptedContainer(self._host, task)
+        if is_one_off:
+            return OneOffContainer(self._host, task)
+        if task.status.state is TaskState.ASSIGNED:
+            return ImageContainer(self._host, task)
+        return AdoptedContainer(self._host, task)
+
+    def _service_task(self, task: Task, *, has_image: bool) -> ServiceTask:
         return ServiceTask(
             task,
             session=self._session,
             networks=self._host.networks,
-            container=container,
+            container=self._container(task, has_image=has_image),
             timing=self._timing,
             others=self._tasks.values,
         )

@@ -12,6 +12,7 @@ Start with ``networks`` or ``services``.
 - ``edits``: detects conflicting changes to a service.
 - ``file_versions``: updates the content of secrets and configs.
 - ``schedules``: jobs with a cron expression.
+- ``one_off``: the jobs of ``swarm service run``.
 - ``ingress``: the ingress network of a new swarm.
 - ``removed_networks``: frees a removed network's subnets and VNIs once that is safe.
 - ``node_move``: nodes that migrate between Docker and Overswarm.

@@ -21,6 +21,7 @@ from manager.cluster.host_ports import host_ports
 from manager.cluster.images import image_of, why_unusable
 from manager.cluster.network_spec import check_platform, is_encrypted
 from manager.cluster.nodes import has_overlay_driver, runs_own_agent
+from manager.cluster.one_off import why_unable
 from manager.cluster.policy import why_unfit
 from manager.cluster.requirements import unsupported
 from manager.cluster.service_addressing import addressing_of
@@ -344,6 +345,8 @@ class Placer:
         service = template.service
         networks = [network for network, _ in template.attachments]
         reason = unsupported(node.description, service.spec)
+        if not reason:
+            reason = why_unable(node.description, service.spec)
         if not reason:
             reason = why_unfit(node.description, networks, service.spec)
         if reason:

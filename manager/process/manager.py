@@ -54,6 +54,7 @@ from manager.rpc.diagnostics import Diagnostics
 from manager.rpc.forwarding import Forwarder
 from manager.rpc.images import Images, ImageTransfer
 from manager.rpc.leader import LeaderTracker
+from manager.rpc.one_off import OneOffJobs
 from manager.rpc.requests import StoreClient
 from manager.rpc.server import MANAGERS, MEMBERS, PUBLIC, RpcServer, serve
 from manager.rpc.services import manager_services
@@ -275,6 +276,7 @@ class Manager:
             listen=[self.config.listen],
         )
         replicator = await self._open_images(identity)
+        one_off_jobs = OneOffJobs(client)
         services = manager_services(
             client,
             replication=replication,
@@ -291,6 +293,7 @@ class Manager:
             prepare_log=prepare_log,
             images=Images(client, replicator, self._run_dir),
             image_transfer=ImageTransfer(client, replicator),
+            one_off_jobs=one_off_jobs,
         )
         follower = LogFollower(
             self._log_dir,
@@ -334,6 +337,7 @@ class Manager:
             *opened.duties,
             partial(apply_roles, self.store, replication, partial(evacuate, replicator)),
             TaskReaper(self.store, self.clock).run,
+            one_off_jobs.run,
             partial(reconcile_root_ca, self.store, self.clock),
             Scheduler(self.store, self.clock).run,
         )

@@ -1,4 +1,4 @@
-"""Connects a client of ``swarm service exec`` with the agent that runs its command."""
+"""Connects a client of ``swarm service exec`` or ``run`` with the agent that runs its command."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator
 from typing import Any, Final, Generic, TypeVar
 
+from manager.cluster import one_off
 from manager.cluster.features import lacks
 from manager.cluster.task_lookup import running_task
 from manager.rpc import audit
 from manager.rpc.access import Caller
+from manager.rpc.one_off import OneOffJobs
 from manager.rpc.requests import StoreClient
 from manager.store import View
 from swarm.api.overswarm.v1 import exec_pb2 as pb
@@ -112,8 +114,9 @@ class _Command:
 class Exec:
     """Relays exec commands between clients and agents, on the leader (``overswarm.v1.Exec``)."""
 
-    def __init__(self, client: StoreClient) -> None:
+    def __init__(self, client: StoreClient, one_off_jobs: OneOffJobs) -> None:
         self._client = client
+        self._one_off_jobs = one_off_jobs
         self._agents: dict[str, asyncio.Event] = {}  # by node; set when it has a new command
         self._commands: dict[str, dict[str, _Command]] = {}  # by node and id
 
@@ -122,20 +125,55 @@ class Exec:
     ) -> AsyncGenerator[StreamResponse]:
         first = await anext(requests, StreamRequest())
         opened = _checked(first.open)
-        view = await self._client.read()
-        task = running_task(view, opened.container)
+        if not opened.argv or not opened.argv[0]:
+            raise InvalidArgumentError("no command given")
+        if opened.HasField("entrypoint"):
+            raise InvalidArgumentError("only a one-off task can have another entrypoint")
+        opened.starts_task = False
+        task = running_task(await self._client.read(), opened.container)
+        command = self._command_for(task, opened)
+        with _running(_copy_input(requests, command)) as copying:
+            with self._relaying(task, command, caller):
+                while (message := await command.output.get()) is not None:
+                    yield message
+            yield command.result
+            await asyncio.wait([copying], timeout=CLOSE_TIMEOUT)
+
+    async def RunOneOff(
+        self, requests: AsyncIterator[StreamRequest], caller: Caller
+    ) -> AsyncGenerator[StreamResponse]:
+        first = await anext(requests, StreamRequest())
+        opened = _checked(first.open)
+        opened.starts_task = True
+        replica = one_off.find_replica(await self._client.read(), opened.container)
+        replica = await self._one_off_jobs.locate(replica)
+        writers = await self._one_off_jobs.remaining_writers(replica)
+        has_command = bool(opened.argv or opened.entrypoint.words)
+        for warning in one_off.judge_writers(replica, writers, has_command=has_command):
+            yield StreamResponse(warning=warning)
+        with contextlib.ExitStack() as until_the_end:
+            async with self._one_off_jobs.task_like(replica, caller) as task:
+                command = self._command_for(task, opened)
+                copying = until_the_end.enter_context(_running(_copy_input(requests, command)))
+                with self._relaying(task, command, caller):
+                    while (message := await command.output.get()) is not None:
+                        yield message
+            yield command.result
+            await asyncio.wait([copying], timeout=CLOSE_TIMEOUT)
+
+    def _command_for(self, task: Task, opened: StreamOpen) -> _Command:
         opened.container = task.id
-        command = _Command(opened, _require_exec_host(view, task))
+        return _Command(opened, _require_exec_host(self._client.store.view, task))
+
+    @contextlib.contextmanager
+    def _relaying(self, task: Task, command: _Command, caller: Caller) -> Iterator[None]:
+        """Have a task's node run a command, and watch both ends, for the duration of the block."""
         with (
             self._offered(task.node_id, command),
             self._audited(task, command, caller),
-            _running(_copy_input(requests, command)) as copying,
             _running(self._watch(task.node_id, command, caller)),
         ):
-            while (message := await command.output.get()) is not None:
-                yield message
-            yield command.result
-            await asyncio.wait([copying], timeout=CLOSE_TIMEOUT)
+            yield
 
     async def Listen(
         self, request: pb.ListenExecRequest, caller: Caller
@@ -205,10 +243,10 @@ class Exec:
         opened = command.opened
         store = self._client.store
         where = f"in task {task_name(task)} on {command.hostname}"
-        invocation = opened.argv[0][:MAX_TEXT]
+        invocation = (*opened.entrypoint.words, *opened.argv, "the service's command")[0][:MAX_TEXT]
         if opened.user:
             invocation += f" as {opened.user[:MAX_TEXT]}"
-        what = f"exec {invocation} {where}"
+        what = f"{'run' if opened.starts_task else 'exec'} {invocation} {where}"
         audit.record(caller, [what], store.view)
         try:
             yield
@@ -239,8 +277,6 @@ class Exec:
 def _checked(opened: StreamOpen) -> StreamOpen:
     if not opened.container:
         raise InvalidArgumentError("the first message of a stream must open it and name a task")
-    if not opened.argv or not opened.argv[0]:
-        raise InvalidArgumentError("no command given")
     if opened.ByteSize() > MAX_OPEN:
         raise InvalidArgumentError(
             f"the command and its environment are larger than {MAX_OPEN >> 10} KiB: "

@@ -13,6 +13,7 @@ from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.errors import StaleError, UnavailableError
 from swarm.model import Annotations, Network, Node, Service, TaskSpec
 from swarm.settings import policy
+from swarm.settings.one_off import origin_of
 from swarm.specs import container_of
 
 
@@ -142,13 +143,20 @@ class PolicyFeed:
 
 
 def describe(network: Network, annotations: Annotations, task: TaskSpec) -> pb.ServicePolicy:
-    """Build the message with a service's policy identity and rules on one network."""
+    """Build the message with a service's policy identity and rules on one network.
+
+    A one-off job has the identity of the service that it copies, but accepts no connections.
+    """
     labels = annotations.labels
-    message = pb.ServicePolicy(name=annotations.name)
+    origin = origin_of(labels)
+    message = pb.ServicePolicy(name=origin.name if origin else annotations.name)
     if policy.OUTBOUND in labels:
         message.outbound = labels[policy.OUTBOUND] or "none"
     if policy.mode_of(network.spec.annotations.labels) is not policy.Mode.OPEN:
-        identity = policy.service_identity(annotations.name, labels, container_of(task).labels)
+        if origin is None:
+            identity = policy.service_identity(message.name, labels, container_of(task).labels)
+        else:
+            identity = policy.service_identity(message.name, origin.labels, origin.container_labels)
         message.stack = identity.stack
         message.allow = labels.get(policy.ALLOW, "")
         message.label_digests.extend(sorted(identity.labels))

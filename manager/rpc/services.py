@@ -26,6 +26,7 @@ from manager.rpc.nat_probe import NatProbe
 from manager.rpc.network_confirmations import NetworkConfirmations
 from manager.rpc.networks import AttachableNetworks, Networks
 from manager.rpc.node_move import NodeMove
+from manager.rpc.one_off import OneOffJobs
 from manager.rpc.policies import Policies
 from manager.rpc.requests import StoreClient
 from manager.rpc.rollouts import Rollouts
@@ -80,6 +81,7 @@ def manager_services(
     prepare_log: PrepareLog,
     images: Images | None = None,
     image_transfer: ImageTransfer | None = None,
+    one_off_jobs: OneOffJobs,
 ) -> tuple[RpcService, ...]:
     """Create the handlers of all the manager's gRPC services.
 
@@ -118,7 +120,7 @@ def manager_services(
         (policy_pb2, "Policies", Policies(client)),
         (backup_pb2, "Backups", Backups(client)),
         (diagnostics_pb2, "Diagnostics", diagnostics),
-        (exec_pb2, "Exec", Exec(client)),
+        (exec_pb2, "Exec", Exec(client, one_off_jobs)),
         (log_pb2, "Log", LogService(client, replication, prepare_log, log_changes)),
         (migration_pb2, "NodeMove", NodeMove(client, dispatcher)),
         (reachability_pb2, "Reachability", NatProbe()),

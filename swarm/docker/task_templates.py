@@ -19,6 +19,7 @@ from swarm.docker.go_literals import is_raw_byte
 from swarm.docker.template import MAX_COST, Budget, TemplateError, TemplateLimitError, render
 from swarm.errors import PreconditionError
 from swarm.model import Annotations, Driver, NodeDescription, Platform, Task
+from swarm.settings.one_off import Origin, origin_of
 
 DRIVER: Final = "golang"
 """The only template driver for secrets and configs."""
@@ -44,13 +45,22 @@ def task_name(task: Task) -> str:
 
 
 def context(task: Task, node: NodeDescription) -> dict[str, Any]:
-    """Return the fields that the templates of a task can use."""
-    service = task.service_annotations
+    """Return the fields that the templates of a task can use.
+
+    A one-off task has the service and slot that it copies, so that it mounts the same volumes.
+    """
+    service = origin_of(task.service_annotations.labels) or Origin(
+        service_id=task.service_id,
+        name=task.service_annotations.name,
+        slot=task.slot,
+        labels=task.service_annotations.labels,
+        container_labels={},
+    )
     platform = node.platform or Platform()
-    slot = NumericString(task.slot) if task.slot else task.node_id
+    slot = NumericString(service.slot) if service.slot else task.node_id
     return Struct(
         Service=Struct(
-            ID=task.service_id, Name=service.name, Labels=dict(sorted(service.labels.items()))
+            ID=service.service_id, Name=service.name, Labels=dict(sorted(service.labels.items()))
         ),
         Node=Struct(
             ID=task.node_id,

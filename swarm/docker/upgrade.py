@@ -50,14 +50,14 @@ class RawStream:
         self._socket.close()
 
 
-async def upgrade(engine: Path, path: str, body: object) -> RawStream:
-    """POST a JSON body to the engine and upgrade the connection to a raw stream.
+async def upgrade(engine: Path, path: str, body: object = None) -> RawStream:
+    """POST an optional JSON body to the engine and upgrade the connection to a raw stream.
 
     Raises:
         EngineError: the engine rejected the call.
         UnavailableError: it does not answer.
     """
-    data = json.dumps(body).encode()
+    data = b"" if body is None else json.dumps(body).encode()
     request = (
         f"POST {path} HTTP/1.1\r\nHost: engine\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n"
         f"Content-Type: application/json\r\nContent-Length: {len(data)}\r\n\r\n"

@@ -10,6 +10,9 @@ from swarm.model import ServiceSpec
 from swarm.settings.local_data import is_data, is_sticky
 from swarm.specs import mounts_of, placement_of, update_config_of
 
+SECOND_WRITER: Final = "a second database or server on the same files can destroy them"
+"""The reason in a warning to a user who starts a container beside a service's task."""
+
 _PER_TASK: Final = re.compile(r"\.Task\.(ID|Name)\b")
 
 

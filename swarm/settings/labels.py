@@ -27,6 +27,7 @@ from swarm.settings import (
     policy,
 )
 from swarm.settings.label_values import boolean_of, parse_boolean, parse_duration
+from swarm.settings.one_off import ONE_OFF_LABEL
 from swarm.settings.routes import ROUTES_LABEL
 
 PREFIX: Final = "overswarm."
@@ -343,6 +344,7 @@ LABELS: Final = (
         Place.CONTAINER,
         Place.NETWORK,
     ),
+    _internal(ONE_OFF_LABEL, "the service that `swarm service run` has copied", Place.SERVICE),
     _internal(contract.PULL_ONLY_LABEL, "it only pulls the image for an update", Place.TASK),
     _internal("overswarm.task", "the task whose addresses it gets", Place.ENDPOINT_OPTION),
     _internal(

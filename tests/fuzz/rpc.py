@@ -35,6 +35,7 @@ from manager.process.new_swarm import create_swarm
 from manager.process.task_reaper import TaskReaper
 from manager.rpc.access import Access, Caller, access_of
 from manager.rpc.diagnostics import Diagnostics
+from manager.rpc.one_off import OneOffJobs
 from manager.rpc.requests import StoreClient
 from manager.rpc.server import RpcService
 from manager.rpc.services import manager_services
@@ -157,6 +158,7 @@ class Manager:
             apply_autolock=_accept,
             evacuate=_accept,
             prepare_log=_accept,
+            one_off_jobs=OneOffJobs(client),
         )
         self.methods = [
             (each, method)

@@ -9,7 +9,15 @@ from functools import partial
 
 import pytest
 from support.application.images import Blob
-from support.docker.image_stores import config_of, docker, engine_with, layer, load
+from support.docker.image_stores import (
+    ARCHITECTURE,
+    config_of,
+    docker,
+    engine_with,
+    layer,
+    load,
+    load_variants,
+)
 from support.docker.mixed import engine_lab
 from support.lab.cluster import Cluster
 from support.lab.majority import await_managers
@@ -136,12 +144,48 @@ def test_the_reference_depends_only_on_the_content(cluster):
     assert cluster.swarm("m2", "image", "push", parse(planned).digest[:12]).strip() == planned
 
 
+def test_every_engine_runs_a_one_off_task(cluster):
+    reference = push(cluster, "m1", "tool")
+    cluster.swarm("m1", "service", "create", "--name=tool", "--replicas=0", f"--image={reference}")
+    command = ("sh", "-c", "cat /version -; echo error >&2; exit 3")
+    for host in STORES:
+        words = ("swarm", "service", "run", "--entrypoint=", f"tool.{host}", *command)
+        result = cluster.lab.run("m1", *words, stdin="input")
+        assert (result.returncode, result.stdout, result.stderr) == (3, "1input", "error\n"), host
+
+
 def test_an_image_for_another_architecture_is_not_placed(cluster):
     load(cluster.lab, "m1", "foreign:latest", [layer("foreign", b"")], "s390x")
     reference = cluster.swarm("m1", "image", "push", "foreign").strip()
     cluster.swarm("m1", "service", "create", "-d", "--name=foreign", f"--image={reference}")
     expected = "unsupported image on 3 nodes: it cannot run an image for s390x"
     eventually(lambda: tasks(cluster, "foreign"), lambda text: expected in text)
+
+
+def test_from_containerd_any_platform_is_pushed_and_only_new_layers_are_read(cluster):
+    def pushed(name, *options):
+        return parse(cluster.swarm("m1", "image", "push", *options, name).strip())
+
+    variants = {name: [layer("variant", name.encode())] for name in (ARCHITECTURE, "s390x")}
+    load_variants(cluster.lab, "m1", "both:latest", variants, ())
+    assert pushed("both").architecture == ARCHITECTURE
+    foreign = pushed("both", "--platform=linux/s390x")
+    assert foreign.digest == config_of(variants["s390x"], "s390x").digest
+    variants = {name: [layer("other", name.encode())] for name in variants}
+    load_variants(cluster.lab, "m1", "pulled:latest", variants, {ARCHITECTURE})
+    assert pushed("pulled").architecture == "s390x"
+
+    # The engine has unpacked the base, but lacks its file, and so cannot export the image.
+    base = layer("base", b"partial")
+    compressed = Blob(base.digest, base.size, gzip.compress(base.content))
+    load(cluster.lab, "m1", "base:latest", [compressed])
+    layers = [base, layer("top", b"")]
+    load_variants(cluster.lab, "m1", "partial:latest", {ARCHITECTURE: layers}, {base.digest})
+    refused = cluster.attempt("m1", "image", "push", "partial")
+    assert f"lacks layer {base.digest[:12]}: remove the images" in refused.stderr
+    pushed("base")
+    assert pushed("partial").digest == config_of(layers).digest
+    assert "image.needs_export" not in cluster.lab.state.log("m1").read_text()
 
 
 def test_mistakes_are_explained(cluster):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -15,6 +17,7 @@ from support.lab.releases import FIFTH, Release, upgrade
 from support.waiting import eventually
 
 from swarmctl.lab import processes
+from swarmctl.lab.engine import DockerEngine
 from swarmctl.lab.image import IMAGE, busybox_image
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.release]
@@ -36,6 +39,25 @@ def peak_memory(lab):
                 status = Path(f"/proc/{pid}/status").read_text()
                 peaks[host, module, pid] = int(re.search(r"VmHWM:\s+(\d+)", status)[1]) >> 10
     return peaks
+
+
+def test_the_distributions_docker_runs_an_image_with_zstd_layers():
+    plain = Blob.of(busybox_image("unpacked"))
+    packed = subprocess.run(["zstd"], input=plain.content, capture_output=True, check=True).stdout
+    with engine_lab("zstd") as lab, ExitStack() as engines:
+        cluster = Cluster(lab)
+        lab.build(["m1", "w1"])
+        engines.enter_context(engine_with(lab, "m1", "containerd"))
+        old = DockerEngine(lab, "w1", program="/usr/sbin/dockerd")
+        engines.callback(old.destroy)
+        old.start()
+        lab.form(["m1", "w1"])
+        load(lab, "m1", "packed:latest", [Blob(plain.digest, plain.size, packed)])
+        image = cluster.swarm("m1", "image", "push", "packed").strip()
+        assert (lab.state.state_dir("m1") / "images/blobs" / Blob.of(packed).digest).exists()
+        cluster.swarm("m1", "service", "create", "--name=app", "--replicas=0", f"--image={image}")
+        page = cluster.swarm("m1", "service", "run", "app.w1", "cat", "/www/index.html")
+        assert page.strip() == "unpacked"
 
 
 @pytest.mark.timeout(1800)

@@ -32,6 +32,7 @@ _services_argument = click.argument("names", metavar="SERVICE...", nargs=-1, req
         "logs": "swarmctl.cli.services.logs:logs",
         "rebalance": "swarmctl.cli.services.slots:rebalance",
         "release": "swarmctl.cli.services.slots:release",
+        "run": "swarmctl.cli.services.run:run",
         "update": "swarmctl.cli.services.edit:update",
     },
 )

@@ -12,7 +12,7 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client, translate_error
 from swarm.errors import InvalidArgumentError, UnavailableError
 from swarmctl.cli.containers.commands import exec_options, exit_code_125
-from swarmctl.cli.containers.stream import run_stream, terminal_size
+from swarmctl.cli.containers.stream import StreamCall, run_stream, terminal_size
 from swarmctl.cli.parsing.inputs import environment
 from swarmctl.cli.parsing.options import command_argument, pass_client
 
@@ -53,9 +53,14 @@ def exec_(
         rows=rows,
         columns=columns,
     )
+    return run_remotely(client, client.exec.Run, first)
+
+
+def run_remotely(client: Client, call: StreamCall, first: local_pb2.StreamOpen) -> int:
+    """Connect this process to a command on any node, and return the command's exit code."""
     started = threading.Event()
     try:
-        return run_stream(client.exec.Run, first, on_attached=started.set, remote=True)
+        return run_stream(call, first, on_attached=started.set, remote=True)
     except grpc.RpcError as error:
         if not started.is_set():
             raise

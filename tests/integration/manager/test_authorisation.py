@@ -98,6 +98,7 @@ TABLE = {
     "Control/RemoveService": DEPLOYERS,
     "Control/*": {"manager"},
     "Exec/Run": DEPLOYERS,
+    "Exec/RunOneOff": DEPLOYERS,
     "Exec/*": {"worker", "manager"},
     "Scheduler/*": SCHEDULERS,
     "ClientCertificates/*": {"manager"},
