@@ -14,6 +14,7 @@ handles requests about the swarm and proxies all others to the host's engine. St
   ``disk_usage``, ``services``, ``logs``, ``secrets_configs`` and ``events``. They share
   ``request``, ``responses``, ``parameters`` and ``errors``.
 - ``service_specs``, ``names``, ``sticky`` and ``policy_warnings`` provide defaults and warnings.
+  ``compose_warnings`` is for users of Docker Compose beside a deployed project.
 - ``known_networks`` tells the swarm's networks from the engine's, also without a quorum.
 - ``new_networks`` waits until the engines have a network.
 - ``versions`` translates requests between the API versions of the client and the engine.

@@ -14,6 +14,7 @@ from urllib.parse import quote, urlencode
 
 from swarm.docker.convert import Json, fields
 from swarmctl.engineapi.added_subnets import additional_copies, copy_for, hide_copies
+from swarmctl.engineapi.compose_warnings import one_off_advice, second_writer_warnings
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.known_networks import known_networks
 from swarmctl.engineapi.networks import (
@@ -46,7 +47,8 @@ async def create(call: Call) -> Response:
     if missing:
         known = await names_by_id(call, missing)
         _rename_networks(body, known)
-        await _wait_for_networks(call, [known.get(text, text) for text in missing])
+        names_in_engine = [known.get(text, text) for text in missing]
+        await _wait_for_networks(call, names_in_engine, one_off_advice(body))
     for name, endpoint in _endpoints(body).items():
         if (copy := await copy_for(call, name, endpoint)) != name:
             _rename_networks(body, {name: copy})
@@ -69,6 +71,7 @@ async def create(call: Call) -> Response:
     if isinstance(labels := fields(body).get("labels"), dict):
         texts = {key: str(value or "") for key, value in labels.items()}
         warnings += container_warnings(call.query.get("name") or created["Id"], texts)
+    warnings += await second_writer_warnings(call, body, created["Id"])
     if warnings:
         created["Warnings"] = [*(created.get("Warnings") or ()), *warnings]
         answer.body = json.dumps(created).encode() + b"\n"
@@ -174,11 +177,11 @@ def _rename_networks(body: Json, names: dict[str, str]) -> None:
                 part[key] = {names.get(network, network): value[network] for network in value}
 
 
-async def _wait_for_networks(call: Call, names: list[str]) -> None:
+async def _wait_for_networks(call: Call, names: list[str], advice: str) -> None:
     """Wait for the named swarm networks to appear in the engine.
 
     Raises:
-        RefusedError: only services may use a network.
+        RefusedError: only services may use a network. The message ends with any ``advice``.
     """
     known = await known_networks(call, names)
     if known.outage is not None:
@@ -190,9 +193,9 @@ async def _wait_for_networks(call: Call, names: list[str]) -> None:
                 # Let the container fail at start. A 404 here would make clients pull the image.
                 return
             if not network.spec.attachable:
-                raise RefusedError(
-                    403,
+                refusal = (
                     f"Could not attach to network {name}: rpc error: code = PermissionDenied desc ="
-                    f" network {name} not manually attachable",
+                    f" network {name} not manually attachable"
                 )
+                raise RefusedError(403, f"{refusal}. {advice}" if advice else refusal)
     await wait_for_engine(call, names)
