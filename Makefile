@@ -113,7 +113,7 @@ hooks: $(STAMP)
 	$(BIN)/pre-commit install
 
 test-tools: runtime $(PROGRAMS)
-	@bash deploy/packages.sh engine compose podman package test browser monitoring discovery resolvers hosts wireguard kernel
+	@bash deploy/packages.sh engine compose podman package test browser monitoring discovery resolvers hosts ssh wireguard kernel
 
 test-all: test-tools
 	$(WITH_ENGINES) $(PYTEST) -m "(long or hypothesis) and not release" --hypothesis-profile all --costs 60 $(ARGS)
@@ -161,7 +161,7 @@ endure: runtime $(PROGRAMS)
 ONLY ?=
 
 bench: runtime $(PROGRAMS)
-	@bash deploy/packages.sh engine test bench
+	@bash deploy/packages.sh engine test bench ssh
 	$(WITH_ENGINES) $(BIN)/python -m tests.bench $(ONLY)
 
 # The generator has an environment of its own, so that only "make docs" downloads it.

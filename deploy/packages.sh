@@ -14,6 +14,7 @@
 #   package-x86_64, package-aarch64  the same for one architecture, which need not be this machine's
 #   test    tools that the tests call
 #   bench   tools that the benchmarks compare against
+#   ssh     an SSH client and server, for the recipes of the manual and a benchmark
 #   monitoring  Prometheus, for the test of the alerting rules
 #   discovery  keepalived, Avahi and BIRD, for the tests of floating addresses, multicast and bridged networks
 #   resolvers  BIND, and compilers for glibc and musl, for the tests of DNS clients
@@ -146,6 +147,8 @@ for group in "$@"; do
       need iperf3 program iperf3
       need dnsperf program dnsperf
       need wrk program wrk
+      ;;
+    ssh)
       need openssh-client program ssh
       need openssh-server program sshd
       ;;

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Container
 from graphlib import TopologicalSorter
-from typing import Final
 
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import Placement, ServiceSpec, TaskSpec
@@ -39,8 +38,6 @@ from swarmctl.deploy.resources import pids_limit, resources
 from swarmctl.deploy.restarts import adapt_restarts
 from swarmctl.deploy.specs import is_job, labels_of, mode_of
 from swarmctl.deploy.values import choice
-
-_PULL_POLICIES: Final = ("always", "never", "missing", "if_not_present", "build")
 
 
 def translate(project: Project, cluster: ClusterState, *, prune: bool = False) -> Stack:
@@ -181,8 +178,6 @@ def _check_spec(project: Project, key: str, spec: ServiceSpec, report: Report) -
     if SCHEDULE_LABEL in labels_of(spec) and lifecycle.must_complete(project, key):
         report.refuse("a deployment runs no scheduled job, so no service can wait for this one")
     service = project.services[key]
-    if service.get("pull_policy", "missing") not in _PULL_POLICIES:
-        report.warn(f"pull_policy {service['pull_policy']} is ignored: use --pull")
     if has_traefik_labels(service):
         report.warn(
             "Traefik sees container labels only on its own node: with several nodes, use"

@@ -17,7 +17,7 @@ from swarmctl.cli.parsing.options import DURATION, flag, option, repeatable
 @repeatable("--profile, profiles", "Also deploy the services of this profile", "NAME")
 @repeatable("--env-file, env_files", "Read variables from this file instead of .env", "FILE")
 @flag("--dry-run", "Print the plan, and change nothing in the swarm")
-@flag("--no-build", "Use the images that were built earlier")
+@flag("--no-build", "Build nothing: use this node's images, or those in their registries")
 @flag("--pull", "Look for newer versions of images and base images")
 @flag("--prune", "Remove services that are no longer in the project")
 @flag("--with-registry-auth", "Send registry credentials to the nodes")
@@ -56,6 +56,7 @@ def deploy(
             if not dry_run:
                 deployment.roll_out(steps, timeout / 1e9, with_registry_auth=with_registry_auth)
                 deployment.clean_up(steps)
+                deployment.advise()
                 click.echo(f"{deployment.name} is deployed.")
     except BrokenPipeError as error:  # other commands exit with status 0 in this case
         raise HostError("the output was closed during the deployment: deploy again") from error

@@ -6,6 +6,7 @@ import click
 
 from swarm.client import Client
 from swarm.errors import PreconditionError, SwarmError
+from swarm.settings.local_data import is_data
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.deploy.images import Images
@@ -22,6 +23,7 @@ from swarmctl.deploy.files import obsolete_files
 from swarmctl.deploy.image_volumes import deployed_volumes, with_volumes
 from swarmctl.deploy.model import ClusterState
 from swarmctl.deploy.plan import Step, describe, plan
+from swarmctl.deploy.specs import mounts_of
 from swarmctl.deploy.translate import complete, translate
 from swarmctl.text import printable
 
@@ -56,7 +58,7 @@ class Deployment:
         )
         if build:
             images.build(self._compose)
-        images.pin()
+        images.pin(self._compose)
         volumes = images.volumes(self._without_image_volumes, self._compose)
         self._cluster = self._survey()  # it may have changed during a long build
         self._translate(volumes)
@@ -95,6 +97,16 @@ class Deployment:
                 self._api.call("DELETE", path(f"{file.kind}s", cluster.files[file].id))
         except SwarmError as error:
             print_warning(f"the next deployment will finish cleaning up: {error}")
+
+    def advise(self) -> None:
+        """Warn of the Compose commands that would now start a second writer on the data."""
+        services = self._stack.services.values()
+        if any(is_data(mount) for service in services for mount in mounts_of(service.spec)):
+            click.echo(
+                f"For a one-off command, use 'swarm service run {self.name}_SERVICE COMMAND'."
+                " 'docker compose run' and 'up' would start a second writer on the same data.",
+                err=True,
+            )
 
     def _read_state(self) -> ClusterState:
         return read_state(self._api, self._client, self.name)

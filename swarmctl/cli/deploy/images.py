@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote
 
@@ -17,6 +19,7 @@ from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.printing.output import print_warning
 from swarmctl.cli.services.images import push_with_progress
 from swarmctl.cli.services.registry import registry_auth
+from swarmctl.deploy import pull_policy
 from swarmctl.deploy.data import local_data
 from swarmctl.deploy.image_volumes import can_gain_volumes, choose_volumes, is_disposable
 from swarmctl.deploy.model import (
@@ -37,6 +40,10 @@ class PinnedImage(NamedTuple):
     reference: str
     platforms: Sequence[Platform] = ()
 
+    @property
+    def is_in_registry(self) -> bool:
+        return "@" in self.reference and not is_swarm_image(self.reference)
+
 
 @dataclass(kw_only=True)
 class Images:
@@ -53,11 +60,23 @@ class Images:
     dry_run: bool
     pull: bool
     _pinned: dict[str, PinnedImage] = field(default_factory=dict)
-    _pushed: dict[str, str] = field(default_factory=dict)
+    _pushed: dict[tuple[str, str], str] = field(default_factory=dict)  # by image and platform
+    _built: set[str] = field(default_factory=set)
 
     def build(self, compose: Compose) -> None:
+        """Build the images that do not come from a registry."""
         needed = set(map(self.project.image_of, self._needed()))
-        keys = [key for key in self._buildable() if self.project.image_of(key) in needed]
+        keys = []
+        for key in self._buildable():
+            if self.project.image_of(key) not in needed:
+                continue
+            service = self.project.services[key]
+            is_source = pull_policy.builds_first(service, has_source=_has_source(service["build"]))
+            if not is_source and (pinned := self._instead_of_build(key)):
+                self._pinned[key] = pinned
+            else:
+                keys.append(key)
+        self._built = set(map(self.project.image_of, keys))
         if keys:
             compose.build(keys, pull=self.pull)
         for image in map(self.project.image_of, keys):
@@ -67,10 +86,15 @@ class Images:
                     " service's image key, and use a builder that loads its results"
                 )
 
-    def pin(self) -> None:
+    def pin(self, compose: Compose) -> None:
         """Push the images that only this node has, and look up the digests of the others."""
         for key in self._needed():
-            self._pinned[key] = self._choose(key)
+            if key not in self._pinned or self.project.image_of(key) in self._built:
+                self._pinned[key] = self._choose(key)
+        for key, pinned in self._pinned.items():
+            is_periodic = pull_policy.period_of(self.project.services[key]) is not None
+            if is_periodic and pinned.is_in_registry and not self.dry_run and self._is_due(key):
+                compose.pull(key)  # the next period begins with this node's pull, as in Compose
 
     def volumes(self, stack: Stack, compose: Compose) -> dict[str, set[str]]:
         """Return the volumes of the pinned images that must be added, by the service's key."""
@@ -82,13 +106,16 @@ class Images:
 
     def apply(self, service: StackService) -> None:
         """Put the pinned image into a service's spec."""
-        if service.key in self._buildable():
+        pinned = self._pinned.get(service.key)
+        if service.key in self._buildable() and pinned and pinned.is_in_registry:
+            service.notes.insert(0, "not built: its image comes from the registry")
+        elif service.key in self._buildable():
             service.notes.insert(0, "built here, and pushed to the managers")
-        if image := self._pinned.get(service.key):
+        if pinned:
             task = service.spec.task
-            task.container.image = image.reference
+            task.container.image = pinned.reference
             if not task.placement.platforms:
-                task.placement.platforms.extend(image.platforms)
+                task.placement.platforms.extend(pinned.platforms)
 
     def _buildable(self) -> list[str]:
         return [key for key, service in self.project.services.items() if "build" in service]
@@ -99,35 +126,100 @@ class Images:
             return [key for key in keys if self.project.service_name(key) in self.cluster.services]
         return keys
 
+    def _is_due(self, key: str) -> bool:
+        """Return whether to look for a newer image. Services with the same image share that."""
+        image = self.project.image_of(key)
+        for service in self.project.services.values():
+            if service.get("image") == image:
+                is_periodic = pull_policy.period_of(service) is not None
+                local = self._inspect(image) if is_periodic else None
+                if pull_policy.is_due(service, local, datetime.now(UTC)):
+                    return True
+        return self.pull
+
+    def _instead_of_build(self, key: str) -> PinnedImage | None:
+        """Return the registry's image for a service that can also be built, if it is to be used."""
+        image = self.project.image_of(key)
+        deployed = self._deployed(key)
+        if deployed and not self._is_due(key):
+            return deployed if deployed.is_in_registry else None
+        try:
+            return self._from_registry(key)
+        except SwarmError as error:
+            problem = f"service {key}: cannot find {image} in its registry ({error})"
+        if deployed and deployed.is_in_registry:
+            print_warning(f"{problem}, so it keeps its image")
+            return deployed
+        print_warning(f"{problem}, so it is built")
+        return None
+
     def _choose(self, key: str) -> PinnedImage:
         image = self.project.image_of(key)
         if is_swarm_image(image):
             return PinnedImage(image)
-        policy = self.project.services[key].get("pull_policy")
+        services = self.project.services
+        builders = [
+            services[other] for other in self._buildable() if self.project.image_of(other) == image
+        ]
         deployed = self._deployed(key)
-        if policy == "never" or image in map(self.project.image_of, self._buildable()):
-            pinned = self._push(image) or deployed
+        if image in self._built or any(map(pull_policy.never_pulls, (services[key], *builders))):
+            pinned = self._push(key) or deployed
             if pinned is None:
                 raise NotFoundError(f"service {key}: this node lacks the image {image}: build it")
             return pinned
-        must_pull = self.pull or policy == "always"
         is_local = deployed is not None and is_swarm_image(deployed.reference)
-        if deployed and is_local and not must_pull:
-            return self._push(image) or deployed
-        if deployed and not must_pull and ("@" in deployed.reference or self._runs(key)):
-            return deployed
+        if deployed and not self._is_due(key):
+            if is_local:
+                return self._push(key) or deployed
+            may_be_rebuilt = bool(builders) and self._inspect(image) is not None
+            if (deployed.is_in_registry or self._runs(key)) and not may_be_rebuilt:
+                return deployed
         try:
-            return self._look_up(image)
+            return self._from_registry(key)
         except SwarmError as error:
             problem = f"service {key}: cannot find {image} in its registry ({error})"
-            if must_pull and not is_local:
+            must_pull = self.pull or services[key].get("pull_policy") == "always"
+            if must_pull and not is_local and not builders:
                 raise NotFoundError(problem) from error
-        pinned = self._push(image) or deployed
+        return self._without_registry(key, problem, is_buildable=bool(builders))
+
+    def _without_registry(self, key: str, problem: str, *, is_buildable: bool) -> PinnedImage:
+        deployed = self._deployed(key)
+        is_kept = deployed is not None and deployed.is_in_registry and not is_buildable
+        pinned = deployed if is_kept else self._push(key) or deployed
         if pinned and is_swarm_image(pinned.reference):
             print_warning(f"{problem}, so a copy from this node is used")
             return pinned
+        if pinned and pinned.is_in_registry:
+            print_warning(f"{problem}, so it keeps its image")
+            return pinned
+        if is_buildable:
+            raise NotFoundError(f"{problem}, and this node lacks it: build it")
         print_warning(f"{problem}, so each node must have it or pull it")
-        return PinnedImage(image)
+        return PinnedImage(self.project.image_of(key))
+
+    def _from_registry(self, key: str) -> PinnedImage:
+        """Return the version of an image that Compose would run, or raise if no registry has it.
+
+        That is this node's copy, unless a pull is due.
+        """
+        image = self.project.image_of(key)
+        if "@" in image:
+            return PinnedImage(image)
+        local = None if self._is_due(key) else self._inspect(image)
+        wanted = self.project.services[key].get("platform", "")
+        if local is None or (wanted and local.get("Architecture") not in wanted.split("/")):
+            return self._look_up(image, image)
+        problem: SwarmError = NotFoundError("this node's copy was not pulled from there")
+        found = []
+        for digest in pull_policy.pulled_digests(image, local):
+            try:
+                found.append(self._look_up(image, f"{image}@{digest}"))
+            except SwarmError as error:
+                problem = error
+        if not found:
+            raise problem
+        return max(found, key=lambda pinned: len(pinned.platforms))  # Podman also lists a variant
 
     def _runs(self, key: str) -> bool:
         counts = self.cluster.counts[self.project.service_name(key)]
@@ -147,11 +239,9 @@ class Images:
             return None
         return PinnedImage(reference, service.spec.task.placement.platforms)
 
-    def _look_up(self, image: str) -> PinnedImage:
-        if "@" in image:
-            return PinnedImage(image)
+    def _look_up(self, image: str, version: str) -> PinnedImage:
         headers = {"X-Registry-Auth": registry_auth(image)}
-        found = self.api.call("GET", f"/distribution/{quote(image, '/:')}/json", headers=headers)
+        found = self.api.call("GET", f"/distribution/{quote(version, '/:@')}/json", headers=headers)
         platforms = []
         for platform in found.get("Platforms") or ():
             # Nodes report 32-bit ARM under several names, so Docker leaves it unspecified.
@@ -166,28 +256,28 @@ class Images:
             return None
         return details
 
-    def _push(self, image: str) -> PinnedImage | None:
-        """Push an image of this node's engine once. Return None if the engine lacks it."""
-        if image not in self._pushed:
+    def _push(self, key: str) -> PinnedImage | None:
+        """Push a service's image from this node's engine once. Return None if that lacks it."""
+        image = self.project.image_of(key)
+        platform = self.project.services[key].get("platform", "")
+        if (image, platform) not in self._pushed:
             if self._inspect(image) is None:
                 return None
-            if self.dry_run:
-                self._pushed[image] = reference_of(self.client, image)
-            else:
-                self._pushed[image] = push_with_progress(self.client, image)
-        return PinnedImage(self._pushed[image])
+            push = reference_of if self.dry_run else push_with_progress
+            self._pushed[image, platform] = push(self.client, image, platform=platform)
+        return PinnedImage(self._pushed[image, platform])
 
     def _volumes_of(self, service: StackService, compose: Compose) -> set[str]:
         name = self.project.image_of(service.key)
-        reference = self._pinned.get(service.key, PinnedImage(name)).reference
+        pinned = self._pinned.get(service.key, PinnedImage(name))
+        reference = pinned.reference
         can_gain = can_gain_volumes(service, reference, self.cluster)
-        is_in_registry = "@" in reference and not is_swarm_image(reference)
-        local_name = reference if is_in_registry else name
+        local_name = reference if pinned.is_in_registry else name
         image = self._inspect(local_name)
         if image is None and can_gain and not self.dry_run:
             # The engine tells an image's volumes only once it has the image.
             node = self.cluster.nodes[self.cluster.node_id]
-            if is_in_registry and is_available(node) and may_run_on(service.spec, node):
+            if pinned.is_in_registry and is_available(node) and may_run_on(service.spec, node):
                 compose.pull(service.key)
                 image = self._inspect(local_name)
             if image is None and not local_data(service.spec):
@@ -202,3 +292,12 @@ class Images:
                 " each new task: list it under volumes to keep its data"
             )
         return volumes.kept
+
+
+def _has_source(build: Json) -> bool:
+    """Return whether the Dockerfile of a ``build`` section exists, as far as we can tell."""
+    context = Path(build.get("context", ""))
+    if not context.is_absolute() or "dockerfile_inline" in build:  # Compose resolves all but URLs
+        return True
+    name: str = build.get("dockerfile", "Dockerfile")
+    return (context / name).exists() or (context / name.lower()).exists()

@@ -1,0 +1,338 @@
+"""``swarm service run``, pull policies, and the manual's recipes for a deployed project."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import shlex
+import shutil
+import signal
+import subprocess
+import termios
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from support.application.images import Blob, Image
+from support.application.registry import ADDRESS, Registry
+from support.docker.docker_clients import docker_lab
+from support.manual import example
+from support.waiting import eventually
+
+from swarmctl.lab.image import BUSYBOX, busybox_image
+
+pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
+
+SHOP = """
+name: shop
+x-quick: &quick {stop_grace_period: 1s, pull_policy: never}
+services:
+  db:
+    <<: *quick
+    image: busybox
+    command: sh -c 'hostname >>/var/lib/postgresql/data/writers; exec httpd -f -h /www'
+    volumes: ["data:/var/lib/postgresql/data"]
+    secrets: [password]
+    deploy:
+      labels: {overswarm.allow: 80 from web}
+      update_config: {monitor: 1s}
+  web:
+    <<: *quick
+    image: busybox
+    command: httpd -f -h /www
+    hostname: front
+    deploy: {update_config: {monitor: 1s}}
+  stranger: {<<: *quick, image: busybox, deploy: {replicas: 0}}
+  bare: {build: ., deploy: {replicas: 0}}
+networks: {default: {attachable: true, labels: {overswarm.policy: enforce}}}
+volumes: {data: {}}
+secrets: {password: {file: password}}
+"""
+BARE = 'FROM scratch\nCOPY echo /\nENTRYPOINT ["/echo", "no shell:"]\n'
+DATA = "/var/lib/postgresql/data"
+SECONDS = 120
+
+
+class Site:
+    """A manager and a worker, which the shell commands of a test reach with ``ssh``."""
+
+    def __init__(self, hosts, folder):
+        self.hosts = hosts
+        self.lab = hosts.lab
+        self.folder = folder
+        self.project = folder / "m1/shop"
+        self._offer_ssh()
+
+    def _offer_ssh(self):
+        """Write an ``ssh`` command whose server runs on a pipe, inside the host."""
+        Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)  # only sshd's service creates it
+        key = self.folder / "key"
+        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
+        client = ""
+        for host in ("m1", "w1"):
+            home = self.folder / host
+            home.mkdir()
+            server = [shutil.which("sshd"), "-i", "-f", str(self.folder / f"{host}.conf")]
+            argv, environment = self.lab.argv(host, server)
+            kept = [name for name in environment if name.startswith(("SWARM_", "DOCKER_", "PATH"))]
+            variables = " ".join(f"{name}={environment[name]}" for name in kept)
+            Path(server[-1]).write_text(
+                f"HostKey {key}\nAuthorizedKeysFile {key}.pub\nStrictModes no\n"
+                f"SetEnv HOME={home} {variables}\n"
+                f'ForceCommand cd {home} && eval "$SSH_ORIGINAL_COMMAND"\n'
+            )
+            client += f"Host {host}\nProxyCommand {shlex.join(argv)}\n"
+        (self.folder / "client.conf").write_text(
+            f"IdentityFile {key}\nIdentitiesOnly yes\nBatchMode yes\nStrictHostKeyChecking no\n"
+            f"UserKnownHostsFile {self.folder}/known\n{client}Host *\nProxyCommand false\n"
+        )
+        command = f'{shutil.which("ssh")} -F {self.folder}/client.conf "$@"'
+        (self.folder / "ssh").write_text(f"#!/bin/sh\nexec {command}\n")
+        (self.folder / "ssh").chmod(0o755)
+
+    def shell(self, script, *, directory=None, status=0):
+        """Run commands on the manager, and return the result."""
+        prologue = f"PATH={self.folder}:$PATH; cd {directory or self.folder / 'm1'}\n"
+        result = self.lab.run("m1", "bash", "-eo", "pipefail", "-c", prologue + script, timeout=240)
+        assert result.returncode == status, result.stdout + result.stderr
+        return result
+
+    def run(self, *words):
+        return self.lab.run("m1", "swarm", "service", "run", *words)
+
+    @contextmanager
+    def started(self, *words, **streams):
+        argv, environment = self.lab.argv("m1", ("swarm", "service", "run", *words))
+        streams = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE) | streams
+        environment = {key: environment[key] for key in environment.keys() - {"LINES", "COLUMNS"}}
+        with subprocess.Popen(argv, env=environment, bufsize=0, **streams) as process:
+            try:
+                yield process
+            finally:
+                process.kill()
+
+    def await_no_leftovers(self):
+        def leftovers():
+            names = self.lab.run("m1", "docker", "service", "ls", "--format={{.Name}}").stdout
+            for host in ("m1", "w1"):
+                names += self.hosts.engines[host].docker("ps", "-a", "--format={{.Names}}")
+            return names
+
+        eventually(leftovers, lambda names: "shop_web\n" in names and "-run-" not in names)
+
+    def look_up(self, name):
+        query = ("shop_db", "nslookup", "-type=a", f"{name}.")
+        return self.lab.run("m1", "swarm", "service", "exec", *query).stdout.split()
+
+    def node_of(self, service):
+        words = ("service", "ps", "--filter=desired-state=running", "--format={{.Node}}", service)
+        return self.hosts.docker("m1", *words)
+
+
+def read_until(descriptor, wanted):
+    seen = b""
+    while wanted not in seen:
+        assert select.select([descriptor], [], [], SECONDS)[0], seen
+        data = os.read(descriptor, 65536)
+        assert data, seen
+        seen += data
+    return seen
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    """The project ``shop``, which a pipeline has deployed as the manual describes."""
+    with docker_lab("oneoff", "m1", "w1") as hosts:
+        hosts.form("m1", "w1")
+        hosts.docker("m1", "swarm", "update", "--dispatcher-heartbeat=60s")
+        site = Site(hosts, tmp_path_factory.mktemp("site"))
+        site.shell(example("prepare-deploying-by-push"))
+        (site.project / "password").write_text("hush\n")  # not in the repository
+        checkout = site.folder / "checkout"
+        checkout.mkdir()
+        (checkout / "compose.yaml").write_text(SHOP)
+        (checkout / "Dockerfile").write_text(BARE)
+        shutil.copy(BUSYBOX, checkout / "echo")
+        site.shell(
+            "git init -q; git add .\n"
+            "git config user.name CI; git config user.email ci@example.com\n"
+            "git commit -qm first; git commit -qm second --allow-empty\n"
+            "git clone -q --depth=1 file://$PWD ../shallow",
+            directory=checkout,
+        )
+        deployed = site.shell(example("deploy-by-push"), directory=site.folder / "shallow")
+        assert "shop is deployed" in deployed.stdout
+        assert "swarm service run" in deployed.stderr
+        yield site
+
+
+def test_a_task_has_the_secrets_data_and_identity_of_its_service(site):
+    script = f"cat /run/secrets/password; ls {DATA} | grep writers"
+    result = site.run("shop_db", "sh", "-c", script)
+    assert (result.returncode, result.stdout) == (0, "hush\nwriters\n"), result.stderr
+    assert "service shop_db is running, and also writes to shop_data" in result.stderr
+    refused = site.run("shop_db")
+    assert refused.returncode == 125
+    assert "would start a second shop_db" in refused.stderr
+
+    fetch = ("wget", "-qO/dev/null", "http://db/")
+    assert site.run("shop_web", *fetch).returncode == 0
+    denied = site.run(f"shop_stranger.{site.node_of('shop_db')}", *fetch)  # only web may connect
+    assert (denied.returncode, "can't connect" in denied.stderr) == (1, True), denied.stderr
+
+
+def test_an_image_needs_no_shell_and_failures_are_explained(site):
+    assert site.run("shop_bare.w1", "{{.Task.ID}}").stdout == "no shell: {{.Task.ID}}\n"
+    missing = site.run("--entrypoint=sh", "shop_bare.w1")
+    assert missing.returncode == 127
+    assert '"sh"' in missing.stderr
+    site.shell(f"docker service create -d --name=absent --replicas=0 {ADDRESS}/absent")
+    absent = site.run("absent")
+    assert (absent.returncode, "cannot pull the image" in absent.stderr) == (125, True), absent
+    site.await_no_leftovers()
+
+
+@pytest.mark.parametrize("service", ["shop_web", "plain"])
+def test_a_terminal_and_large_streams(site, service):
+    stty = "busybox stty"
+    if service == "plain":
+        site.shell("swarm service create --name=plain --replicas=0 -- sleep 1000")
+        stty = "stty"
+    data = os.urandom(3 << 20)
+    with site.started(service, "cat") as process:
+        output, errors = process.communicate(data, timeout=SECONDS)
+    assert (process.returncode, errors, output == data) == (0, b"", True)
+
+    ours, theirs = os.openpty()
+    termios.tcsetwinsize(ours, (31, 101))
+    script = f"echo begun; read line; {stty} size; echo got-$line; exit 4"
+    try:
+        with site.started(service, "sh", "-c", script, stdin=theirs, stdout=theirs) as process:
+            read_until(ours, b"begun")
+            os.write(ours, b"keys\r")
+            assert b"31 101\r\n" in read_until(ours, b"got-keys")
+            assert process.wait(SECONDS) == 4
+        assert termios.tcgetattr(theirs)[3] & termios.ICANON
+    finally:
+        os.close(ours)
+        os.close(theirs)
+
+
+@pytest.mark.parametrize(
+    "end", ["interrupt", "kill", "manager", pytest.param("agent", marks=pytest.mark.release)]
+)
+def test_a_task_has_no_name_of_the_service_and_ends_with_its_client(site, end):
+    script = "echo $(ip -4 address | grep -o '10[.][0-9.]*/') begun; exec sleep 1000"
+    with site.started("shop_web.w1", "sh", "-c", script) as process:
+        address = read_until(process.stdout.fileno(), b"begun").decode().partition("/")[0]
+        if end == "interrupt":
+            job = site.shell("swarm service ls --format '{{.Name}}' | grep -e -run-").stdout.strip()
+            eventually(lambda: site.look_up(job), lambda answer: address in answer)
+            for name in ("web", "front", "tasks.shop_web"):
+                answer = site.look_up(name)
+                assert "Name:" in answer
+                assert address not in answer
+            process.send_signal(signal.SIGINT)
+        elif end == "kill":
+            process.kill()
+        elif end == "manager":
+            site.lab.kill("m1", manager_only=True)  # its daemon starts it again
+        else:
+            site.lab.kill("w1")
+            site.lab.start("w1")
+        errors = process.communicate(timeout=SECONDS)[1]
+    if end in {"manager", "agent"}:
+        assert (process.returncode, b"result of the command is unknown" in errors) == (125, True)
+    site.await_no_leftovers()
+    site.lab.await_ready("m1", 2)
+    eventually(lambda: site.run("shop_web.w1", "echo").returncode, 0)
+
+
+def test_a_command_never_takes_truncated_input_for_complete(site):
+    script = f"head -n 1; cat >/dev/null; echo >{DATA}/completed"
+    with site.started("shop_db", "sh", "-c", script) as process:
+        process.stdin.write(b"first part\n")
+        read_until(process.stdout.fileno(), b"first part")
+        process.kill()
+    site.await_no_leftovers()
+    assert "completed" not in site.shell(f"swarm service exec shop_db ls {DATA}").stdout
+
+
+def test_compose_warns_of_a_second_writer(site):
+    node = site.node_of("shop_db")
+    shutil.copytree(site.project, site.folder / "copy", dirs_exist_ok=True)
+    compose = f"ssh {node} docker-compose --project-directory={site.folder / 'copy'}"
+    try:
+        said = site.shell(f"{compose} create db 2>&1").stdout
+        assert "service shop_db is running, and also writes to shop_data" in said
+        assert "swarm service run shop_SERVICE" in said
+    finally:
+        site.shell(f"{compose} rm --force")
+
+
+def test_a_volume_moves_as_the_manual_describes(site):
+    old = site.node_of("shop_db")
+    new = {"m1": "w1", "w1": "m1"}[old]
+    site.shell(f"swarm service exec shop_db sh -c 'echo moved >{DATA}/mark'")
+    recipe = example("move-volume").replace("w1", "OLD").replace("w2", new).replace("OLD", old)
+    moved = site.shell(recipe.replace("--entrypoint tar", "--entrypoint 'busybox tar'"))
+    assert "is running" not in moved.stderr
+    assert "keep" in site.shell("swarm deploy", directory=site.project).stdout
+    assert site.node_of("shop_db") == new
+    assert site.shell(f"swarm service exec shop_db cat {DATA}/mark").stdout == "moved\n"
+
+
+def test_a_project_is_removed_with_its_volumes_as_the_manual_describes(site, tmp_path):
+    (tmp_path / "compose.yaml").write_text(
+        "services: {app: {image: busybox, pull_policy: never, deploy: {replicas: 0},"
+        " volumes: ['data:/data']}}\nvolumes: {data: {}}"
+    )
+    site.shell("swarm deploy -p gone; swarm service run gone_app.w1 echo", directory=tmp_path)
+    site.shell("swarm stack rm gone")
+    site.await_no_leftovers()
+    assert "gone_data" in site.hosts.docker("w1", "volume", "ls")
+    command = example("remove-project-volumes").replace("shop", "gone")
+    site.shell(f"for node in m1 w1; do ssh $node {shlex.quote(command)}; done")
+    assert "gone_data" not in site.hosts.docker("w1", "volume", "ls")
+
+
+def test_pull_policies_choose_between_the_registry_and_the_source(site, tmp_path):
+    def publish(name, page):
+        image = Image(layers=[Blob.of(busybox_image(page))], config={"Env": ["PATH=/bin"]})
+        return registry.publish(f"{name}:1", image)
+
+    def pages(*flags, **services):
+        for service in services.values():
+            service["deploy"] = {"replicas": 0}
+        project = {"name": "pulls", "services": services}
+        (tmp_path / "compose.yaml").write_text(json.dumps(project))
+        site.shell(f"swarm deploy {' '.join(flags)}", directory=tmp_path)
+        results = {key: site.run(f"pulls_{key}.m1", "cat", "/www/index.html") for key in services}
+        return {key: result.stdout.strip() or result.stderr for key, result in results.items()}
+
+    (tmp_path / "Dockerfile").write_text("FROM busybox\nCOPY index.html /www/\n")
+    (tmp_path / "index.html").write_text("source")
+    with Registry(site.lab.state, public=True) as registry:
+        site.hosts.docker("m1", "pull", publish("stale", "pulled"))
+        services = {
+            "default": {"image": publish("default", "old"), "build": "."},
+            "always": {"image": publish("always", "old"), "build": ".", "pull_policy": "always"},
+            "absent": {"image": f"{ADDRESS}/none:1", "build": ".", "pull_policy": "missing"},
+            "sourceless": {"image": publish("sourceless", "old"), "build": "./elsewhere"},
+            "stale": {"image": publish("stale", "newer")},
+            "periodic": {"image": publish("periodic", "old"), "pull_policy": "every_1s"},
+        }
+        assert pages(**services) == {
+            **dict.fromkeys(("default", "absent"), "source"),
+            **dict.fromkeys(("always", "sourceless", "periodic"), "old"),
+            "stale": "pulled",
+        }
+        for name in ("always", "sourceless", "periodic"):
+            publish(name, "new")
+        second = {key: services[key] for key in ("always", "sourceless", "periodic")}
+        second["unbuilt"] = {"image": publish("unbuilt", "new"), "build": "."}
+        assert pages("--no-build", **second) == {
+            **dict.fromkeys(second, "new"),
+            "sourceless": "old",
+        }
