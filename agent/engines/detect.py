@@ -5,9 +5,6 @@ Nothing here imports the HTTP library, so that a host without an engine never lo
 
 from __future__ import annotations
 
-import os
-import socket
-import struct
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -58,29 +55,3 @@ def find_engine(chosen: Path | None = None) -> Path | None:
     """
     candidates = SOCKETS if chosen is None else (chosen,)
     return next((path for path in candidates if path.is_socket()), None)
-
-
-def below(root: Path, path: str) -> Path:
-    """Return an absolute path of the engine as this process sees it, given the engine's root."""
-    # /var/run is an absolute symbolic link, which would resolve outside that root.
-    return root / path.replace("/var/run/", "/run/", 1).lstrip("/")
-
-
-def root_of(path: Path) -> Path:
-    """Return the root directory of the process that serves a socket, as this process sees it.
-
-    Docker may run in a mount namespace of its own, for example as a snap.
-
-    Raises:
-        OSError: no process is listening on the socket.
-    """
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
-        client.setblocking(False)  # an engine that hangs may have a full backlog
-        client.connect(str(path))
-        credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
-    pid, _, _ = struct.unpack("3i", credentials)
-    if pid == 0 or os.path.samestat(
-        Path(f"/proc/{pid}/ns/mnt").stat(), Path("/proc/self/ns/mnt").stat()
-    ):
-        return Path("/")
-    return Path(f"/proc/{pid}/root")

@@ -13,7 +13,6 @@ import structlog
 
 from agent.dns.service import DnsService
 from agent.engines import plugin, resolver
-from agent.engines.detect import root_of
 from agent.engines.docker import Docker
 from agent.engines.driver import Driver, check_docker_labels
 from agent.engines.host import CONNECTED, HostEngine
@@ -24,6 +23,7 @@ from agent.networks import NetnsOwner, Networks, NetworksGate
 from agent.session.service import Session
 from swarm.docker.client import EngineError
 from swarm.errors import InvalidArgumentError, SwarmError
+from swarm.linux.peers import root_of
 from swarm.settings.policy import OUTBOUND
 
 RETRY: Final = 1.0

@@ -24,7 +24,7 @@ from typing import Any, Final
 import structlog
 
 from agent.dns.redirect import ADDRESS as ENGINE_RESOLVER
-from agent.engines.detect import TASK_OPTION, below
+from agent.engines.detect import TASK_OPTION
 from agent.engines.docker import SHORT_ID, Container
 from agent.engines.hosts_file import remove_address, unmap_address
 from agent.engines.links import NAME_OPTION, await_link, name_prefix, rename_link
@@ -43,6 +43,7 @@ from swarm.errors import (
     UnavailableError,
 )
 from swarm.linux.netns import netns_exists
+from swarm.linux.peers import below
 from swarm.settings import policy
 from swarm.util.ip import parse_interface
 

@@ -19,11 +19,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
-from agent.engines.detect import DOCKER, PODMAN, Event, find_engine, root_of
+from agent.engines.detect import DOCKER, PODMAN, Event, find_engine
 from agent.supervision import first_of
 from agent.watched import Watched, next_poll
 from swarm.contract import ENGINE_PROBLEM_PREFIX
 from swarm.errors import SwarmError, UnavailableError
+from swarm.linux.peers import root_of
 from swarm.reports.problems import status_message
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ import structlog
 
 from agent.dns.redirect import ADDRESS as ENGINE_RESOLVER
 from agent.engines import sandboxes
-from agent.engines.detect import TASK_LABEL, Event, below
+from agent.engines.detect import TASK_LABEL, Event
 from agent.engines.docker import SHORT_ID, Docker, read_container
 from agent.engines.host import CONNECTED, HostEngine
 from agent.engines.networks import EngineNetworks
@@ -27,6 +27,7 @@ from agent.supervision import cancel
 from swarm.docker.client import EngineError
 from swarm.errors import SwarmError
 from swarm.linux.netns import netns_exists
+from swarm.linux.peers import below
 from swarm.model import Network, TaskState
 
 RETRY: Final = 1.0

@@ -15,11 +15,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from agent.engines.detect import below
 from agent.engines.docker import PING_SECONDS, Docker
 from agent.processes import readable
 from swarm.docker import process
 from swarm.linux import libc
+from swarm.linux.peers import below
 
 MOUNT_ATTEMPTS: Final = 100
 MOUNT_PAUSE: Final = 0.002

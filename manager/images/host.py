@@ -13,7 +13,7 @@ from swarm.api.overswarm.v1.local_pb2 import InfoRequest
 from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
 from swarm.errors import SwarmError
-from swarm.linux.peers import root_of
+from swarm.linux.peers import below, root_of
 from swarm.net import grpc_options
 
 AGENT_SECONDS: Final = 2.0
@@ -44,7 +44,7 @@ class HostSockets:
                 self._containerd[engine.path] = engine.containerd()
             if known := self._containerd[engine.path]:
                 address, namespace = known
-                return root_of(engine.path) / address.lstrip("/"), namespace
+                return below(root_of(engine.path), address), namespace
         return None
 
     def forget(self) -> None:

@@ -26,3 +26,9 @@ def root_of(path: Path) -> Path:
     ):
         return Path("/")
     return Path(f"/proc/{pid}/root")
+
+
+def below(root: Path, path: str) -> Path:
+    """Return an absolute path of the engine as this process sees it, given the engine's root."""
+    # /var/run is an absolute symbolic link, which would resolve outside that root.
+    return root / path.replace("/var/run/", "/run/", 1).lstrip("/")

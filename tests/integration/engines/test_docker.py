@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from agent.engines.detect import root_of
 from agent.engines.docker import read_container
 from agent.networks.attachment import MAX_ALIASES, MAX_LINKS
+from swarm.linux.peers import root_of
 
 ID = "c" * 64
 
