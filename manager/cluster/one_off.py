@@ -6,12 +6,12 @@ starts the task only then.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from manager.cluster.annotations import MAX_NAME
-from manager.cluster.features import lacks, require_feature
+from manager.cluster.features import MAX_NAMED, lacks, require_feature
 from manager.cluster.homes import homes_of
 from manager.cluster.service_spec import check_service_spec, service_networks
 from manager.cluster.services import create_service
@@ -20,6 +20,7 @@ from manager.store import Transaction, View, name_of
 from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.contract import STICKY_LABEL
+from swarm.docker.task_templates import expand_container
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
 from swarm.features import Feature
 from swarm.model import (
@@ -140,6 +141,42 @@ def candidates(view: View, replica: Replica) -> list[str]:
         return []
     nodes = [node.id for node in view.nodes if satisfies(spec.task.placement, node)]
     return nodes if len(nodes) > 1 else []
+
+
+def volume_names(replica: Replica) -> tuple[str, ...]:
+    """Return the names of a replica's local volumes, with their templates expanded."""
+    spec = replica.service.spec
+    task = Task(
+        service_id=replica.service.id, slot=replica.slot, service_annotations=spec.annotations
+    )
+    container = specs_pb2.ContainerSpec(mounts=local_mounts(spec))
+    mounts = expand_container(container, task, NodeDescription()).mounts
+    return tuple(mount.source for mount in mounts if mount.type == specs_pb2.MOUNT_TYPE_VOLUME)
+
+
+def choose_node(
+    view: View, replica: Replica, nodes: Collection[str], has_data: Mapping[str, bool]
+) -> Replica:
+    """Return a replica with the one of ``nodes`` that has its volumes, or as it is if none has.
+
+    ``has_data`` has the answers of the nodes that could be asked.
+
+    Raises:
+        PreconditionError: only the user can tell where the data is.
+    """
+    holders = [node_id for node_id in nodes if has_data.get(node_id)]
+    if len(holders) == 1:
+        return replace(replica, node_id=holders[0])
+    mounts = filter(is_local_data, specs.mounts_of(replica.service.spec.task))
+    has_paths = any(mount.type == specs_pb2.MOUNT_TYPE_BIND for mount in mounts)
+    possible = holders or [node_id for node_id in nodes if has_paths or node_id not in has_data]
+    if not possible:
+        return replica
+    names = sorted(name_of(node) or node.id for node in map(view.nodes.require, possible))
+    raise PreconditionError(
+        f"the data of {replica.name} may be on {', '.join(names[:MAX_NAMED])}"
+        f"{', ...' if len(names) > MAX_NAMED else ''}: name a node, as in {replica.name}.{names[0]}"
+    )
 
 
 def _may_move(spec: ServiceSpec) -> bool:

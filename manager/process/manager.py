@@ -276,7 +276,7 @@ class Manager:
             listen=[self.config.listen],
         )
         replicator = await self._open_images(identity)
-        one_off_jobs = OneOffJobs(client)
+        one_off_jobs = OneOffJobs(client, diagnostics)
         services = manager_services(
             client,
             replication=replication,

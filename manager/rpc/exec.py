@@ -146,7 +146,7 @@ class Exec:
         opened = _checked(first.open)
         opened.starts_task = True
         replica = one_off.find_replica(await self._client.read(), opened.container)
-        replica = await self._one_off_jobs.locate(replica)
+        replica = await self._one_off_jobs.locate(replica, caller)
         writers = await self._one_off_jobs.remaining_writers(replica)
         has_command = bool(opened.argv or opened.entrypoint.words)
         for warning in one_off.judge_writers(replica, writers, has_command=has_command):

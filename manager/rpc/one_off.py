@@ -18,11 +18,18 @@ from manager.cluster.one_off import Replica, Writer
 from manager.cluster.services import remove_service
 from manager.cluster.tasks import is_assigned
 from manager.rpc.access import Caller, derived_id
+from manager.rpc.diagnostics import Diagnostics
 from manager.rpc.requests import StoreClient
 from manager.store import Transaction, name_of
+from swarm.api import codec
+from swarm.api.overswarm.v1.diagnostics_pb2 import AskRequest
 from swarm.errors import InvariantError, PreconditionError, SwarmError
 from swarm.model import Service, Task
+from swarm.reports.facts import InventoryQuestion, Question
 from swarm.settings.local_data import is_sticky
+
+ANSWER_SECONDS: Final = 10.0
+"""How long the nodes have to say whether they have a volume."""
 
 WAIT_SECONDS: Final = 30.0
 """How long a one-off task waits for other writers that are stopping, and then for a node."""
@@ -38,8 +45,9 @@ class OneOffJobs:
     Only this process knows them, so a new leader removes the jobs of the previous one.
     """
 
-    def __init__(self, client: StoreClient) -> None:
+    def __init__(self, client: StoreClient, diagnostics: Diagnostics) -> None:
         self._client = client
+        self._diagnostics = diagnostics
         self._attended: set[str] = set()
         self._client_left = asyncio.Event()
 
@@ -70,17 +78,23 @@ class OneOffJobs:
             if batch is None or any(one_off.is_one_off(job.spec) for job in jobs):
                 self._client_left.set()
 
-    async def locate(self, replica: Replica) -> Replica:
-        """Return a replica with the node that has its data, or raise if that is unknown."""
-        view = self._client.store.view
-        nodes = one_off.candidates(view, replica)
+    async def locate(self, replica: Replica, caller: Caller) -> Replica:
+        """Ask the nodes for a replica's volumes, unless the managers know where its data is."""
+        nodes = one_off.candidates(self._client.store.view, replica)
         if not nodes:
             return replica
-        example = min(name_of(view.nodes.require(node_id)) or node_id for node_id in nodes)
-        raise PreconditionError(
-            f"service {replica.name} has no task that shows which node has its data: name the"
-            f" node, as in {replica.name}.{example}"
-        )
+        has_data: dict[str, bool] = {}
+        if volumes := one_off.volume_names(replica):
+            question = codec.encode(Question(inventory=InventoryQuestion(volumes=volumes)))
+            request = AskRequest(node_ids=nodes, question=question, timeout=ANSWER_SECONDS)
+            async with contextlib.aclosing(self._diagnostics.Ask(request, caller)) as answers:
+                async for answer in answers:
+                    inventory = answer.facts.inventory
+                    if not answer.error and not inventory.volumes_error:
+                        has_data[answer.node_id] = bool(inventory.volumes)
+        else:
+            has_data = dict.fromkeys(nodes, False)
+        return one_off.choose_node(self._client.store.view, replica, nodes, has_data)
 
     async def remaining_writers(self, replica: Replica) -> list[Writer]:
         """Return the tasks that write to a replica's data, after waiting for those that stop."""

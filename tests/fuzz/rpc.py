@@ -144,12 +144,13 @@ class Manager:
             Scheduler(self.store, clock).run,
         )
         self.duties += [self.loop.spawn(duty()) for duty in duties]
+        diagnostics = Diagnostics(client)
         services = manager_services(
             client,
             replication=log,
             raft=None,
             dispatcher=dispatcher,
-            diagnostics=Diagnostics(client),
+            diagnostics=diagnostics,
             clock=clock,
             root=b"",
             managers=dict,
@@ -158,7 +159,7 @@ class Manager:
             apply_autolock=_accept,
             evacuate=_accept,
             prepare_log=_accept,
-            one_off_jobs=OneOffJobs(client),
+            one_off_jobs=OneOffJobs(client, diagnostics),
         )
         self.methods = [
             (each, method)

@@ -182,6 +182,14 @@ def test_a_task_has_the_secrets_data_and_identity_of_its_service(site):
     assert (denied.returncode, "can't connect" in denied.stderr) == (1, True), denied.stderr
 
 
+def test_the_volume_of_a_service_without_tasks_is_found(site):
+    site.shell("docker service create -d --name=idle --replicas=0 --mount=src=notes,dst=/n busybox")
+    site.shell("echo found | swarm service run idle.w1 sh -c 'cat >/n/note'")
+    assert site.run("idle", "cat", "/n/note").stdout == "found\n"
+    site.hosts.docker("m1", "volume", "create", "notes")
+    assert "may be on m1, w1: name a node" in site.run("idle", "echo").stderr
+
+
 def test_an_image_needs_no_shell_and_failures_are_explained(site):
     assert site.run("shop_bare.w1", "{{.Task.ID}}").stdout == "no shell: {{.Task.ID}}\n"
     missing = site.run("--entrypoint=sh", "shop_bare.w1")

@@ -153,6 +153,26 @@ def test_the_node_is_that_of_the_data(replicas):
             place_of(reference)
 
 
+def test_without_a_task_or_a_home_the_nodes_answers_decide(replicas):
+    def choose(name, **has_data):
+        replica = one_off.find_replica(replicas.view, name)
+        nodes = one_off.candidates(replicas.view, replica)
+        return one_off.choose_node(replicas.view, replica, nodes, has_data).node_id
+
+    add_service(replicas, volume="data-{{.Task.Slot}}")
+    assert one_off.volume_names(one_off.find_replica(replicas.view, "db")) == ("data-1",)
+    assert choose("db", n1=False, n2=True) == "n2"
+    assert choose("db", n1=False, n2=False) == ""
+    with pytest.raises(PreconditionError, match=r"may be on n1, n2: name a node, as in db\.n1"):
+        choose("db", n1=True, n2=True)
+    with pytest.raises(PreconditionError, match="may be on n2:"):
+        choose("db", n1=False)
+    path = {"type": "MOUNT_TYPE_BIND", "source": "/srv/files", "target": "/files"}
+    add_service(replicas, "files", container={"mounts": [path]})
+    with pytest.raises(PreconditionError, match="may be on n1, n2:"):
+        choose("files", n1=False, n2=False)
+
+
 def test_only_writers_of_the_same_files_count(replicas):
     add_service(replicas, nodes=["n1"])
     add_service(replicas, "backup", nodes=["n1"])
