@@ -19,6 +19,7 @@ from swarm.api.docker.swarmkit.types_pb2 import PortConfig
 from swarm.errors import InvalidArgumentError
 from swarm.settings import allowlists, policy
 from swarm.settings.labels import Place, invalid_values, mode_errors
+from swarm.settings.network_options import is_bridged
 from swarm.settings.policy import ALLOW, STACK_LABEL, Client, Kind, Mode, Rule
 from swarmctl.label_warnings import (
     IgnoredLabel,
@@ -35,6 +36,7 @@ SERVICE: Final = "service"
 NETWORK: Final = "network"
 
 _PROTOCOLS: Final[Mapping[int, str]] = dict(enumerate(policy.PORT_PROTOCOLS))
+_BRIDGED: Final = "a bridged network cannot have a policy: use a routed one, or remove the rules"
 _UNCHANGED: Final = "deploying a stack does not change an existing network, so "
 
 
@@ -200,7 +202,8 @@ class Specs:
         targets = policy.targets_of(network.annotations.labels)
         if targets and _mode(network) is Mode.OPEN:
             text = f"network {name} is open, so its rules have no effect"
-            yield subject.finding(Fault.OPEN, text, _enforce(name))
+            fix = _BRIDGED if _is_bridged(network) else _enforce(name)
+            yield subject.finding(Fault.OPEN, text, fix)
         for target, text in sorted(targets.items()):
             if target in self.services:
                 yield subject.finding(
@@ -230,7 +233,7 @@ class Specs:
             Mode.ENFORCE in modes.values() and _only_confirms(rules, spec.endpoint.ports)
         ):
             yield from _not_enforced(
-                subject, modes, self._by_id.keys(), in_stack=bool(_stack(spec))
+                subject, modes, self.networks, self._by_id.keys(), in_stack=bool(_stack(spec))
             )
             yield from self._unmatched(subject, name, rules, _stack(spec), networks)
         if set(modes.values()) - {Mode.OPEN}:
@@ -335,7 +338,12 @@ def _unchanged(wanted: NetworkSpec, present: NetworkSpec) -> Iterator[Finding]:
 
 
 def _not_enforced(
-    subject: _Subject, modes: Mapping[str, Mode], planned: Container[str], *, in_stack: bool
+    subject: _Subject,
+    modes: Mapping[str, Mode],
+    networks: Mapping[str, NetworkSpec],
+    planned: Container[str],
+    *,
+    in_stack: bool,
 ) -> Iterator[Finding]:
     """Yield a finding for each of a service's networks that is not in enforce mode.
 
@@ -348,6 +356,8 @@ def _not_enforced(
             fix = _UNCHANGED + fix
         if network in planned:
             fix = f"create it with the label {policy.MODE}=enforce, or later {_enforce(network)}"
+        if _is_bridged(networks[network]):
+            fix = _BRIDGED
         if mode is Mode.AUDIT:
             text = (
                 f"network {network} is in audit mode, so the rules of {service} refuse nothing"
@@ -425,6 +435,11 @@ def _ports(port: PortConfig, number: int) -> policy.Ports:
 def _has(rules: Iterable[Rule], port: PortConfig, number: int) -> bool:
     protocol = _ports(port, number).protocol
     return any(port_range.matches(protocol, number) for rule in rules for port_range in rule.ports)
+
+
+def _is_bridged(network: NetworkSpec) -> bool:
+    options = network.driver_config.options
+    return is_bridged({key.lower(): value for key, value in options.items()})
 
 
 def _enforce(network: str) -> str:

@@ -205,3 +205,10 @@ def test_the_members_of_an_external_network_are_known_only_in_a_cluster():
     stack = Specs([db], unknown=["back"])
     assert [each.is_problem for each in Specs().of_stack(stack)] == [False, False]
     assert [each.is_problem for each in cluster().of_stack(stack)] == [True]
+
+
+def test_no_policy_is_advised_for_a_bridged_network():
+    driver = {"name": "overlay", "options": {"overswarm.l2": "true"}}
+    networks = (*NETWORKS, network("lan", "open", driver_config=driver))
+    (finding,) = found(service("web", "none", networks=("lan",)), networks=networks)
+    assert "cannot have a policy" in finding.fix
