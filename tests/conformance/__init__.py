@@ -16,7 +16,7 @@ only the commands, and review what was recorded::
     > --quiet                 its next line
       ID                      Docker's output, both streams
       [exit 1]                its exit code, unless that is 0
-    ! Topic                   Overswarm differs on purpose: "Topic" is a row of the table in
+    ! Topic                   Overswarm differs on purpose: "Topic" is a row of a table in
                               docs/reference/differences.md
       ...                     Overswarm's output; "RECORD=overswarm" fills it in
 

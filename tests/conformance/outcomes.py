@@ -57,6 +57,6 @@ def first_column(text: str) -> list[str]:
 
 
 def documented(heading: str) -> list[str]:
-    """Return the topics in a section of the page of differences."""
-    _, section = DIFFERENCES.read_text().split(f"\n## {heading}\n")
-    return first_column(section.partition("\n## ")[0])
+    """Return the topics in a subsection of the page of differences."""
+    _, section = DIFFERENCES.read_text().split(f"\n### {heading}\n")
+    return first_column(section.partition("\n#")[0])

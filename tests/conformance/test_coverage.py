@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from conformance import swarms
+from conformance import outcomes, swarms
 from conformance.numeric_fields import SPECS, numeric_paths
 from conformance.scenario import load_all
 from swarm.api.docker.swarmkit import specs_pb2
@@ -23,8 +23,7 @@ from swarm.docker.json_fields import FORMS
 
 SCENARIOS = load_all()
 STEPS = [step for scenario in SCENARIOS for step in scenario.steps]
-DOCUMENT = Path(__file__).parents[2] / "docs/reference/differences.md"
-COMPOSE_PAGE = DOCUMENT.with_name("compose.md")
+COMPOSE_PAGE = Path(__file__).parents[2] / "docs/reference/compose.md"
 
 NOT_IN_JSON = {
     "Annotations.indices",
@@ -215,8 +214,10 @@ def test_a_claimed_field_is_set_and_has_its_own_evidence(scenario):
 
 
 def test_the_differences_are_exactly_the_documented_ones():
-    section = DOCUMENT.read_text().partition("## What is different\n")[2].partition("\n## ")[0]
-    topics = set(re.findall(r"^\| (.+?) \|", section, re.MULTILINE)) - {"Topic"}
+    topics = {
+        *outcomes.documented("Missing and stricter settings"),
+        *outcomes.documented("Commands and the API"),
+    }
     steps = [step for step in STEPS if step.topic]
     assert not [step.command for step in steps if step.docker == step.overswarm]
     assert {step.topic for step in steps} == topics

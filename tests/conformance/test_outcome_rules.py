@@ -51,7 +51,7 @@ def test_a_listed_gain_must_be_kept():
 
 def test_the_losses_are_exactly_the_documented_ones():
     worse = [step for step in STEPS if outcomes.worse_lines(step.overswarm, step.docker)]
-    losses = set(outcomes.documented("Losses"))
+    losses = set(outcomes.documented("Worse outcomes of failures"))
     assert {step.topic for step in worse} == losses
     assert worse == [step for step in STEPS if step.topic in losses]
 
@@ -59,12 +59,12 @@ def test_the_losses_are_exactly_the_documented_ones():
 def test_the_other_differences_are_documented():
     topics = {step.topic for step in STEPS if step.topic}
     assert topics <= set(outcomes.first_column(outcomes.DIFFERENCES.read_text()))
-    assert topics >= set(outcomes.documented("Failures"))
+    assert topics >= set(outcomes.documented("Better outcomes of failures"))
     assert not [step.command for step in STEPS if step.topic and step.overswarm == step.docker]
 
 
 def test_every_documented_failure_has_a_scenario():
-    rows = outcomes.first_column(FAILURES.read_text())
+    rows = outcomes.first_column(FAILURES.read_text().partition("\n## ")[0])
     assert {row for step in STEPS for row in step.rows} == set(rows)
 
 

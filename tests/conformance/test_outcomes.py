@@ -68,7 +68,7 @@ def test_traefik_is_seen_to_use_a_dead_node_of_release_0_5(tmp_path):
 
 
 def objections(results):
-    losses = outcomes.documented("Losses")
+    losses = outcomes.documented("Worse outcomes of failures")
     return [
         f"{objection}\n{step.difference(output)}"
         for step, output in results
