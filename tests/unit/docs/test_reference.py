@@ -19,7 +19,7 @@ def subcommands(group):
 
 
 def test_limits_are_those_of_the_code():
-    page = (DOCS / "reference/limits.md").read_text()
+    page = "".join(page.read_text() for page in DOCS.glob("*/*.md"))
     limits = re.findall(r"([\d,]+)( \w+)?<!--([\w.]+)-->", page)
     assert len(limits) == len(re.findall(r"<!--\w", page)) > 0
     documented = {name: int(value.replace(",", "")) * UNITS[unit] for value, unit, name in limits}
