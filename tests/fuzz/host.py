@@ -20,6 +20,7 @@ from agent.diagnostics import answers
 from agent.engines import driver
 from agent.engines.cni import requests, server
 from agent.engines.docker import Container
+from agent.engines.host import HostEngine
 from agent.networks import Networks, NetworksGate
 from agent.ports import hostports
 from agent.runtime.spec import decode_spec, encode_spec, validate
@@ -227,7 +228,9 @@ def question(data: bytes) -> None:
         return ConnectionFacts()
 
     async def use(networks: Networks) -> None:
-        member: Any = SimpleNamespace(networks=lambda: networks, running=None, info=None)
+        member: Any = SimpleNamespace(
+            networks=lambda: networks, running=None, info=None, engine=HostEngine(Path("/nowhere"))
+        )
         runtime: Any = SimpleNamespace(list=list)
         if not asked.HasField("node"):
             found = await _attempt(

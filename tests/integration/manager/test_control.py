@@ -137,9 +137,8 @@ class TestAttach:
         assert code == "RESOURCE_EXHAUSTED", text
         assert len(swarm.view.tasks) == 4
 
-    async def test_paused_and_drained_nodes_accept_no_attachments(
-        self, swarm: Any, code_of: Code
-    ) -> None:
+    async def test_paused_and_drained_nodes_accept_attachments(self, swarm: Any) -> None:
+        """Availability concerns services. A standalone container must be able to restart."""
         await swarm.network("web")
         engine = await swarm.worker()
         await engine.register()
@@ -154,9 +153,9 @@ class TestAttach:
                     node_id=node.id, node_version=node.meta.version, spec=node.spec
                 )
             )
-            code, text = await code_of(engine.attach("web"))
-            assert code == "FAILED_PRECONDITION"
-            assert "availability" in text
+            added = await engine.attach("web")
+            assert added != kept
+            await engine.detach(added)
         await engine.detach(kept)
 
     async def test_a_node_without_an_overlay_driver_is_refused(
