@@ -25,6 +25,7 @@ Start with ``task``, which implements this lifecycle.
 - ``one_off``, ``one_off_image``: the containers of ``service run``, which wait for their client.
 - ``devices``: the devices and privileges that this node offers.
 - ``health``, ``startup``, ``listening``: detect when a task is ready for connections.
+- ``own_names``: lets a health check call its own task by name.
 
 Containers are labelled with the id of their task, so a restarted agent finds running tasks.
 

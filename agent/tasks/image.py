@@ -39,11 +39,12 @@ from agent.tasks.host import ImageHost
 from agent.tasks.init_process import InitProcess
 from agent.tasks.names import container_name
 from agent.tasks.outage import OutageGuard
+from agent.tasks.own_names import own_hosts
 from agent.tasks.podman_wiring import PodmanWiring
 from agent.tasks.restart import RESTART_SECONDS, RestartWatch
 from agent.tasks.secrets import TaskFiles
 from agent.tasks.spec import workload_id
-from agent.tasks.startup import Startup, own_hosts
+from agent.tasks.startup import Startup
 from agent.tasks.wiring import Wiring
 from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2
@@ -286,7 +287,7 @@ class ImageContainer:
                 await engine.api.call("POST", "/volumes/create", volume)
         network = await self._wiring.prepare(self._spec)
         if self._startup is not None and (command := await self._health_command(engine)):
-            hosts = own_hosts(self._task, command, self._spec.hosts)
+            hosts = own_hosts(self._task, command, self._spec.hosts, self._spec.hostname)
             network = replace(network, hosts=(*network.hosts, *hosts))
         secrets = {}
         if self._spec.secrets or self._spec.configs:

@@ -10,20 +10,17 @@ import asyncio
 import contextlib
 import signal
 import time
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
 from agent.engines.adapter import Adapter
-from agent.networks.allocation import allocated_addresses
 from agent.runtime.spec import State
 from agent.tasks.container import Command, Observed
-from agent.tasks.endpoints import overlays
 from agent.tasks.engine_exec import execute
 from agent.tasks.health import Health
 from swarm.errors import SwarmError
 from swarm.model import Task, TaskState
-from swarm.settings.compose import HealthMode, container_names, is_host_name
+from swarm.settings.compose import HealthMode
 
 MIN_PAUSE: Final = 1.0
 MAX_PAUSE: Final = 30.0
@@ -98,32 +95,6 @@ class Startup:
     def _pause(self) -> float:
         elapsed = self._checked_at - (self._began_at or self._checked_at)
         return min(max(elapsed * PAUSE_SHARE, MIN_PAUSE), MAX_PAUSE)
-
-
-def own_hosts(task: Task, command: Sequence[str], taken: Sequence[str]) -> tuple[str, ...]:
-    """Return lines for ``/etc/hosts`` that lead a task's service names to the task itself.
-
-    The service's virtual address does not lead to it until it is healthy. Without such an address,
-    tasks may look for each other by these names, so only those in the check's ``command`` are
-    redirected. Names in the lines ``taken`` are left alone.
-    """
-    has_virtual_ip = task.endpoint is not None and any(
-        vip.addr for vip in task.endpoint.virtual_ips
-    )
-    listed = {name for line in taken for name in line.split()}
-    service = task.service_annotations
-    lines = []
-    for assigned in overlays(task):
-        if assigned.network.spec.ingress:
-            continue
-        shared = [service.name, *assigned.aliases]
-        if not has_virtual_ip:
-            shared = [name for name in shared if any(name in word for word in command)]
-        names = [*shared, *container_names(service.labels, task.slot)]
-        names = [name for name in dict.fromkeys(names) if is_host_name(name) and name not in listed]
-        for address in allocated_addresses(assigned) if names else ():
-            lines.append(" ".join((address.partition("/")[0], *names)))
-    return tuple(lines)
 
 
 async def _run(engine: Adapter, container_id: str, health: Health) -> tuple[int | None, str]:

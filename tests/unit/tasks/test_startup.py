@@ -10,8 +10,10 @@ from agent.runtime.spec import State
 from agent.tasks.container import Observed
 from agent.tasks.endpoints import task_endpoints
 from agent.tasks.health import Health
-from agent.tasks.startup import MAX_OUTPUT, MIN_PAUSE, Startup, own_hosts
+from agent.tasks.own_names import own_hosts
+from agent.tasks.startup import MAX_OUTPUT, MIN_PAUSE, Startup
 from swarm import model
+from swarm.settings.addressing import DISCOVERY
 from swarm.settings.compose import CONTAINER_NAME, HealthMode
 
 TASK = model.Task(
@@ -20,7 +22,11 @@ TASK = model.Task(
     service_annotations=model.Annotations(name="shop_web", labels={CONTAINER_NAME: "shop-web"}),
     networks=(
         model.NetworkAttachment(
-            network=model.Network(id="net"), addresses=("10.0.1.7/24",), aliases=("web", "a b")
+            network=model.Network(
+                id="net", spec=model.NetworkSpec(annotations=model.Annotations(name="lan"))
+            ),
+            addresses=("10.0.1.7/24",),
+            aliases=("web", "a b"),
         ),
     ),
 )
@@ -79,16 +85,43 @@ def test_the_output_is_limited():
     assert output.health_output == "x" * (MAX_OUTPUT - 3) + "end"
 
 
+def on_lan(*names):
+    return {*names, *(f"{name}.lan" for name in names)}
+
+
+OWN = on_lan("shop-web-2", "shop_web.2", "web.2", "shop_web.2.t1")
+BALANCED = replace(
+    TASK,
+    endpoint=model.Endpoint(virtual_ips=(model.VirtualIP(network_id="net", addr="10.0.1.2/24"),)),
+)
+
+
+def redirected(task, check="check", taken=(), hostname=""):
+    (line,) = own_hosts(task, ["sh", "-c", check], taken, hostname)
+    address, *names = line.split()
+    assert address == "10.0.1.7"
+    return set(names)
+
+
 def test_the_own_names_lead_to_the_task():
-    endpoint = model.Endpoint(virtual_ips=(model.VirtualIP(network_id="net", addr="10.0.1.2/24"),))
-    balanced = replace(TASK, endpoint=endpoint)
-    assert own_hosts(balanced, ["check"], []) == ("10.0.1.7 shop_web web shop-web-2",)
-    assert own_hosts(balanced, ["check"], ["1.2.3.4 web"]) == ("10.0.1.7 shop_web shop-web-2",)
+    names = OWN | on_lan("shop_web", "web")
+    assert redirected(BALANCED) == names
+    assert redirected(BALANCED, taken=["1.2.3.4 web"]) == names - {"web"}
+    assert redirected(BALANCED, hostname="front") == names | {"front.lan"}
+    assert redirected(BALANCED, "wget http://web.lan./") == names | {"web.lan."}
 
 
-def test_round_robin_names_stay_unless_the_check_needs_them():
-    assert own_hosts(TASK, ["check"], []) == ("10.0.1.7 shop-web-2",)
-    assert own_hosts(TASK, ["wget", "http://web/"], []) == ("10.0.1.7 web shop-web-2",)
+@pytest.mark.parametrize("name", sorted(on_lan("web", "shop_web", "tasks.web", "tasks.shop_web")))
+def test_round_robin_names_stay_unless_the_check_needs_them(name):
+    assert redirected(TASK) == OWN
+    assert redirected(TASK, f"ping -h{name.upper()}") == OWN | {name}
+    assert name in redirected(BALANCED, f"wget http://{name}/")
+
+
+def test_early_discovery_keeps_the_names_of_all_tasks():
+    early = model.Annotations(name="shop_web", labels={DISCOVERY: "early"})
+    names = redirected(replace(TASK, service_annotations=early), "wget tasks.web")
+    assert not names & {"web", "tasks.web"}
 
 
 def test_a_task_has_the_name_of_its_container_under_compose():
