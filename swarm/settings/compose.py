@@ -1,4 +1,4 @@
-"""The service labels by which ``swarm deploy`` asks nodes to treat tasks as Compose would.
+"""The service labels by which ``swarm deploy`` has tasks treated as Compose would treat them.
 
 Changing a label replaces no task, and nodes that do not know these labels ignore them.
 """
@@ -17,6 +17,9 @@ HEALTH: Final = "overswarm.health"
 
 CONTAINER_NAME: Final = "overswarm.container-name"
 """Service label that holds ``PROJECT-SERVICE``. Each task resolves as that name and its slot."""
+
+MAY_FINISH: Final = "overswarm.may-finish"
+"""Service label: a task that exits with status 0, and is not restarted, has succeeded."""
 
 _HOST_NAME: Final = re.compile(r"\w[\w.-]{0,252}", re.ASCII)
 

@@ -337,6 +337,7 @@ LABELS: Final = (
         "overswarm.connectivity", "part of a connectivity test", Place.SERVICE, Place.NETWORK
     ),
     _internal(compose.CONTAINER_NAME, "the name of its containers under Compose", Place.SERVICE),
+    _internal(compose.MAY_FINISH, "exit status 0 is a success, as under Compose", Place.SERVICE),
     _internal("overswarm.job.literal-zero", "a job in which 0 means none", Place.INDEX),
     _internal(
         "overswarm.network",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
+from swarm.api.docker.swarmkit.specs_pb2 import Mount, NetworkSpec, ServiceSpec
 from swarm.contract import STICKY_LABEL
 from swarm.settings import addressing, compose, devices
 from swarm.settings.label_values import boolean_of
@@ -43,8 +43,7 @@ def check_conflicts(project: Project, stack: Stack, cluster: ClusterState) -> No
         _check_devices(service, cluster, report)
         if service.name in cluster.services:
             _check_replacement(service.spec, cluster.services[service.name].spec, report)
-        else:
-            _check_external_volumes(project, service, cluster, report)
+        _check_external_volumes(project, service, cluster, report)
 
 
 def _check_plain_compose(stack: Stack, cluster: ClusterState) -> bool:
@@ -188,18 +187,45 @@ def _check_external(project: Project, cluster: ClusterState, report: Report) -> 
 def _check_external_volumes(
     project: Project, service: StackService, cluster: ClusterState, report: Report
 ) -> None:
-    """Refuse a missing external volume, in whose place a node would create an empty one."""
-    mounted = {mount.source for mount in mounts_of(service.spec)}
-    for name in sorted(mounted.intersection(_external(project, "volume"))):
+    """Report a missing external volume, in whose place a node would create an empty one."""
+    deployed = cluster.services.get(service.name)
+    in_use = set() if deployed is None else {mount.source for mount in mounts_of(deployed.spec)}
+    is_new = deployed is None and service.name not in cluster.homes
+    mounts = {mount.source: mount for mount in mounts_of(service.spec)}
+    for name in sorted(mounts.keys() & set(_external(project, "volume"))):
         if cluster.holders(name):
             continue
-        if service.name not in cluster.homes and not _has_own_constraints(project, service):
+        doubt = _why_it_may_exist(mounts[name], service, cluster)
+        if not doubt and name in in_use:  # This deployment does not make it any worse.
+            report.warn(f"no node has the external volume {name}, so an empty one is created")
+        elif not doubt:
+            report.refuse(f"no node has the external volume {name}: create it, or correct its name")
+        elif is_new and not _has_own_constraints(project, service):
             report.refuse(
                 f"no node is known to have the external volume {name}: create it, or add a"
                 " constraint for the node that has it"
             )
-        elif not cluster.without_volume_list():
-            report.warn(f"no node has the external volume {name}, so an empty one is created")
+        elif "{{" not in name:
+            report.warn(
+                f"the external volume {name} was not found, but {doubt}: if it does not exist, an"
+                " empty one is created"
+            )
+
+
+def _why_it_may_exist(mount: Mount, service: StackService, cluster: ClusterState) -> str:
+    """Return why a volume that no node has listed may exist all the same, or an empty string."""
+    if "{{" in mount.source:
+        return "its name depends on the task"
+    if unknown := cluster.without_volume_list():
+        return f"{cluster.hostnames(unknown)} could not be asked"
+    if not any(may_run_on(service.spec, node) for node in cluster.nodes.values()):
+        return "the service's node may yet join"
+    drivers = {mount.volume_options.driver_config.name}
+    for node in cluster.nodes.values():
+        if node.description and node.description.engine:
+            plugins = node.description.engine.plugins
+            drivers.update(plugin.name for plugin in plugins if plugin.type == "Volume")
+    return "a volume plugin may have it" if drivers - {"", "local"} else ""
 
 
 def _has_own_constraints(project: Project, service: StackService) -> bool:
@@ -271,5 +297,8 @@ def _check_replacement(spec: ServiceSpec, deployed: ServiceSpec, report: Report)
             f" run 'swarm service rm {name}' first"
         )
     for label in sorted(set(labels_of(deployed)) - set(labels_of(spec))):
-        if label.startswith("overswarm.") and label != compose.CONTAINER_NAME:
+        if label.startswith("overswarm.") and label not in {
+            compose.CONTAINER_NAME,
+            compose.MAY_FINISH,
+        }:
             report.warn(f"it loses the label {label}, which the file does not set")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import posixpath
+import re
 from typing import Final
 
 from swarm.api.docker.swarmkit import specs_pb2
@@ -14,6 +15,7 @@ from swarmctl.deploy.model import Project, Report
 from swarmctl.deploy.values import choice, escape_template, file_mode, size
 
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108
+_DRIVE: Final = re.compile(r"[a-zA-Z]:")
 _TMPFS_DEFAULTS: Final = frozenset({"", "rw", "noexec", "nosuid", "nodev"})
 
 
@@ -27,6 +29,7 @@ def mounts(project: Project, key: str, report: Report) -> list[Mount]:
     translated.extend(_mount(project, key, entry, report) for entry in service.get("volumes", ()))
     by_target = {}
     for mount in translated:
+        _check_paths(mount, report)
         target = normal_target(mount.target)
         mount.target = escape_template(target)
         by_target[target] = mount
@@ -36,6 +39,20 @@ def mounts(project: Project, key: str, report: Report) -> list[Mount]:
 def normal_target(path: str) -> str:
     """Normalise a path in a container, so that two spellings do not become two mounts."""
     return posixpath.normpath(posixpath.join("/", path))
+
+
+def _check_paths(mount: Mount, report: Report) -> None:
+    """Report paths that are not absolute, which an engine would refuse under Compose."""
+    source = mount.source if mount.type == specs_pb2.MOUNT_TYPE_BIND else ""
+    if path := next(filter(_DRIVE.match, (source, mount.target)), ""):
+        report.refuse(
+            f"{path} is not an absolute path: Compose takes a single letter for a Windows drive, so"
+            " give the volume a longer name"
+        )
+    elif not mount.target.startswith(("/", "{{")):
+        # Compatibility with 0.5: it mounted these below the root, and so they are not refused.
+        target = normal_target(mount.target)
+        report.warn(f"{mount.target} is not an absolute path, and is mounted at {target}")
 
 
 def _mount(project: Project, key: str, entry: Json, report: Report) -> Mount:

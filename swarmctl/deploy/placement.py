@@ -8,6 +8,7 @@ that ``swarm service release`` can move it.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from typing import Final, NamedTuple
 
 from swarm.api.docker.swarmkit import types_pb2
@@ -36,6 +37,7 @@ class _Choice(NamedTuple):
     nodes: set[str]
     reason: str
     is_for_start: bool = False
+    remark: str = ""
 
 
 def place(project: Project, stack: Stack, cluster: ClusterState) -> None:
@@ -139,7 +141,10 @@ def _choose_nodes(
     is_single = len(group) == 1 and replicas_of(project.services[service.key]) <= 1
     if not is_single and not _is_spread(project, group):
         nodes = data_nodes or {_common_node(cluster, group)}
-        return _Choice(nodes, f"several tasks share {listed(volumes)}")
+        present = {volume for volume in volumes if cluster.holders(volume) & nodes}
+        remark = f"; that node has {listed(present)}" if present else ""
+        shared = _shared_volumes(project, group)
+        return _Choice(nodes, f"several tasks share {listed(shared)}", remark=remark)
     if len(data_nodes) != 1:
         known = cluster.homes.get(service.name) or cluster.running_on(service.name)
         is_split = is_single and not data_nodes <= known
@@ -153,6 +158,15 @@ def _choose_nodes(
     if cluster.homes.get(service.name) == data_nodes:
         return None
     return choice._replace(is_for_start=is_single and not is_job(service.spec))
+
+
+def _shared_volumes(project: Project, group: list[StackService]) -> set[str]:
+    """Return the volumes that several services of a group, or several replicas, mount."""
+    users: Counter[str] = Counter()
+    for service in group:
+        replicas = max(replicas_of(project.services[service.key]), 1)
+        users.update(dict.fromkeys(named_volumes(service.spec), replicas))
+    return {volume for volume, count in users.items() if count > 1}
 
 
 def _earlier_pin(cluster: ClusterState, service: StackService) -> set[str]:
@@ -254,7 +268,7 @@ def _apply(stack: Stack, cluster: ClusterState, service: StackService, choice: _
         if is_sticky and cluster.homes.get(service.name, choice.nodes) != choice.nodes:
             service.new_home = node.id
         verb = "starts" if choice.is_for_start else "runs only"
-        service.notes.append(f"{verb} on {hostnames}: {choice.reason}")
+        service.notes.append(f"{verb} on {hostnames}: {choice.reason}{choice.remark}")
         if not is_available(node):
             report.warn(f"it can start only on {hostnames}, which is down, paused or drained")
 

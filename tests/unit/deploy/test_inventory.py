@@ -4,7 +4,16 @@ from dataclasses import replace
 
 import pytest
 
-from swarm.model import Node, NodeAvailability, NodeDescription, NodeSpec, NodeState, NodeStatus
+from swarm.model import (
+    EngineDescription,
+    Node,
+    NodeAvailability,
+    NodeDescription,
+    NodeSpec,
+    NodeState,
+    NodeStatus,
+    PluginDescription,
+)
 from swarm.reports.facts import InventoryFacts, ListenerFacts, VolumeFacts
 from swarmctl.deploy.model import Project
 from swarmctl.deploy.placement import pinned_node
@@ -12,6 +21,8 @@ from swarmctl.deploy.plan import describe, plan
 from swarmctl.deploy.translate import complete, translate
 
 DATA = {"volumes": [{"type": "volume", "source": "data", "target": "/data"}]}
+EXTERNAL = {"volumes": [{"type": "volume", "source": "old", "target": "/data"}]}
+WORKERS = {"deploy": {"placement": {"constraints": ["node.hostname!=m1"]}}}
 PORT = {"ports": [{"target": 80, "published": "8080"}]}
 GATEWAY = {"extra_hosts": ["host.docker.internal=host-gateway"]}
 
@@ -22,6 +33,7 @@ def deploy(cluster, *, prune=False, **services):
         "services": {key: {"image": "app", **settings} for key, settings in services.items()},
         "volumes": {key: {"name": f"shop_{key}"} for key in ("data", "more")},
     }
+    config["volumes"]["old"] = {"name": "old", "external": True}
     project = Project(config, "/project")
     stack = translate(project, cluster, prune=prune)
     complete(project, stack, cluster)
@@ -125,6 +137,59 @@ def test_volumes_on_two_nodes_are_an_error(cluster):
     both = {"volumes": [*DATA["volumes"], {"type": "volume", "source": "more", "target": "/more"}]}
     (error,) = deploy(having(having(cluster, "m2"), "m3", name="shop_more"), db=both).report.errors
     assert "split between m2, m3" in error
+
+
+@pytest.mark.parametrize("settings", [{}, WORKERS, {"deploy": {"mode": "global"}}])
+def test_an_external_volume_that_no_node_has_is_an_error(cluster, deployed, settings):
+    running = answering(deployed(deploy(cluster, db=DATA | settings), "m2"), cluster)
+    for state in (cluster, running):
+        (error,) = deploy(state, db=EXTERNAL | settings).report.errors
+        assert "no node has the external volume old" in error
+        assert not deploy(having(state, "m2", name="old"), db=EXTERNAL | settings).report.errors
+
+
+def test_an_external_volume_that_may_exist_or_is_in_use_gets_a_warning(cluster, deployed):
+    def warnings(state, settings=EXTERNAL):
+        report = deploy(state, db=settings).report
+        assert report.errors == []
+        return " ".join(text for text in report.warnings if "external volume old" in text)
+
+    running = answering(deployed(deploy(cluster, db={})), cluster)
+    assert "m2 could not be asked" in warnings(silent(running, "m2"))
+    assert "m2 could not be asked" in warnings(silent(cluster, "m2"), EXTERNAL | WORKERS)
+    assert deploy(silent(cluster, "m2"), db=EXTERNAL).report.errors
+    engine = EngineDescription(plugins=(PluginDescription(type="Volume", name="nas"),))
+    node = replace(cluster.nodes["m2"], description=NodeDescription(hostname="m2", engine=engine))
+    assert "plugin" in warnings(replace(running, nodes=running.nodes | {"m2": node}))
+    future = {"deploy": {"placement": {"constraints": ["node.hostname==m4"]}}}
+    assert warnings(cluster, EXTERNAL | future)
+    in_use = answering(deployed(deploy(cluster, db=EXTERNAL), "m2"), cluster)
+    assert "an empty one" in warnings(in_use)
+
+
+def test_the_plan_names_the_shared_volume_and_where_it_is(cluster):
+    both = {"volumes": [*DATA["volumes"], {"type": "volume", "source": "more", "target": "/more"}]}
+    notes = deploy(having(cluster, "m2"), db=DATA, backup=both).services["shop_db"].notes
+    assert "runs only on m2: several tasks share shop_data; that node has shop_data" in notes
+    notes = deploy(cluster, db=both | {"scale": 2}).services["shop_db"].notes
+    assert "runs only on m1: several tasks share shop_data, shop_more" in notes
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [
+        {"type": "volume", "target": "e:/d"},  # how Compose reads "e:/d"
+        {"type": "bind", "source": "e:/d", "target": "ro"},  # and "e:/d:ro"
+    ],
+)
+def test_a_mount_with_a_drive_letter_is_an_error(cluster, entry):
+    (error,) = deploy(cluster, db={"volumes": [entry]}).report.errors
+    assert "e:/d is not an absolute path" in error
+
+
+def test_a_relative_target_is_named(cluster):
+    relative = {"volumes": [DATA["volumes"][0] | {"target": "data"}]}
+    only(deploy(cluster, db=relative), "data is not an absolute path, and is mounted at /data")
 
 
 def test_a_writer_on_the_volumes_node_is_an_error(cluster):
