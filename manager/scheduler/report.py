@@ -82,7 +82,7 @@ class _Reporter:
 
     def _count(self, slots: tuple[SlotReport, ...]) -> RolloutReport:
         """Return a report that lacks only its phase and its wait."""
-        goal = SlotPhase.COMPLETED if self._is_job else SlotPhase.RUNNING
+        goals = {SlotPhase.COMPLETED} if self._is_job else {SlotPhase.RUNNING, SlotPhase.COMPLETED}
         warnings: set[str] = set()
         for slot in slots:
             if slot.task is not None and slot.task.is_current:
@@ -93,7 +93,7 @@ class _Reporter:
             time=self._now,
             kind=self._kind(),
             wanted=self._wanted(slots),
-            ready=sum(slot.phase is goal for slot in slots),
+            ready=sum(slot.phase in goals for slot in slots),
             slots=slots,
             message=self._message(),
             warnings=tuple(sorted(warnings)),
@@ -182,7 +182,8 @@ class _Reporter:
         if self._is_job:
             return RolloutPhase.COMPLETE, None
         monitor = update_config_of(self._service.spec).monitor
-        waits = [monitoring(report.slots, monitor, self._now)]
+        running = [slot for slot in report.slots if slot.phase is SlotPhase.RUNNING]
+        waits = [monitoring(running, monitor, self._now)]
         for task in tasks:
             is_stopping = task.status.state is TaskState.RUNNING and not is_active(task)
             if is_stopping and may_be_running(self._view, task) and self._is_current(task):

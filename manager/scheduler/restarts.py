@@ -11,8 +11,9 @@ from dataclasses import replace
 from typing import Final
 
 from manager.cluster.tasks import status_time
-from swarm.model import SlotState, Task, TaskState
+from swarm.model import Service, SlotState, Task, TaskState
 from swarm.reports.rollout import RolloutWait, WaitCause
+from swarm.settings.compose import MAY_FINISH
 from swarm.specs import restart_policy_of
 
 SECOND: Final = 1_000_000_000
@@ -34,6 +35,20 @@ Every attempt sends requests to the registry.
 
 MAX_REMEMBERED_RESTARTS: Final = 1000
 """Maximum number of restart times that a slot stores for its restart window."""
+
+
+def has_finished(service: Service, task: Task) -> bool:
+    """Return whether a task of a one-off service has succeeded, which Docker counts as a failure.
+
+    Clients expect a server behind a published port, so such a service never finishes.
+    """
+    spec = service.spec
+    return (
+        task.status.state is TaskState.COMPLETE
+        and MAY_FINISH in spec.annotations.labels
+        and not restart_policy_of(task.spec).after_success
+        and not (spec.endpoint and spec.endpoint.ports)
+    )
 
 
 def ended_unstarted(task: Task) -> bool:

@@ -18,7 +18,7 @@ from manager.cluster.tasks import (
     status_time,
 )
 from manager.scheduler.absent_nodes import node_wait, why_unable
-from manager.scheduler.restarts import after_restart, delay_wait
+from manager.scheduler.restarts import after_restart, delay_wait, has_finished
 from manager.scheduler.slots import Slot, SlotKey
 from manager.scheduler.updates import Update
 from manager.store import View
@@ -45,7 +45,7 @@ class SlotReporter:
     ) -> SlotReport:
         """Return the report of a slot, given its current task, its history and its state."""
         phase, wait = state
-        failed = [task for task in tasks if ended_by_itself(task) and not has_completed_job(task)]
+        failed = [task for task in tasks if ended_by_itself(task) and not self._has_succeeded(task)]
         return SlotReport(
             number=key.number,
             node_id=key.node_id,
@@ -73,6 +73,8 @@ class SlotReporter:
         if not slot.is_occupied:
             if slot.kept is not None and not self._is_observed(slot.kept):
                 return self._blocked_by_node(slot.kept)  # it takes over again if its node returns
+            if has_finished(self.service, head) and not slot.is_outdated:
+                return SlotPhase.COMPLETED, None
             return SlotPhase.GIVEN_UP, None
         if not is_assigned(head) and head.status.err:
             # The planner's choice of a node may be refused again when it is committed.
@@ -100,7 +102,7 @@ class SlotReporter:
         if task.status.state >= TaskState.READY:
             text = "waiting for a task to start, or to pass its health check"
             if task.status.err:  # the output of a check that fails
-                text = f"waiting for a health check: {task.status.err.splitlines()[0]}"
+                text = f"waiting for a health check: {task.status.err.splitlines()[-1]}"
             return SlotPhase.STARTING, RolloutWait(WaitCause.HEALTH, text, node_id=task.node_id)
         # While a node downloads an image, the message has its progress.
         progress = task.status.message if task.status.state is TaskState.PREPARING else ""
@@ -127,6 +129,9 @@ class SlotReporter:
             if is_leaving and may_run_command(self.view, task):
                 return SlotPhase.STARTING, self.stopping(task)
         return SlotPhase.STARTING, SCHEDULER_WAIT
+
+    def _has_succeeded(self, task: Task) -> bool:
+        return has_completed_job(task) or has_finished(self.service, task)
 
     def _is_observed(self, task: Task) -> bool:
         """Return whether the managers know the state of a live task."""

@@ -15,6 +15,7 @@ from dataclasses import replace
 from manager.cluster.services import ACTIVE, PAUSED, UpdateKind
 from manager.cluster.tasks import ended_by_itself, status_time
 from manager.scheduler.plan import ServicePlan
+from manager.scheduler.restarts import has_finished
 from manager.scheduler.slots import Slot
 from swarm.compat_messages import split_obstacle
 from swarm.model import Service, SlotState, TaskState, UpdateState, UpdateStatus
@@ -69,9 +70,10 @@ class Update:
         state = slot.state
         if head is None or state.update is None or slot.is_outdated:
             return
-        failed = ended_by_itself(head) and not state.vacated
+        has_ended = ended_by_itself(head) and not state.vacated
+        failed = has_ended and not has_finished(self._service, head)
         if state.settled_at is None:
-            if failed or head.status.state is TaskState.RUNNING:
+            if has_ended or head.status.state is TaskState.RUNNING:
                 slot.remember(
                     update=self._id,
                     settled_at=status_time(head),

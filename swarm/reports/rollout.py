@@ -137,6 +137,11 @@ class RolloutReport:
         return any(slot.phase is SlotPhase.GIVEN_UP for slot in self.slots)
 
     @property
+    def finished(self) -> int:
+        """The number of slots in which a one-off service has succeeded. It is 0 for a job."""
+        return 0 if self.is_job else sum(slot.phase is SlotPhase.COMPLETED for slot in self.slots)
+
+    @property
     def last_failure(self) -> TaskReport | None:
         """The latest failure of the current spec in a slot that has not recovered from it."""
         recovered = {SlotPhase.RUNNING, SlotPhase.COMPLETED}

@@ -99,7 +99,8 @@ def _settings(spec: ServiceSpec, cluster: ClusterState) -> dict[str, list[Any]]:
     spec = _normalised(spec, cluster)
     settings: dict[str, list[Any]] = defaultdict(list)
     for key, value in labels_of(spec).items():
-        settings[_LABEL + key] = [value]
+        if key != compose.MAY_FINISH:  # It follows from the state of the tasks, not from the file.
+            settings[_LABEL + key] = [value]
     for entry in spec.task.container.env:
         settings[f"variable {entry.partition('=')[0]}"] = [entry]
     for message in (spec, spec.task, spec.task.container):

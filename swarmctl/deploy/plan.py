@@ -114,12 +114,16 @@ def _step(service: StackService, cluster: ClusterState) -> Step:
         if report is None or report.phase is not RolloutPhase.COMPLETE:
             return Step(service, Action.RUN, "its last run has not succeeded")
     elif not is_job(spec):
+        # Managers start a slot that has ended only if its task's spec changes.
+        has_ended = report is not None and (report.has_given_up or report.finished > 0)
         if any(replaces_tasks(change, spec, cluster) for change in changes):
-            return Step(service, Action.RESTART, reason)
+            return Step(service, Action.RESTART, reason, force=has_ended)
+        if has_ended:
+            reasons = [reason] if changes else []
+            reason = "; ".join([*reasons, "its tasks have stopped"])
+            return Step(service, Action.RESTART, reason, force=True)
         if deployed.update_status.state in _PAUSED:
             return Step(service, Action.RESTART, "resumes its paused update")
-        if report is not None and report.has_given_up:
-            return Step(service, Action.RESTART, "its tasks have stopped", force=True)
     if FOR_NEW_TASKS.issuperset(changes):
         reason += ", for new tasks"
     return Step(service, Action.UPDATE, reason) if changes else Step(service, Action.KEEP)

@@ -8,23 +8,22 @@ from __future__ import annotations
 
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
+from swarm.settings.compose import MAY_FINISH
 from swarmctl.deploy.changes import changed_settings, replaces_tasks
 from swarmctl.deploy.lifecycle import has_restart_policy
 from swarmctl.deploy.model import ClusterState, Project, StackService
-from swarmctl.deploy.specs import copy_of, is_job
+from swarmctl.deploy.specs import copy_of, is_global, is_job, labels_of
 
 
 def adapt_restarts(project: Project, service: StackService, cluster: ClusterState) -> None:
-    """Fit a service's restart and update settings to what its tasks have done so far."""
+    """Decide what the exit status 0 means for a service, from what its tasks have done so far."""
     spec = service.spec
     if is_job(spec):
         return
-    tasks = sorted(
-        cluster.tasks_of(service.name), key=lambda task: task.meta.created_at.ToNanoseconds()
-    )
-    exits = [task.status.state == types_pb2.TASK_STATE_COMPLETE for task in tasks]
+    tasks = cluster.tasks_of(service.name)
+    exits = sum(task.status.state == types_pb2.TASK_STATE_COMPLETE for task in tasks)
     if not has_restart_policy(project.services[service.key]):
-        is_repeating = sum(exits) > 1
+        is_repeating = exits > 1
         if not is_repeating and _only_policy_restarts(spec, cluster):
             spec.task.restart.condition = specs_pb2.RESTART_CONDITION_ANY
             service.notes.append("has no restart: always restarted, until its tasks next change")
@@ -33,15 +32,15 @@ def adapt_restarts(project: Project, service: StackService, cluster: ClusterStat
                 "has no restart: always restarted after a failure, but not after exit 0"
             )
     stays_down = spec.task.restart.condition != specs_pb2.RESTART_CONDITION_ANY
-    if (
-        stays_down
-        and exits[-1:] == [True]
-        and not spec.endpoint.ports
-        and not spec.HasField("update")
-    ):
-        # Managers would take its next exit for a failure, and pause the update.
-        spec.update.parallelism = 1
-        spec.update.failure_action = specs_pb2.UPDATE_FAILURE_ACTION_CONTINUE
+    if stays_down and not spec.endpoint.ports and not _is_guarded_server(spec, cluster):
+        labels_of(spec)[MAY_FINISH] = "true"
+
+
+def _is_guarded_server(spec: ServiceSpec, cluster: ClusterState) -> bool:
+    """Return whether a service is running, and a failed update would keep some of it running."""
+    rolls_back = spec.update.failure_action == specs_pb2.UPDATE_FAILURE_ACTION_ROLLBACK
+    has_others = is_global(spec) or spec.replicated.replicas > 1
+    return bool(cluster.running_on(spec.annotations.name)) and (rolls_back or has_others)
 
 
 def _only_policy_restarts(spec: ServiceSpec, cluster: ClusterState) -> bool:

@@ -24,7 +24,7 @@ from swarmctl.diagnose.encryption import judge_encrypted_paths
 from swarmctl.diagnose.members import judge_managers, judge_nodes
 from swarmctl.diagnose.path import judge_probe
 from swarmctl.diagnose.policy_findings import judge_specs
-from swarmctl.diagnose.services import judge_services
+from swarmctl.diagnose.services import all_is_well, judge_services
 
 SECOND: Final = 1_000_000_000
 DAY: Final = 24 * 3600 * SECOND
@@ -93,8 +93,7 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
         command = "swarm update --autolock=true"
         yield note("autolock", text, command).cured_by(command)
     if facts.services:
-        text = "no service lacks tasks, and no job has failed"
-        yield from _or_passed(judge_services(facts), "services", text)
+        yield from _or_passed(judge_services(facts), "services", all_is_well(facts))
     yield from judge_specs(facts)
 
 

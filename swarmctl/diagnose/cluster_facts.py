@@ -120,8 +120,15 @@ class ClusterFacts:
         # A slot has two tasks while one is being replaced. Nodes that are down need none.
         expected = [task for task in tasks if not task.node_id or task.node_id in self._reporting]
         slots = {task.slot or task.node_id or task.id for task in expected}
-        desired = replicated.replicas if replicated else len(slots)
+        desired = len(slots)
+        if replicated:
+            desired = max(replicated.replicas - self.count_finished(service), 0)
         return sum(map(self.is_running, tasks)), desired
+
+    def count_finished(self, service: Service) -> int:
+        """Return how many replicas of a one-off service have succeeded."""
+        report = self.rollouts.get(service.id)
+        return 0 if report is None else report.finished
 
     @cached_property
     def services_by_name(self) -> Mapping[str, Service]:

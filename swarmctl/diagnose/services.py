@@ -53,6 +53,15 @@ def judge_services(facts: ClusterFacts) -> Iterator[Check]:
             yield check.about(service=service.id)
 
 
+def all_is_well(facts: ClusterFacts) -> str:
+    """Return the text for services without problems. It names those that are not running."""
+    text = "no service lacks tasks, and no job has failed"
+    services = facts.services_by_name.items()
+    if finished := [name for name, service in services if facts.count_finished(service)]:
+        text += f"; finished with exit status 0: {listed(finished)}"
+    return text
+
+
 def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> Iterator[Check]:
     """Report a service's paused update or missing tasks.
 

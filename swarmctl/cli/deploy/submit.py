@@ -98,6 +98,8 @@ class Submitter:
 
     def __post_init__(self) -> None:
         self.cluster = self.read_state()
+        self._forced: dict[str, int] = {}
+        """Each forced service's counter, so that a repeated request does not run it twice."""
 
     def is_needed(self, step: Step) -> bool:
         """Return whether a step sends a spec. Renewing credentials does, but restarts nothing."""
@@ -122,7 +124,9 @@ class Submitter:
             version = deployed.meta.version.index
             target = path("services", deployed.id, "update", version=version, policyChecked=1)
             spec = as_update(spec, deployed.spec, self.cluster)
-            spec.task.force_update += int(step.force)
+            if step.force:
+                counter = spec.task.force_update + 1
+                spec.task.force_update = self._forced.setdefault(step.service.name, counter)
         headers = {"X-Registry-Auth": self._login(spec)}
         response = self.api.call("POST", target, to_json(spec), headers)
         _print_warnings(response.get("Warnings") or (), self.stack)

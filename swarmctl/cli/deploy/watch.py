@@ -82,8 +82,7 @@ class Watch:
         if not spec.get("EndpointSpec", {}).get("Ports"):  # Otherwise, clients expect a server.
             monitor = spec.get("UpdateConfig", {}).get("Monitor") or DEFAULT_MONITOR
             report = _accept_finished(report, monitor)
-        is_finished = not report.is_job and 0 < report.wanted == _count(report, SlotPhase.COMPLETED)
-        self.text = "finished" if is_finished else describe_progress(report)
+        self.text = describe_progress(report)
         self.suspect = _find_suspect(report)
         check_viable(report)
         if not report.is_job:  # A job's restart policy has a limit.
@@ -135,7 +134,8 @@ def _has_finished(slot: SlotReport) -> bool:
 def _accept_finished(report: RolloutReport, monitor: int) -> RolloutReport:
     """Count the slots that have finished as ready, because Compose allows one-off services.
 
-    To the scheduler they are failures, which may even have paused the update.
+    Managers before 0.6, and others unless the service has the label ``overswarm.may-finish``,
+    take them for failures, which may even have paused the update.
     """
     if report.is_job or not any(map(_has_finished, report.slots)):
         return report
@@ -143,8 +143,9 @@ def _accept_finished(report: RolloutReport, monitor: int) -> RolloutReport:
         replace(slot, phase=SlotPhase.COMPLETED, failure=None) if _has_finished(slot) else slot
         for slot in report.slots
     )
-    report = replace(report, slots=slots)
-    report = replace(report, ready=report.ready + _count(report, SlotPhase.COMPLETED))
+    report = replace(
+        report, slots=slots, ready=report.ready + sum(map(_has_finished, report.slots))
+    )
     if report.phase is RolloutPhase.UPDATING or report.has_given_up:
         return report
     if report.phase is RolloutPhase.PAUSED:

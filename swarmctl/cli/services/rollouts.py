@@ -40,6 +40,8 @@ def describe_progress(report: RolloutReport) -> str:
     """Return one line such as ``1 of 2 tasks running (waiting for the restart delay)``."""
     if report.kind is RolloutKind.SCHEDULE:
         return report.message
+    if 0 < report.wanted == report.finished:
+        return "finished"
     details = []
     wait = report.wait
     if wait is not None and wait.cause not in _ROUTINE:
@@ -48,6 +50,8 @@ def describe_progress(report: RolloutReport) -> str:
     if failure is not None and failure.status.err:
         details.append(f"last error: {failure.status.err.splitlines()[0]}")
     verb = "completed" if report.is_job else "running"
+    if report.finished:
+        verb += " or finished"
     text = f"{report.ready} of {report.wanted} tasks {verb}"
     if details:
         text += f" ({'; '.join(details)})"

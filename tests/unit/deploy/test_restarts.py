@@ -1,10 +1,13 @@
 """Services without ``restart``, health checks, and projects that release 0.5 has deployed."""
 
+from dataclasses import replace
+
 import pytest
 
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.api.docker.swarmkit.objects_pb2 import Task
-from swarm.settings.compose import CONTAINER_NAME, HEALTH
+from swarm.reports.rollout import SlotPhase, SlotReport
+from swarm.settings.compose import CONTAINER_NAME, HEALTH, MAY_FINISH
 from swarmctl.deploy.model import Project
 from swarmctl.deploy.plan import describe, plan
 from swarmctl.deploy.translate import complete, translate
@@ -66,7 +69,43 @@ def test_a_command_that_0_5_repeats_is_stopped(from_0_5):
     _, spec, text = deploy(from_0_5)
     assert "restart service shop_web" in text
     assert spec.task.restart.condition == specs_pb2.RESTART_CONDITION_ON_FAILURE
-    assert spec.update.failure_action == specs_pb2.UPDATE_FAILURE_ACTION_CONTINUE
+    assert MAY_FINISH in spec.annotations.labels
+
+
+@pytest.mark.parametrize(
+    ("settings", "when_new", "when_running"),
+    [
+        ({}, True, True),
+        ({"restart": "no"}, True, True),
+        ({"restart": "always"}, False, False),
+        ({"ports": [{"target": 80, "published": "80"}]}, False, False),
+        ({"scale": 2}, True, False),
+        ({"deploy": {"mode": "global"}}, True, False),
+        ({"deploy": {"update_config": {"failure_action": "rollback"}}}, True, False),
+    ],
+)
+def test_an_exit_still_stops_the_update_of_a_server(
+    cluster, deployed, settings, when_new, when_running
+):
+    stack, spec, _ = deploy(cluster, **settings)
+    assert (MAY_FINISH in spec.annotations.labels) is when_new
+    _, spec, text = deploy(deployed(stack), **settings)
+    assert (MAY_FINISH in spec.annotations.labels) is when_running
+    assert "keep service shop_web" in text
+
+
+@pytest.mark.parametrize("phase", [SlotPhase.COMPLETED, SlotPhase.GIVEN_UP])
+@pytest.mark.parametrize("state", [types_pb2.UPDATE_STATE_COMPLETED, types_pb2.UPDATE_STATE_PAUSED])
+@pytest.mark.parametrize("changes", [{}, {"image": "app:2"}, {"scale": 2}])
+def test_a_service_that_has_ended_always_gets_new_tasks(cluster, deployed, phase, state, changes):
+    ended = replace(deployed(deploy(cluster)[0]), tasks=[])
+    ended.services["shop_web"].update_status.state = state
+    report = ended.rollouts["shop_web"]
+    ended.rollouts["shop_web"] = replace(report, slots=(SlotReport(phase=phase),))
+    _, step = plan(deploy(ended, **changes)[0], ended)
+    assert step.starts_tasks
+    assert step.force
+    assert "paused" not in step.reason
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from support.managers.scheduling import clients
-from support.managers.scheduling.queries import deploy, end, running, seconds_until, tasks
+from support.managers.scheduling.queries import deploy, end, running, seconds_until, status, tasks
 from support.managers.scheduling.runs import RARELY
 from support.managers.scheduling.services import labelled
 from support.managers.scheduling.simulated_swarm import running_world
@@ -13,6 +13,7 @@ from swarm.contract import SCHEDULE_LABEL
 from swarm.errors import PreconditionError
 from swarm.model import TaskState, TaskStatus
 from swarm.reports.rollout import TaskReport
+from swarm.settings.compose import MAY_FINISH
 from swarmctl.cli.deploy.failure import describe_status
 from swarmctl.cli.deploy.watch import MAX_FAILURES, Watch
 
@@ -98,6 +99,36 @@ def test_a_one_off_service_may_finish(deployment, mode, action):
         assert deployment.finish()
         assert deployment.watch.text == "finished"
         assert clients.reported(deployment.world).has_given_up, "the next deployment repeats it"
+
+
+@pytest.mark.parametrize("action", ["pause", "rollback"])
+@pytest.mark.parametrize(("mode", "slots"), [("replicated", 2), ("global", 3)])
+def test_each_deployment_runs_a_one_off_service_once(deployment, mode, slots, action):
+    world = deployment.world
+    settings = {"mode": mode, "replicas": 2, "condition": "on_failure", "action": action}
+    for runs in (1, 2, 3):
+        spec = world.spec("web", behaviour="exits", **settings)
+        deployment.submit(labelled(spec, {MAY_FINISH: "true"}))
+        assert deployment.finish()
+        assert deployment.watch.text == "finished"
+        assert len(tasks(world)) == len(tasks(world, TaskState.COMPLETE)) == runs * slots
+        assert runs == 1 or status(world) == "completed"
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"behaviour": "crashes", "condition": "none"},
+        {"behaviour": "exits", "condition": "any"},
+        {"behaviour": "exits", "condition": "none", "host_port": 80},
+    ],
+)
+def test_a_service_that_may_finish_can_still_fail(deployment, settings):
+    world = deployment.world
+    deploy(world, world.spec("web"))
+    deployment.submit(labelled(world.spec("web", **settings), {MAY_FINISH: "true"}))
+    with pytest.raises(PreconditionError, match="update paused"):
+        deployment.finish()
 
 
 def test_a_one_off_service_whose_exit_pauses_the_other_replicas_fails(deployment):

@@ -8,12 +8,15 @@ from support.managers.scheduling.queries import deploy, running, seconds_until, 
 from support.managers.scheduling.runs import RARELY
 from support.managers.scheduling.services import SECOND, constrained, labelled
 
+from manager.scheduler.slot_report import SlotReporter
+from manager.scheduler.updates import Update
 from swarm.api.overswarm.v1 import rollouts_pb2
 from swarm.contract import SCHEDULE_LABEL, SCHEDULER_LABEL, STICKY_LABEL
-from swarm.model import NodeAvailability, TaskState
+from swarm.model import NodeAvailability, TaskState, TaskStatus
 from swarm.reports.rollout import RolloutKind, RolloutPhase, SlotPhase, WaitCause
+from swarm.settings.compose import MAY_FINISH
 from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.services import judge_services
+from swarmctl.diagnose.services import all_is_well, judge_services
 from swarmctl.ui.service_details import details_of
 
 
@@ -81,6 +84,33 @@ def test_the_doctor_s_command_revives_a_slot_that_was_given_up(world):
     deploy(world, world.spec("web", condition="none"))
     world.run(10)
     assert summary(world) == (RolloutPhase.COMPLETE, None, [SlotPhase.RUNNING])
+
+
+def test_only_a_service_that_may_finish_is_complete_after_its_exit(world):
+    spec = world.spec("web", behaviour="exits", condition="on_failure")
+    deploy(world, spec)
+    world.run(10)
+    assert summary(world) == (RolloutPhase.FAILED, None, [SlotPhase.GIVEN_UP])
+    assert findings(world).keys() == {"incomplete"}
+    world.update("web", lambda spec: labelled(spec, {MAY_FINISH: "true"}))
+    world.run(1)
+    assert summary(world) == (RolloutPhase.COMPLETE, None, [SlotPhase.COMPLETED])
+    assert reported(world).slots[0].failure is None
+    assert not findings(world)
+    assert all_is_well(facts_of(world)).endswith("finished with exit status 0: web")
+    service = world.store.view.services.require("web")
+    assert facts_of(world).count_tasks(service) == (0, 0)
+    assert "rollout" not in details_of(facts_of(world), service)
+
+
+def test_a_wait_for_a_health_check_shows_the_end_of_its_output(world):
+    deploy(world, world.spec("web"))
+    view = world.store.view
+    service = view.services.require("web")
+    reporter = SlotReporter(view=view, service=service, update=Update(service, 0), now=0)
+    failing = TaskStatus(state=TaskState.STARTING, err="connecting\nrefused")
+    _, wait = reporter.observed(replace(running(world)[0], status=failing))
+    assert wait.text == "waiting for a health check: refused"
 
 
 def test_an_update_waits_for_its_delay(world):

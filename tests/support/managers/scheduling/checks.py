@@ -15,6 +15,7 @@ from support.managers.scheduling.runs import RunRules
 from support.managers.scheduling.services import SECOND, constraints_of
 from support.managers.scheduling.waits import WaitRules
 from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskState, UpdateState
+from swarm.settings.compose import MAY_FINISH
 
 CONSTRAINTS = {
     "node.labels.ok==yes": lambda node: node.spec.annotations.labels["ok"] == "yes",
@@ -434,7 +435,19 @@ class Checker:
             record.ended, record.ran_for = task, ran_for
             monitor = self._world.revision_of(task.spec).monitor * SECOND
             is_first = task.meta.created_at <= record.created_at
-            record.failed_early |= is_first and ran_for < monitor - SECOND // 5
+            has_failed = not self._has_finished(task)
+            record.failed_early |= has_failed and is_first and ran_for < monitor - SECOND // 5
+
+    def _has_finished(self, task):
+        """Return whether a task of a one-off service has succeeded."""
+        service = self._view.services.get(task.service_id)
+        return (
+            service is not None
+            and MAY_FINISH in service.spec.annotations.labels
+            and task.status.state is TaskState.COMPLETE
+            and self._world.revision_of(task.spec).condition != "any"
+            and not (service.spec.endpoint and service.spec.endpoint.ports)
+        )
 
     # Services
 
