@@ -106,6 +106,7 @@ class Site:
         argv, environment = self.lab.argv("m1", ("swarm", "service", "run", *words))
         streams = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE) | streams
         environment = {key: environment[key] for key in environment.keys() - {"LINES", "COLUMNS"}}
+        argv = ["env", "--default-signal=INT", *argv]  # a job in the background ignores it
         with subprocess.Popen(argv, env=environment, bufsize=0, **streams) as process:
             try:
                 yield process

@@ -315,8 +315,12 @@ class PathProber:
         """
         mtu = self._device.mtu
         timeout = self._sound.pop(peer, 0.0)
-        # One large probe confirms that a path still has neither a small MTU nor bad checksums.
-        offload = bool(timeout) and await self._arrives(peer, mtu, 1, timeout, kind="offloaded")
+        # Two probes confirm that a path still has neither bad checksums nor a small MTU.
+        offload = (
+            bool(timeout)
+            and await self._arrives(peer, SMALL_SIZE, 1, timeout, kind="offloaded")
+            and await self._arrives(peer, mtu, 1, timeout)
+        )
         try:
             if not offload:
                 timeout = await self._find_timeout(peer)

@@ -93,5 +93,8 @@ def test_flows_move_although_another_program_has_erased_their_record(node, comma
     eventually(lambda: node.entries(24), 5)
     erase = "flush set inet overswarm-services used4"
     node.nodes.inside(node.nodes.one, f"nft '{erase}; {command} inet overswarm-services'")
+    if command == "flush table":  # An empty set looks sound. Only the table's repair casts doubt.
+        listing = "nft list table inet overswarm-services"
+        eventually(lambda: node.nodes.inside(node.nodes.one, listing), lambda text: "dnat" in text)
     node.apply(start(25, 1), stop(24, 1))
     assert node.entries(24) == 0

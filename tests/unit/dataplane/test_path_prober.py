@@ -32,11 +32,11 @@ async def path():
 
 
 @pytest.mark.parametrize(("mtu", "offload"), [(1400, True), (MTU, False)])
-async def test_one_probe_confirms_a_sound_path_and_a_new_fault_is_still_found(path, mtu, offload):
+async def test_two_probes_confirm_a_sound_path_and_a_new_fault_is_still_found(path, mtu, offload):
     sound = await path.measure(PEER)
     path.probes = 0
     assert await path.measure(PEER) == sound == PathResult(mtu=MTU, checksum_offload=True)
-    assert path.probes == 1
+    assert path.probes == 2
     path.mtu, path.offload = mtu, offload
     for _ in range(2):
         assert await path.measure(PEER) == PathResult(mtu=mtu, checksum_offload=offload)
