@@ -15,13 +15,15 @@ from swarm.errors import HostError
 if __name__ == "__main__":
     # A host without IPsec is healthy: it refuses encrypted networks and runs all others.
     results = []
-    for feature in try_features():
+    features = try_features()
+    for feature in features:
         result = dataclasses.asdict(feature)
         if feature.name == "IPsec":
             result["optional"] = True
         results.append(result)
     try:
-        require_bridges()
+        if len(features) > 1:  # Otherwise no feature can be tested, and the result says why.
+            require_bridges()
     except HostError as error:
         bridges = {"name": "bridge filtering", "needed_for": "bridged networks", "optional": True}
         results.append(bridges | {"error": str(error)})
