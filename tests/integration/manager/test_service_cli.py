@@ -220,7 +220,6 @@ async def test_refusals_are_one_line(
 
 IDLE = "service create --replicas 0"
 ACCEPTED = (
-    (f"{IDLE} nginx:1", "create it again with --image nginx:1"),
     (f"{IDLE} --constraint node.labels.city==München true", ""),
     (f"{IDLE} --constraint node.labels.example.org/a==b@c true", ""),
     (f"{IDLE} --reserve-memory 1m --reserve-cpu 0.0001 --limit-cpu 0.0001 true", ""),
@@ -263,6 +262,10 @@ async def test_commands_that_once_ran_are_accepted(
         assert (status, len(printed)) == (0, bool(warning)), (line, printed)
         assert warning in "".join(printed), line
     assert swarm.view.services.find("web").spec.replicated.replicas == 0
+    assert await asyncio.to_thread(invoke, shlex.split(f"{IDLE} --name trap nginx:1")) == 0
+    printed = capsys.readouterr().err
+    assert "--image nginx:1" in printed
+    assert "swarm service rm trap" in printed
 
 
 @pytest.mark.long
