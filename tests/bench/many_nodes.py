@@ -69,7 +69,7 @@ def _cost(cluster: ManyNodes, action: Callable[[], None]) -> tuple[float, float]
 
 def _update(cluster: ManyNodes, service: str, times: int) -> None:
     for number in range(times):
-        options = ("--env-add", f"ROUND={number}", "--update-monitor=1s", "--stop-grace-period=1s")
+        options = ("--env-add", f"ROUND={number}", "--update-monitor=1s")
         cluster.swarm("service", "update", "-d", *options, service)
         time.sleep(1.0)
         state = ("service", "inspect", "--format", "{{.UpdateStatus.State}}", service)
