@@ -309,6 +309,9 @@ class Gossip:
                 data, sender = self._datagrams.recvfrom(MAX_DATAGRAM)
             except BlockingIOError:
                 return
+            except OSError as error:  # such as a shortage of memory, which must not end gossip
+                self._log.debug("gossip.datagram.unreadable", reason=str(error))
+                return
             self._traffic["datagrams_received"] += 1
             self._traffic["datagram_bytes_received"] += len(data)
             if not self.intercept(data):
