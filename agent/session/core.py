@@ -50,7 +50,7 @@ from swarm.model import (
 )
 
 ANSWER_TIMEOUT = 5.0
-"""Minimum timeout of registrations and heartbeats, in seconds. Docker engines use the same."""
+"""Least time after which a registration or a heartbeat is late, in seconds, as on Docker."""
 
 PATIENCE = 4
 """Each of them gets this many times as long as the slowest recent one took."""
@@ -59,7 +59,13 @@ LATENCY_MEMORY = 0.5
 """The share of a slow answer's duration that still counts after the next answer."""
 
 MAX_ANSWER_TIMEOUT = 40.0
-"""Limit to which the timeouts of registrations and heartbeats grow on slow hosts, in seconds."""
+"""Longest time that a node waits for the answer to a registration or a heartbeat, in seconds."""
+
+CONNECTED_TIMEOUT = 20.0
+"""Minimum timeout of a registration whose manager has just accepted the connection, in seconds.
+
+That manager is alive, and probably waiting for a slow leader.
+"""
 
 SLOW_AFTER = 3
 """Number of registrations that must time out before each further one gets twice as long.
@@ -157,6 +163,7 @@ class SessionCore:
         self._timeouts = 0  # those of the attempts that timed out
         self._register_timeout = ANSWER_TIMEOUT
         self._registering_since = 0.0
+        self._is_connecting = False  # the current attempt has a new connection, not yet accepted
         self._latency = 0.0  # of the slowest recent answer
         self._is_urgent = False  # a user is waiting for the session
         self._is_told_to_wait = False  # a busy manager has sent a retry delay
@@ -211,7 +218,7 @@ class SessionCore:
         self._candidates = peers
 
     def suggest(self, peer: Peer, now: float) -> None:
-        """Try ``peer`` next and soon, because it is probably a manager with a new address."""
+        """Try ``peer`` next and soon, because it is probably a manager that answers."""
         if self.phase is SessionPhase.ACTIVE:
             return
         self._suggested = peer
@@ -288,6 +295,19 @@ class SessionCore:
         if self.phase is SessionPhase.REGISTERING and self._deadline is not None:
             latest = self._registering_since + MAX_ANSWER_TIMEOUT
             self._deadline = min(self._deadline + seconds, max(latest, self._deadline))
+
+    def on_connected(self, epoch: int) -> None:
+        """Give a registration more time, because the manager has accepted the new connection."""
+        is_registering = epoch == self.epoch and self.phase is SessionPhase.REGISTERING
+        if is_registering and self._is_connecting and self._deadline is not None:
+            self._is_connecting = False
+            self._deadline = max(self._deadline, self._registering_since + CONNECTED_TIMEOUT)
+
+    def other_managers(self) -> list[Peer]:
+        """Return the known managers apart from the current one, in random order."""
+        others = [peer for peer in self.managers.peers if peer != self.peer]
+        self._rng.shuffle(others)
+        return others
 
     def on_session(self, epoch: int, update: SessionUpdate, now: float) -> None:
         """Handle a message of the Session stream."""
@@ -397,6 +417,7 @@ class SessionCore:
         self.epoch += 1
         self.phase = SessionPhase.REGISTERING
         self._registering_since = now
+        self._is_connecting = not reuses
         self._deadline = now + self._register_timeout
         self.assignments.stream_opened()
         self._outputs.append(Connect(epoch=self.epoch, peer=self.peer, reuses_connection=reuses))
@@ -419,7 +440,9 @@ class SessionCore:
         if retry_after is None:
             self._backoff = min(BACKOFF_BASE + 2 * self._backoff, BACKOFF_MAX)
             self._failures += 1
-            longest = URGENT_BACKOFF if self._is_urgent else BACKOFF_MAX
+            # Trying a node that is no manager must not delay the next attempt at a manager.
+            was_guess = self.peer in self._candidates and self.peer not in self.managers.peers
+            longest = URGENT_BACKOFF if self._is_urgent or was_guess else BACKOFF_MAX
             retry_within = min(self._backoff, longest)
             self._deadline = now + self._rng.random() * retry_within
         else:

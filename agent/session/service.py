@@ -32,7 +32,7 @@ from agent.session.events import (
     SessionOutput,
     SessionPhase,
 )
-from agent.supervision import first_of
+from agent.session.heartbeat import SilentManagerError, send_heartbeat
 from agent.watched import Changes
 from swarm.api import codec
 from swarm.api.docker.swarmkit import (
@@ -58,13 +58,10 @@ from swarm.net.grpc_errors import explain
 from swarm.net.tls import TlsFault
 from swarm.reports.session import explain_no_session
 
-HELD_UP: Final = 1.0
-"""Lag of the event loop, in seconds, above which a heartbeat that timed out is repeated."""
-HEARTBEAT_ATTEMPTS: Final = 3
-"""Maximum number of attempts at a heartbeat that times out while this process is stalled."""
 DELAY_SAMPLE: Final = 0.25
 """How often the event loop's lag is measured during a registration, in seconds."""
-STATUS_TIMEOUT: Final = 20.0
+STATUS_TIMEOUT: Final = 60.0
+"""Timeout for task statuses, in seconds. It is long, because heartbeats detect a failed manager."""
 ATTACH_TIMEOUT: Final = 20.0
 """Timeout for AttachNetwork and DetachNetwork, in seconds. Docker engines use the same."""
 STREAM_PAUSE: Final = 1.0
@@ -364,6 +361,9 @@ class Session:
                 handle = await self._inputs.get()
         except TimeoutError:
             self._core.on_delay(max(0.0, now() - (deadline or 0.0)))
+            connection = self._connection
+            if connection and connection.channel.get_state() is grpc.ChannelConnectivity.READY:
+                self._core.on_connected(connection.epoch)
         else:
             handle(now())
 
@@ -432,6 +432,7 @@ class Session:
         manager = connection.peer.addr
         retry_after: float | None = None
         is_cut_off = False
+        alternative: Peer | None = None
         try:
             await call(connection)
         except grpc.aio.AioRpcError as error:
@@ -443,6 +444,8 @@ class Session:
                 dial_error = self._dialer.last_error(manager)
                 reason = str(dial_error or reason)
                 is_cut_off = dial_error is not None and dial_error.fault in _CUT_OFF
+        except SilentManagerError as error:
+            reason, alternative = str(error), error.alternative
         except WireError as error:
             reason = str(error)
         else:
@@ -452,6 +455,8 @@ class Session:
                 connection.epoch, reason, now, retry_after, is_cut_off=is_cut_off
             )
         )
+        if alternative is not None:
+            self.suggest(alternative)
 
     # -- calls of a connection ---------------------------------------------------------------
 
@@ -477,18 +482,17 @@ class Session:
         raise WireError("the manager closed the assignments stream")
 
     async def _send_heartbeat(self, connection: _Connection) -> None:
-        request = dispatcher_pb2.HeartbeatRequest(session_id=self.session_id)
-        stub = dispatcher_pb2_grpc.DispatcherStub(connection.channel)
-        for _ in range(HEARTBEAT_ATTEMPTS):
-            asked_at = time.monotonic()
-            call = stub.Heartbeat(request, timeout=self._core.answer_timeout)
-            was_held_up = await _was_held_up(call.code(), HELD_UP)
-            if not was_held_up or await call.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
-                break
-        answer = await call
+        asked_at = time.monotonic()
+        period = await send_heartbeat(
+            connection.channel,
+            self.session_id,
+            manager=connection.peer,
+            others=self._core.other_managers(),
+            dialer=self._dialer,
+            late_after=self._core.answer_timeout,
+        )
         seconds = time.monotonic() - asked_at
         self._inputs.put_nowait(lambda _: self._core.on_answer(seconds))
-        period = answer.period.ToNanoseconds() / 1e9
         self._inputs.put_nowait(partial(self._core.on_heartbeat, connection.epoch, period))
         # The registration may have reported a brief problem whose end triggered no update.
         self.update_description()
@@ -506,21 +510,3 @@ class Session:
             if error.code() is not grpc.StatusCode.NOT_FOUND:
                 raise
         self._inputs.put_nowait(lambda _: self._core.on_reported(connection.epoch))
-
-
-async def _was_held_up(work: Awaitable[object], seconds: float) -> bool:
-    """Await ``work``, and return whether the event loop lagged by ``seconds`` or more in total."""
-    loop = asyncio.get_running_loop()
-    late = 0.0
-
-    async def measure() -> None:
-        nonlocal late
-        while True:
-            due = loop.time() + seconds / 4
-            try:
-                await asyncio.sleep(seconds / 4)
-            finally:
-                late += max(loop.time() - due, 0)
-
-    await first_of(measure(), work)
-    return late >= seconds

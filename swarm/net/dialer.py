@@ -34,7 +34,7 @@ from swarm.identity.certs import MANAGER_NAME, CertificateError, Credentials
 from swarm.net import grpc_options
 from swarm.net.channel import ClosingChannel
 from swarm.net.relay import RelayConnection, TlsConnection, relay
-from swarm.net.sockets import listen_unix, serve, set_ack_timeout, split_target
+from swarm.net.sockets import is_retransmitting, listen_unix, serve, set_ack_timeout, split_target
 from swarm.net.tls import (
     TlsFault,
     check_server,
@@ -106,6 +106,8 @@ class _Route:
     listener: socket.socket
     connections: set[RelayConnection] = field(default_factory=set)
     """The open connections from gRPC to the route's unix socket."""
+    remotes: set[TlsConnection] = field(default_factory=set)
+    """The established TLS connections to the manager."""
     shared: bool = False
     """Whether the route was created by :meth:`TlsDialer.route`, so that no channel owns it."""
     released: bool = False
@@ -159,6 +161,19 @@ class TlsDialer:
     def last_error(self, target: str) -> DialError | None:
         """Return the last connection error for ``host:port``, or None after a later success."""
         return self._errors.get(target)
+
+    def is_retransmitting(self, target: str) -> bool:
+        """Return whether the host at ``host:port`` fails to acknowledge the data of a channel.
+
+        Its kernel does that even if the manager is busy or hangs.
+        """
+        return any(
+            is_retransmitting(remote.transport.get_extra_info("socket"))
+            for route in self._routes.values()
+            if route.target == target
+            for remote in route.remotes
+            if not remote.transport.is_closing()
+        )
 
     def channel(
         self, target: str, *, server_name: str = MANAGER_NAME, options: Sequence[ChannelOption] = ()
@@ -328,6 +343,7 @@ class TlsDialer:
             remote = await self._dial(route)
             if remote is None or route.released:
                 return
+            route.remotes.add(remote)
             remote.first_byte.add_done_callback(lambda _: self._errors.pop(route.target, None))
             remote.on_closed = functools.partial(self._check_rejected, route, remote, local)
             await relay(remote, local)
@@ -338,6 +354,7 @@ class TlsDialer:
             route.connections.remove(local)
             local.abort()
             if remote is not None:
+                route.remotes.discard(remote)
                 remote.abort()
             if route.released and not route.connections:
                 self._close(route)

@@ -229,6 +229,13 @@ def has_hung_up(sock: socket.socket) -> bool:
     return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] != _ESTABLISHED
 
 
+def is_retransmitting(sock: socket.socket) -> bool:
+    """Return whether a TCP connection has data that its peer's kernel is late to acknowledge."""
+    # The kernel counts probes instead of retransmissions if it could not send the data at all.
+    retransmissions, probes = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)[2:]
+    return retransmissions + probes > 0
+
+
 def tune(sock: socket.socket) -> None:
     """Enable TCP_NODELAY, and keepalives that detect a dead peer after about a minute."""
     for level, option, value in (

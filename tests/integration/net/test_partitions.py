@@ -89,3 +89,21 @@ async def test_a_silent_address_is_tried_with_new_connections(dial, manager, mon
             peer = await accept(listener, manager)
             (await connecting).abort()
             peer.abort()
+
+
+async def test_the_dialer_tells_a_silent_host_from_a_manager_that_does_not_read(dial, manager):
+    (listener,) = listen_tcp("127.0.0.1", 0)
+    target = f"127.0.0.1:{listener.getsockname()[1]}"
+    with listener:
+        async with dial(manager) as dialer:
+            _, client = await asyncio.open_unix_connection(dialer.route(target)[len("unix:") :])
+            peer = await accept(listener, manager)
+            sock = peer.transport.get_extra_info("socket")
+            drop_packets(sock)
+            client.write(b"lost")
+            await until(lambda: dialer.is_retransmitting(target))
+            assert not dialer.is_retransmitting("127.0.0.1:1")
+            sock.setsockopt(socket.SOL_SOCKET, SO_DETACH_FILTER, 0)
+            await until(lambda: not dialer.is_retransmitting(target))
+            client.close()
+            peer.abort()

@@ -25,6 +25,7 @@ from agent.session.events import (
     SessionOpened,
     TaskAssigned,
 )
+from agent.session.heartbeat import send_heartbeat
 from agent.session.service import Session
 from swarm.api.docker.swarmkit import (
     dispatcher_pb2,
@@ -111,9 +112,10 @@ class Manager(networks_pb2_grpc.AttachableNetworksServicer):
 
 @dataclass
 class Dialer:
-    """Channels to a unix socket, whatever the target."""
+    """Channels to the unix socket that is named after the target."""
 
-    path: Path
+    directory: Path
+    unacknowledged: set[str] = field(default_factory=set)
 
     def channel(
         self,
@@ -123,17 +125,22 @@ class Dialer:
         options: Sequence[tuple[str, int | str]] = (),
     ) -> grpc.aio.Channel:
         return grpc.aio.insecure_channel(
-            f"unix:{self.path}", options=[*options, ("grpc.use_local_subchannel_pool", 1)]
+            f"unix:{self.directory}/{target}",
+            options=[*options, ("grpc.use_local_subchannel_pool", 1)],
         )
 
     def last_error(self, target: str) -> UnavailableError | None:
         return None
+
+    def is_retransmitting(self, target: str) -> bool:
+        return target in self.unacknowledged
 
 
 @dataclass
 class SessionRig:
     manager: Manager
     session: Session
+    dialer: Dialer
     events: list[SessionEvent] = field(default_factory=list)
 
 
@@ -144,7 +151,7 @@ async def world(tmp_path: Path) -> AsyncIterator[SessionRig]:
     dispatcher_pb2_grpc.add_DispatcherServicer_to_server(manager, server)  # type: ignore[arg-type]
     resource_pb2_grpc.add_ResourceAllocatorServicer_to_server(manager, server)  # type: ignore[arg-type]
     networks_pb2_grpc.add_AttachableNetworksServicer_to_server(manager, server)  # type: ignore[arg-type]
-    server.add_insecure_port(f"unix:{tmp_path}/m.sock")
+    server.add_insecure_port(f"unix:{tmp_path}/m:1")
     await server.start()
     events: list[SessionEvent] = []
     core = SessionCore(
@@ -154,16 +161,17 @@ async def world(tmp_path: Path) -> AsyncIterator[SessionRig]:
         root_pem=b"",
         rng=random.Random(1),
     )
+    dialer = Dialer(tmp_path)
     session = Session(
         core,
-        dialer=Dialer(tmp_path / "m.sock"),
+        dialer=dialer,
         describe=lambda: NodeDescription(hostname="h1"),
         on_event=events.append,
     )
     running = asyncio.ensure_future(session.run())
     try:
         async with asyncio.timeout(15):
-            yield SessionRig(manager, session, events)
+            yield SessionRig(manager, session, dialer, events)
     finally:
         running.cancel()
         with contextlib.suppress(asyncio.CancelledError):
@@ -212,42 +220,78 @@ async def test_failed_heartbeat_ends_the_session(world: SessionRig) -> None:
     )
 
 
-async def test_a_heartbeat_that_times_out_while_the_node_is_busy_is_sent_again(
-    world: SessionRig, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def hold_up_the_node(context: Any) -> None:
-        if context.time_remaining() > 1:
-            return  # it was sent before the fault
-        world.manager.period = 7
-        monkeypatch.setattr("agent.session.core.ANSWER_TIMEOUT", 30)
-        time.sleep(0.6)  # noqa: ASYNC251  # the fault
-        await asyncio.get_running_loop().create_future()
+async def send_late_heartbeat(*args: Any, **options: Any) -> float:
+    return await send_heartbeat(*args, **options | {"late_after": 0})
 
-    world.manager.period = 0
-    await until(lambda: world.manager.beats)
-    world.manager.on_beat = hold_up_the_node
-    monkeypatch.setattr("agent.session.service.HELD_UP", 0.1)
-    monkeypatch.setattr("agent.session.core.PATIENCE", 0)
-    monkeypatch.setattr("agent.session.core.ANSWER_TIMEOUT", 0.5)
+
+@pytest.fixture
+async def other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Manager]:
+    """A second manager, which answers heartbeats only after ``end`` is set.
+
+    Every heartbeat counts as late.
+    """
+    peer = Peer(node_id="o", addr="other:1")
+    monkeypatch.setattr(SessionCore, "other_managers", lambda _: [peer])
+    monkeypatch.setattr("agent.session.service.send_heartbeat", send_late_heartbeat)
+    manager = Manager(on_beat=lambda _: manager.end.wait())
+    server = grpc.aio.server()
+    dispatcher_pb2_grpc.add_DispatcherServicer_to_server(manager, server)  # type: ignore[arg-type]
+    server.add_insecure_port(f"unix:{tmp_path}/other:1")
+    await server.start()
+    yield manager
+    await server.stop(None)
+
+
+async def delay_a_heartbeat(
+    world: SessionRig, monkeypatch: pytest.MonkeyPatch, other: Manager
+) -> asyncio.Event:
+    """Wait until a late heartbeat reaches ``other``; return the event that answers the original."""
+    answer = asyncio.Event()
+    world.manager.on_beat = lambda _: answer.wait()
+    monkeypatch.setattr("agent.session.heartbeat.HOST_CHECK_INTERVAL", 0.01)
+    await until(lambda: other.beats and world.manager.beats)
+    return answer
+
+
+async def test_a_node_stays_with_a_slow_manager_if_no_other_is_faster(
+    other: Manager, world: SessionRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answer = await delay_a_heartbeat(world, monkeypatch, other)
+    world.manager.period = 7
+    answer.set()
     await until(lambda: world.session.heartbeat_period == 7)
-    assert len(world.manager.sessions) == 1
+    assert (len(world.manager.sessions), other.sessions) == (1, [])
+
+
+@pytest.mark.parametrize("refusal", [None, grpc.StatusCode.NOT_FOUND])
+async def test_a_node_moves_to_the_manager_that_answers_in_place_of_its_own(
+    other: Manager, world: SessionRig, monkeypatch: pytest.MonkeyPatch, refusal: Any
+) -> None:
+    await delay_a_heartbeat(world, monkeypatch, other)
+    other.beat_error = refusal
+    other.end.set()
+    await until(lambda: other.sessions)
+    assert (len(world.manager.sessions), other.sessions[0].session_id) == (1, "s1")
+
+
+async def test_a_node_leaves_a_manager_whose_host_is_silent(
+    other: Manager, world: SessionRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await delay_a_heartbeat(world, monkeypatch, other)
+    world.dialer.unacknowledged.add("m:1")
+    lost = await until(lambda: [each for each in world.events if isinstance(each, SessionLost)])
+    assert lost[0].reason == "manager m:1: it did not answer in time"
 
 
 async def test_a_slow_answer_gives_the_next_heartbeat_more_time(
     world: SessionRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    limits = []
-
-    async def answer_slowly(context: Any) -> None:
-        limits.append(context.time_remaining())
-
     # Each answer seems to take 15 s.
-    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 15 * len(limits))
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 15 * world.manager.beats)
     monkeypatch.setattr("agent.session.service.time", clock)
     world.manager.period = 0
-    world.manager.on_beat = answer_slowly
-    await until(lambda: len(limits) >= 2)
-    assert limits[1] > 15
+    await until(lambda: world.manager.beats >= 2)
+    assert world.session._core.answer_timeout > 15
 
 
 async def test_attach_network_uses_the_connection_of_the_session(world: SessionRig) -> None:

@@ -664,3 +664,30 @@ def test_registrations_get_more_time_until_one_succeeds() -> None:
         core.on_answer(0.01)
     core.restart(1000.0)
     assert core.deadline() == 1005.0
+
+
+def test_a_manager_that_has_just_accepted_the_connection_gets_more_time() -> None:
+    core = make()
+    core.start(0.0)
+    core.on_connected(core.epoch - 1)
+    assert core.deadline() == 5.0
+    core.on_connected(core.epoch)
+    assert core.deadline() == 20.0
+
+    core.on_session(core.epoch, update(), 0.0)
+    core.restart(100.0, keep_connection=True)
+    core.on_connected(core.epoch)
+    assert core.deadline() == 105.0, "an old connection is no sign of life"
+
+
+def test_trying_another_node_does_not_delay_the_next_attempt_at_a_manager() -> None:
+    core = make()
+    core.set_candidates((M2,))
+    core.start(0.0)
+    pauses = {}
+    for _ in range(12):
+        core.on_lost(core.epoch, "refused", 0.0)
+        lost = core.take_outputs()[-1]
+        pauses[lost.peer] = lost.retry_within
+        core.tick(100.0)
+    assert pauses == {M1: 8.0, M2: URGENT_BACKOFF}
