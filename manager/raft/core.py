@@ -180,16 +180,19 @@ class RaftCore:
             reason = self._handle(message)
         self._report_rejection(message, reason)
 
-    def tick(self) -> None:
-        """Advance the logical clock by one tick, which may trigger heartbeats or an election."""
+    def tick(self, patience: int = 0) -> None:
+        """Advance the logical clock by one tick, which may trigger heartbeats or an election.
+
+        ``patience`` is the number of further ticks for which other members may be silent.
+        """
         self.ticks += 1
-        self._check_reads()
+        self._check_reads(patience)
         if self.leader is not None:
-            if not self.leader.tick():
+            if not self.leader.tick(patience):
                 self._become(RaftRole.FOLLOWER, self.term)
             return
         self.elapsed += 1
-        if self.elapsed >= self.timeout:
+        if self.elapsed >= self.timeout + (0 if self.leader_suspected else patience):
             if self.electable:
                 self._campaign_pre_vote()
             else:
@@ -781,9 +784,9 @@ class RaftCore:
             elif self.leader_id != self.id:
                 self._send(self.leader_id, ReadRequest(context=context))
 
-    def _check_reads(self) -> None:
+    def _check_reads(self, patience: int) -> None:
         """Fail the reads that have timed out, and resend the others in case a message was lost."""
-        oldest = self.ticks - 2 * self.config.election_ticks
+        oldest = self.ticks - 2 * self.config.election_ticks - patience
         for context, started in list(self._reads.items()):
             if started < oldest:
                 self._finish_read(context, None)

@@ -97,6 +97,7 @@ class RaftLeader:
         self._send = send
         self._report = report
         self._ticks = 0
+        self._patience = 0
         self.progress: dict[int, FollowerProgress] = {}
         self.transfer: Transfer | None = None
         self.uncommitted_bytes = log.size_between(log.commit, log.last_index)
@@ -185,9 +186,10 @@ class RaftLeader:
 
     # Time -------------------------------------------------------------------------------------
 
-    def tick(self) -> bool:
+    def tick(self, patience: int = 0) -> bool:
         """Advance the clock by one tick. Return False if the leader has lost its quorum."""
         self._ticks += 1
+        self._patience = patience
         timeout = self._config.election_ticks
         if self._ticks % timeout == 0:
             membership = self._log.membership
@@ -209,7 +211,7 @@ class RaftLeader:
 
     def active_members(self) -> set[int]:
         """Return the IDs of the leader and all members that replied within an election timeout."""
-        oldest = self._ticks - self._config.election_ticks
+        oldest = self._ticks - self._config.election_ticks - self._patience
         active = {self._config.raft_id}
         for raft_id, progress in self.progress.items():
             if progress.last_heard is not None and progress.last_heard >= oldest:

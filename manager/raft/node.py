@@ -32,6 +32,7 @@ from manager.raft.events import (
 )
 from manager.raft.membership import ConfChange, ConfChangeType
 from manager.raft.messages import EntryKind, RaftEntry, RaftMessage
+from manager.raft.patience import MAX_DELAY, Patience
 from manager.raft.ready import Ready, WriteBatch
 from manager.raft.storage import RaftStorage
 from manager.raft.transport import RaftTransport
@@ -44,9 +45,6 @@ log = structlog.get_logger("manager.raft")
 
 REMOVED_TICKS = 3
 """Ticks that a removed member keeps running, to send its last messages and responses."""
-
-MAX_DELAY = 0.1
-"""Delay of a Raft tick above which a warning is logged, in seconds."""
 
 DELAY_REPORT_SECONDS = 60.0
 
@@ -238,6 +236,7 @@ class RaftNode:
         loop = asyncio.get_running_loop()
         due = loop.time()
         remaining = REMOVED_TICKS
+        patience = Patience()
         while True:
             due += self._config.tick_seconds
             delay = due - loop.time()
@@ -247,12 +246,14 @@ class RaftNode:
                 due = loop.time()
             before = time.process_time()
             await asyncio.sleep(max(delay, 0))
-            self._report_delay(loop.time(), loop.time() - due, time.process_time() - before)
+            now = loop.time()
+            self._report_delay(now, now - due, time.process_time() - before)
+            extra_seconds = patience.after_tick(now, now - due)
             if core.leader is not None and core.log.membership.members.keys() == {core.id}:
                 await self._progressed.wait()  # a single manager needs no ticks
                 due = loop.time()
                 continue
-            core.tick()
+            core.tick(int(extra_seconds / self._config.tick_seconds))
             self._wake.set()
             if core.removed:
                 remaining -= 1

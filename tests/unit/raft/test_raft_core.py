@@ -341,3 +341,36 @@ def test_invalid_configurations_are_rejected(change: dict[str, int]) -> None:
     values: dict[str, Any] = {"cluster_id": "c", "raft_id": 1, "node_id": "n", "addr": "a"}
     with pytest.raises(ValueError, match=r"must be|is not in"):
         RaftNodeConfig(**{**values, **change})
+
+
+def _ticks_in_role(core: RaftCore, patience: int) -> int:
+    role = core.role
+    for ticks in range(1, 1000):
+        core.tick(patience)
+        _settle(core)
+        if core.role is not role:
+            return ticks
+    raise AssertionError(f"still a {role}")
+
+
+def _follower() -> RaftCore:
+    core = _core()
+    core.step(_message(m.Heartbeat(commit=0, round=0)))
+    return core
+
+
+def _acknowledged_leader() -> RaftCore:
+    core = _leader()
+    core.step(_message(m.HeartbeatReply(round=0)))
+    return core
+
+
+@pytest.mark.parametrize("make", [_follower, _acknowledged_leader])
+def test_a_patient_member_bears_silence_for_longer(make: Any) -> None:
+    assert _ticks_in_role(make(), 50) == _ticks_in_role(make(), 0) + 50
+
+
+def test_patience_does_not_apply_to_a_leader_whose_connection_has_closed() -> None:
+    core = _follower()
+    core.report_disconnected(2)
+    assert _ticks_in_role(core, 50) < CONFIG.election_ticks
