@@ -343,6 +343,10 @@ class Dataplane:
         """
         self._repairs.watchers.append(callback)
 
+    def watch_drift(self, callback: Callable[[], None]) -> None:
+        """Register a callback that follows every repair, also of a container's interfaces."""
+        self._repairs.drift_watchers.append(callback)
+
     def keep_sysctls(self, values: Mapping[str, str], *, are_minimums: bool = False) -> None:
         """Register host sysctls that the caller has set for automatic repair.
 
@@ -360,6 +364,7 @@ class Dataplane:
     async def destroy(self) -> None:
         """Remove all of the data plane's kernel objects from this host."""
         self._repairs.watchers.clear()  # they would restore what is removed
+        self._repairs.drift_watchers.clear()
         async with self._paths.paused():
             await self._call(Reconciler.destroy)
         await self.tables(TableWriter.remove, HOST, liveness_rules.NAME)

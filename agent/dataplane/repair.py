@@ -94,6 +94,7 @@ class Repairs:
         self._worker = worker
         self._events = events
         self.watchers: list[Callable[[Place], None]] = []
+        self.drift_watchers: list[Callable[[], None]] = []
         self.checks = self.drift = 0
         self.intact: set[str] = set()
 
@@ -189,6 +190,9 @@ class Repairs:
         self.drift += result.drift
         if result.drift or result.failures:
             log.warning("dataplane.drifted", operations=result.drift, failures=result.failures)
+        if result.drift:
+            for callback in self.drift_watchers:
+                callback()
         if result.gone:
             log.info("endpoints.gone", endpoints=[endpoint[:12] for endpoint in result.gone])
             self._events.gone(result.gone)

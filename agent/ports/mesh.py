@@ -78,7 +78,7 @@ class _Ingress:
         endpoints: the network's tasks and nodes.
         members: the state of ``endpoints`` that the current update works with.
         elements: the contents of the router's table.
-        has_new_tasks: whether local tasks have changed since their addresses were read.
+        has_stale_addresses: whether the local tasks' addresses must be read again.
         has_egress_hook: whether the kernel has the nftables egress hook.
         connected: the version of the network for which the host is linked to the router.
         nodes: the other nodes that are configured in the router.
@@ -89,7 +89,7 @@ class _Ingress:
     endpoints: EndpointTable
     members: MeshMembers
     elements: _RouterElements = field(default_factory=_RouterElements)
-    has_new_tasks: bool = True
+    has_stale_addresses: bool = True
     has_egress_hook: bool = False
     connected: OverlayNetwork | None = None
     nodes: frozenset[MeshNode] = frozenset()
@@ -230,6 +230,7 @@ class RoutingMesh:
         self._balancer.host_addresses.watch(self._addresses_changed)
         self._clients.watch(self._directory_changed)
         self._clients.update_mesh = self.update
+        self._dataplane.watch_drift(self._repaired)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._ports.relay.run())
             group.create_task(self._wait_for_ports())
@@ -238,6 +239,12 @@ class RoutingMesh:
     def _addresses_changed(self) -> None:
         self._ports.addresses_changed()
         self.updates.set()
+
+    def _repaired(self) -> None:
+        """Read the tasks' addresses again, because one may have been missing at the last poll."""
+        if self._ingress is not None:
+            self._ingress.has_stale_addresses = True
+            self.updates.set()
 
     def _directory_changed(self, in_host_mode: Iterable[Port]) -> None:
         self._ports.users_changed(in_host_mode)
@@ -286,10 +293,8 @@ class RoutingMesh:
                 HOST, lambda _: has_egress_hook()
             )
             ingress.elements.replaced = None
-        if ingress.has_new_tasks or is_poll_due:  # a task can also change its own addresses
-            addresses = await self._dataplane.task_addresses(network.id)
-            ingress.elements.put(_OWN_ADDRESSES, mesh_rules.own_elements(addresses))
-            ingress.has_new_tasks = False
+        if ingress.has_stale_addresses or is_poll_due:  # a task can also change its own addresses
+            await self._read_task_addresses(ingress)
         await self._update_router_tables(ingress)
         await self._update_host_table(ingress)
         is_new_link = await self._update_link(ingress)
@@ -299,6 +304,15 @@ class RoutingMesh:
         await self._ports.update(MeshPorts(network.id), poll=is_poll_due)
         if is_new_link:
             self._balancer.add_network(MeshPorts(network.id))
+
+    async def _read_task_addresses(self, ingress: _Ingress) -> None:
+        ingress.has_stale_addresses = False  # a repair may set it again meanwhile
+        try:
+            addresses = await self._dataplane.task_addresses(ingress.members.network.id)
+        except SwarmError:
+            ingress.has_stale_addresses = True
+            raise
+        ingress.elements.put(_OWN_ADDRESSES, mesh_rules.own_elements(addresses))
 
     async def _collect_changes(self, ingress: _Ingress) -> None:
         """Turn the changes of nodes, tasks and ports into the inputs of the other steps."""
@@ -311,7 +325,7 @@ class RoutingMesh:
                 self._ports.set_backends(key, backends)
             for name, elements in change.elements.items():
                 ingress.elements.put(name, elements)
-            ingress.has_new_tasks |= change.is_local
+            ingress.has_stale_addresses |= change.is_local
             if len(change.backends) == BATCH:
                 await asyncio.sleep(0)
 

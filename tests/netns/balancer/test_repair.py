@@ -188,6 +188,20 @@ def test_each_kind_of_object_returns(nodes: Nodes) -> None:
         assert answers == {f"a {source}", f"b {source}"}
 
 
+def test_the_mesh_does_not_keep_what_it_saw_of_a_damaged_container(nodes: Nodes) -> None:
+    ingress, one = Ingress(nodes), nodes.one
+    task = ingress.task(one, "10.0.1.11", "a")
+    ingress.record(one, "10.0.1.11")
+
+    def damage(command: str) -> None:
+        task.sh(command)
+        one.call(balancers.mesh_refresh)
+
+    restores(
+        lambda: one.in_router(nodes.net, "nft -s list ruleset"), damage, "ip -4 addr flush dev gw0"
+    )
+
+
 def test_a_routers_file_returns_and_no_packet_is_lost(nodes: Nodes) -> None:
     one, path = nodes.one, nodes.router(nodes.one)
     box = nodes.box(one, "10.0.1.2/24")
