@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from support.application.client import Client
 from support.docker.docker_swarm import SECONDS, DockerSwarm, docker_swarm, stack_files
 
 from swarmctl.lab.demo_migrate import lossless_ping
@@ -241,6 +242,10 @@ def test_a_swarm_of_one_host_keeps_its_containers(tmp_path: Path) -> None:
         assert read(swarm, "shop_proxy.", "/cache/rows") == ["precious\n"]
 
 
+def has_no_routes(client: Client, proxy: str) -> bool:
+    return "404 page not found" in client.write(proxy).error
+
+
 def test_three_working_managers_are_migrated_to_the_end() -> None:
     hosts, init = ("m1", "m2", "m3"), ("--autolock", "--snapshot-interval", "50")
     with (
@@ -275,10 +280,10 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
             docker("network", "create", "-d", "overlay", "--attachable", subnet, name)
         mixed.idle("m1", "vpn", "lan", ("--cap-add=net_admin", "--ip=10.61.0.20"))
         mixed.idle("m2", "router", "far", ("--cap-add=ALL",))
-        docker("network", "connect", "plain", "vpn")
+        mixed.attach("m1", "network", "connect", "plain", "vpn")
         for network in ("lan", "far"):
-            swarm["m3"].docker("network", "connect", network, "right")
-        swarm["m2"].docker("network", "connect", "lan", "router")
+            mixed.attach("m3", "network", "connect", network, "right")
+        mixed.attach("m2", "network", "connect", "lan", "router")
         docker("exec", "vpn", "ip", "address", "add", "198.18.0.1/32", "dev", "lo")
         docker("exec", "vpn", "ip", "address", "add", "10.61.0.200/24", "dev", "eth0")
         swarm["m2"].docker(
@@ -343,7 +348,11 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
             assert replaced() == ["m1"], set(containers.values()) - set(swarm.containers().values())
             paths = Journal(swarm["m1"].folder / "data").load_plan().before.open_paths
             assert {path.node for path in paths} == {swarm[host].address for host in hosts[1:]}
-            site.client.await_service()
+            # Traefik drops all routes if its manager is demoted between two requests of a refresh.
+            emptied = {each for each in site.client.targets[1:] if has_no_routes(site.client, each)}
+            assert len(emptied) < 2, "a proxy on a demoted manager must usually keep its routes"
+            serving = [each for each in site.client.targets if each not in emptied]
+            site.client.await_service(*serving)
             files = swarm.digests("swarm.before-overswarm")
 
             refusal = swarm.migrate("m2", "--drain", status=1)
@@ -351,11 +360,11 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
             for host in hosts[1:]:
                 assert "on a manager: swarm node promote" in swarm.migrate(host)
                 assert host not in replaced(), "a new proxy on a worker would have no routes"
-                site.client.await_service()
+                site.client.await_service(*serving)
                 swarm.ours("node", "promote", host)
                 assert "promote" not in swarm.migrate(host)
                 assert host in replaced()
-                site.client.await_service()
+                site.client.await_service(*{*serving, site.client.targets[hosts.index(host)]})
         assert not site.client.lost()
         assert mac_addresses(swarm, "left", "right", "pair.") == macs
         wait_until(

@@ -118,6 +118,8 @@ class DockerSwarm:
         """Run ``swarm migrate`` with the unlock key; return all that it has printed."""
         if "check" not in words and "--timeout" not in words:
             words += ("--timeout", str(SECONDS))  # so that it says what it is waiting for
+        if "check" not in words:
+            self.mixed.has_dockers_managers = False
         result = self.swarm(host, "migrate", *words, "--unlock-key-file", "-")
         log = self.mixed.cluster.lab.state.log(host)
         assert result.returncode == status, result.stdout + result.stderr + log.read_text()[-6000:]
@@ -249,6 +251,6 @@ def docker_swarm(
                     "swarm", "join", "--token", token, f"{addresses[hosts[0]]}:2377"
                 )
             key = first.docker("swarm", "unlock-key", "-q") if "--autolock" in init else ""
-            yield DockerSwarm(Mixed(Cluster(lab), engines), key)
+            yield DockerSwarm(Mixed(Cluster(lab), engines, has_dockers_managers=True), key)
         finally:
             destroy_engines(engines.values())

@@ -26,7 +26,7 @@ from swarm.api.docker.swarmkit import control_pb2, objects_pb2
 from swarm.api.networkdb.endpoint_pb2 import EndpointRecord
 from swarm.api.networkdb.peer_pb2 import PeerRecord
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.errors import SwarmError
+from swarm.errors import HostError, SwarmError
 from swarm.linux.netns import in_netns
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import (
@@ -101,6 +101,7 @@ class Mixed:
     engines: dict[str, DockerEngine]
     made: list[tuple[str, str]] = field(default_factory=list)
     """Containers to remove after the test: host, name."""
+    has_dockers_managers: bool = False
 
     def __getitem__(self, host: str) -> DockerEngine:
         return self.engines[host]
@@ -113,15 +114,34 @@ class Mixed:
         """Start a container on ``host``, whoever runs there; its address on ``network``."""
         self.made.append((host, name))
         if host in self.engines:
-            self.engines[host].docker(
-                "run", "-d", "--stop-timeout", "1", "--name", name, "--network",
-                network, *flags, IMAGE, *argv
+            self.attach(
+                host, "run", "-d", "--stop-timeout", "1", "--name", name, "--network",
+                network, *flags, IMAGE, *argv, undo=("rm", "--force", name)
             )  # fmt: skip
         else:
             self.cluster.swarm(
                 host, "run", "-d", "--name", name, "--network", network, *flags, "--", *argv
             )
         return self.address(host, name, network)
+
+    def attach(self, host: str, *words: str, undo: tuple[str, ...] = ()) -> None:
+        """Run a docker command that attaches a container to an overlay network.
+
+        With Docker's own managers, a busy engine sometimes waits in vain for the attachment. The
+        command is then repeated, after ``undo``. Our managers get no second chance.
+        """
+        engine = self.engines[host]
+        for _ in range(2 if self.has_dockers_managers else 0):
+            try:
+                engine.docker(*words)
+            except HostError as error:
+                if "attaching to network failed" not in str(error):
+                    raise
+                if undo:
+                    engine.docker(*undo)
+            else:
+                return
+        engine.docker(*words)
 
     def idle(self, host: str, name: str, network: str, flags: tuple[str, ...] = ()) -> str:
         """Start a container that only keeps its place."""
