@@ -18,7 +18,7 @@ from typing import Final
 import grpc
 import grpc.aio
 
-from agent.session.core import MAX_ANSWER_TIMEOUT
+from agent.session.core import ANSWER_TIMEOUT, MAX_ANSWER_TIMEOUT
 from agent.supervision import first_of
 from swarm.api.docker.swarmkit import dispatcher_pb2, dispatcher_pb2_grpc
 from swarm.errors import SwarmError, UnavailableError
@@ -28,6 +28,12 @@ from swarm.net.dialer import TlsDialer
 
 HOST_CHECK_INTERVAL: Final = 1.0
 """How often the connection of a late heartbeat is checked for retransmissions, in seconds."""
+
+MAX_ASKING_DELAY: Final = 15.0
+"""Longest time after which a heartbeat is also sent through another manager, in seconds.
+
+It is half of the time that a node has to find a new leader.
+"""
 
 _LEADER_REFUSALS: Final = frozenset({grpc.StatusCode.NOT_FOUND, grpc.StatusCode.INVALID_ARGUMENT})
 """The leader's answers to a heartbeat of a session that it does not know."""
@@ -48,9 +54,11 @@ async def send_heartbeat(
     manager: Peer,
     others: Sequence[Peer],
     dialer: TlsDialer,
-    late_after: float,
+    ask_after: float,
 ) -> float:
     """Send a heartbeat to ``manager``, and return the seconds until the next one is due.
+
+    The ``others`` are tried after ``ask_after`` seconds, which costs each a TLS handshake.
 
     Raises:
         SilentManagerError: the node should leave this manager.
@@ -60,12 +68,12 @@ async def send_heartbeat(
     call = _call(channel, request)
     try:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(late_after):
+            async with asyncio.timeout(ANSWER_TIMEOUT):
                 await call.code()
         if not call.done():
-            await first_of(
-                call.code(), _watch_host(manager, dialer), _ask(others, request, manager, dialer)
-            )
+            pause = min(ask_after, MAX_ASKING_DELAY) - ANSWER_TIMEOUT
+            asking = _ask(others, request, manager, dialer, pause)
+            await first_of(call.code(), _watch_host(manager, dialer), asking)
         answer = await call
     finally:
         call.cancel()
@@ -91,8 +99,10 @@ async def _ask(
     request: dispatcher_pb2.HeartbeatRequest,
     manager: Peer,
     dialer: TlsDialer,
+    pause: float,
 ) -> None:
     """Try the other managers in turn, and raise SilentManagerError if one reaches the leader."""
+    await asyncio.sleep(pause)
     for other in others:
         try:
             channel = dialer.channel(other.addr, server_name=MANAGER_NAME)

@@ -446,6 +446,8 @@ class Session:
                 is_cut_off = dial_error is not None and dial_error.fault in _CUT_OFF
         except SilentManagerError as error:
             reason, alternative = str(error), error.alternative
+            if alternative is not None:
+                log.info("heartbeat.overtaken", manager=manager, through=alternative.addr)
         except WireError as error:
             reason = str(error)
         else:
@@ -489,7 +491,7 @@ class Session:
             manager=connection.peer,
             others=self._core.other_managers(),
             dialer=self._dialer,
-            late_after=self._core.answer_timeout,
+            ask_after=self._core.answer_timeout,
         )
         seconds = time.monotonic() - asked_at
         self._inputs.put_nowait(lambda _: self._core.on_answer(seconds))

@@ -25,7 +25,6 @@ from agent.session.events import (
     SessionOpened,
     TaskAssigned,
 )
-from agent.session.heartbeat import send_heartbeat
 from agent.session.service import Session
 from swarm.api.docker.swarmkit import (
     dispatcher_pb2,
@@ -220,10 +219,6 @@ async def test_failed_heartbeat_ends_the_session(world: SessionRig) -> None:
     )
 
 
-async def send_late_heartbeat(*args: Any, **options: Any) -> float:
-    return await send_heartbeat(*args, **options | {"late_after": 0})
-
-
 @pytest.fixture
 async def other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Manager]:
     """A second manager, which answers heartbeats only after ``end`` is set.
@@ -232,7 +227,8 @@ async def other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     """
     peer = Peer(node_id="o", addr="other:1")
     monkeypatch.setattr(SessionCore, "other_managers", lambda _: [peer])
-    monkeypatch.setattr("agent.session.service.send_heartbeat", send_late_heartbeat)
+    monkeypatch.setattr("agent.session.heartbeat.ANSWER_TIMEOUT", 0)
+    monkeypatch.setattr("agent.session.heartbeat.MAX_ASKING_DELAY", 0)
     manager = Manager(on_beat=lambda _: manager.end.wait())
     server = grpc.aio.server()
     dispatcher_pb2_grpc.add_DispatcherServicer_to_server(manager, server)  # type: ignore[arg-type]
