@@ -334,7 +334,10 @@ class Swarm:
         if self._task.done():
             ended, self._task = self._task, None
             ended.result()
-        if self.manager.replication.status.leader_id == self.manager.replication.status.id:
+        status = self.manager.replication.status
+        clusters = self.manager.store.view.clusters.all()
+        is_off = any(SCHEDULER_LABEL in each.spec.annotations.labels for each in clusters)
+        if status.leader_id == status.id and not is_off:
             await self.use_scheduler(False)  # most tests place tasks themselves
         self._channel = grpc.aio.insecure_channel(f"unix:{self.run_dir}/manager/control.sock")
         self.control = control_pb2_grpc.ControlStub(self._channel)

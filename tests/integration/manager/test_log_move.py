@@ -11,7 +11,7 @@ from typing import Any
 import grpc.aio
 import pytest
 from support.store.etcd import Etcd
-from support.store.manager_groups import Group, names
+from support.store.manager_groups import Group, names, status
 from support.waiting import until
 
 from manager.etcd import EtcdAccess
@@ -46,13 +46,25 @@ async def three(short_dir: Path, make_swarm: Callable[[Path], Any]) -> AsyncIter
 
 async def move(group: Group, log: str) -> None:
     """Move to a log, and start every manager again as its process does."""
-    stub = log_pb2_grpc.LogStub(group.followers[0].local)
+    stub = await at_a_follower(group)
     assert not (await stub.Move(log_pb2.MoveLogRequest(log=log), timeout=20)).done
     for manager in group.running:
         await start_again(manager, await manager.failure())
-    await until(lambda: any(m.manager.replication.status.leader_id for m in group.running))
-    stub = log_pb2_grpc.LogStub(group.followers[0].local)
+    stub = await at_a_follower(group)
     assert (await stub.Move(log_pb2.MoveLogRequest(log=log), timeout=20)).done
+
+
+async def at_a_follower(group: Group) -> log_pb2_grpc.LogStub:
+    """Wait until all managers agree on a leader, and it has heard from all of them."""
+
+    def is_whole() -> bool:
+        statuses = [status(manager) for manager in group.running]
+        leaders = [each for each in statuses if each.leader_id == each.id]
+        agree = len({each.leader_id for each in statuses}) == 1
+        return agree and any(len(each.active) == len(statuses) for each in leaders)
+
+    await until(is_whole)
+    return log_pb2_grpc.LogStub(group.followers[0].local)
 
 
 async def start_again(manager: Any, moved: BaseException) -> None:
@@ -123,14 +135,14 @@ async def test_a_manager_that_was_down_finds_the_others_in_etcd(three: Group, et
 async def test_a_move_to_an_etcd_that_is_gone_can_be_given_up(three: Group, etcd: Etcd) -> None:
     """One manager continues alone, as after other disasters."""
     leader = three.leader()
-    status = leader.manager.replication.status
+    before = status(leader)
     await leader.network("web")
 
     def close(tx: Transaction) -> None:
         access = EtcdAccess.create("etcd://127.0.0.1:1").encode()
         managers = tuple(
             LogManager(raft_id=each.raft_id, node_id=each.node_id, addr=each.addr)
-            for each in status.members.values()
+            for each in before.members.values()
         )
         tx.update(replace(tx.clusters.only(), log_move=LogMove(access=access, managers=managers)))
 
@@ -145,7 +157,7 @@ async def test_a_move_to_an_etcd_that_is_gone_can_be_given_up(three: Group, etcd
     await leader.network("after")
     # The others may still run, and must not take part here.
     removed = leader.manager.replication._node._core.log.membership.removed
-    assert removed == status.members.keys() - {status.id}
+    assert removed == before.members.keys() - {before.id}
 
 
 async def ending(manager: Any) -> BaseException:

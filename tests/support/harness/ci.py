@@ -16,6 +16,8 @@ ALLOWED = (
     "this kernel has ESP",
 )
 
+MAX_CAUSE = 900
+
 
 def _forbid(report: pytest.TestReport | pytest.CollectReport) -> None:
     if not report.skipped or not os.environ.get("CI"):
@@ -54,5 +56,14 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatu
     path = terminalreporter.config.getoption("failures")
     if path and exitstatus == pytest.ExitCode.TESTS_FAILED:
         stats = terminalreporter.stats
-        failed = {each.nodeid for kind in ("failed", "error") for each in stats.get(kind, ())}
+        failed = {each.nodeid: each for kind in ("failed", "error") for each in stats.get(kind, ())}
         path.write_text("".join(f"{name}\n" for name in sorted(failed)))
+        for name, report in sorted(failed.items()):
+            terminalreporter.write_line(f"cause: {name}: {_cause(report)}")
+
+
+def _cause(report: pytest.TestReport) -> str:
+    """Return a failure in one line, for the end of a log that is too long to read."""
+    lines = report.longreprtext.splitlines()
+    marked = [line for line in lines if line.startswith(("> ", "E "))] or lines
+    return " ".join(" ".join(marked).split())[:MAX_CAUSE]
