@@ -196,21 +196,35 @@ class Liveness:
 
     def _send_batch(self, probes: Collection[Probe], *, encrypted: bool) -> None:
         packets = []
+        vnis = set()
         for path, attempt in probes:
             origins = self._origins[path]
-            packet = liveness_probe.packet(origins[attempt % len(origins)], path.vtep)
-            packets.append((packet, path.vtep))
+            origin = origins[attempt % len(origins)]
+            vnis.add(origin.vni)
+            packets.append((liveness_probe.packet(origin, path.vtep), path.vtep))
         try:
-            send_vxlan(self._settings, packets, encrypted=encrypted)
+            with self._may_send(vnis, encrypted=encrypted) as is_sent:
+                if is_sent:
+                    send_vxlan(self._settings, packets, encrypted=encrypted)
         except OSError as error:  # For example, this process has run out of file descriptors.
             if self._can_send:
                 log.warning("liveness.send_failed", reason=str(error))
-            self._can_send = False
-            for probe in probes:
-                self._detector.not_sent(probe)
-        else:
+            self._can_send = is_sent = False
+        if is_sent:
             self._can_send = True
             self.probes += len(probes)
+        else:
+            for probe in probes:
+                self._detector.not_sent(probe)
+
+    def _may_send(
+        self, vnis: Collection[int], *, encrypted: bool
+    ) -> contextlib.AbstractContextManager[bool]:
+        """Hold back the probes of an encrypted network that was removed since the last refresh."""
+        node = self._worker.reconciler
+        if not encrypted or node is None:
+            return contextlib.nullcontext(enter_result=not encrypted)
+        return node.encryption.protecting(vnis)
 
     def _receive(self) -> None:
         """Pass the kernel's waiting reports to the detector, and announce any changes."""

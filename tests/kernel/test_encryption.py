@@ -404,8 +404,11 @@ def test_a_network_changes_between_plain_and_encrypted(world: Overlay, network: 
             left = left.replace(f"table inet {TUNNEL_TABLE}\n", "")  # every node has this one
             assert bool(left) is encrypted, left
             assert node.plane.check().drift == 0
+    probe = partial(site.one.call, dataplanes.send_encrypted_probe, SECRET, site.two.vtep)
+    eventually(probe, True)
     site.one.plane.destroy()
     assert site.one.sh("ip xfrm state; ip xfrm policy; nft list tables") == ""
+    assert not probe(), "it would leave in clear text"
 
 
 @pytest.mark.release

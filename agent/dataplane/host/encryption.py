@@ -15,6 +15,7 @@ import contextlib
 import math
 import os
 import socket
+import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -79,6 +80,7 @@ class Encryption:
         self._has_foreign_tunnels: bool | None = None  # read when needed
         self._underlay: tuple[int, str] | None = None
         self._state: dict[Key, KernelObject] = {}
+        self._changing = threading.Lock()
         # The previous agent's objects stay until take_over, because its devices may be sending.
         self._inherited: frozenset[Key] | None = None
         self._peer_objects: dict[IPAddress, tuple[KernelObject, ...]] = {}
@@ -243,9 +245,25 @@ class Encryption:
         self._change(self._objects_to_keep())
 
     def _change(self, wanted: dict[Key, KernelObject]) -> None:
-        with self._observing_after_failure():
-            self._runner.change(ENCRYPTION, self._state, wanted, create_first=True)
-        self._remember(wanted)
+        with self._changing:
+            with self._observing_after_failure():
+                self._runner.change(ENCRYPTION, self._state, wanted, create_first=True)
+            self._remember(wanted)
+
+    @contextlib.contextmanager
+    def protecting(self, vnis: Iterable[int]) -> Iterator[bool]:
+        """Yield whether these VNIs are kept inside IPsec until the block ends.
+
+        This is for the event loop's own packets, so it never waits for the worker thread.
+        """
+        if not self._changing.acquire(blocking=False):
+            yield False
+            return
+        try:
+            rules = (item for vni in vnis for item in ipsec_rules.encrypted_vni(vni))
+            yield all(item.key in self._state for item in rules)
+        finally:
+            self._changing.release()
 
     def _remember(self, state: dict[Key, KernelObject]) -> None:
         self._state = state

@@ -239,6 +239,24 @@ def liveness_counts() -> tuple[int, int]:
     return liveness.probes, liveness.failures
 
 
+def send_encrypted_probe(vni: int, vtep: Any) -> bool:
+    """Have a liveness probe become due on a path that may be outdated; return if it was sent."""
+    from agent.dataplane.plan.liveness_detector import Path, Probe
+    from agent.dataplane.plan.liveness_probe import Origin
+
+    liveness, path = planes[-1].plane.liveness, Path(vtep, encrypted=True)
+
+    async def send() -> bool:
+        before, origins = liveness.probes, liveness._origins
+        liveness._set_origins({path: [Origin(vni, bytes(4), bytes(6))]})
+        liveness._detector.check(path)
+        liveness._send([Probe(path, 0)])
+        liveness._set_origins(origins)
+        return liveness.probes > before
+
+    return asyncio.run_coroutine_threadsafe(send(), planes[-1].loop).result(60)
+
+
 def link_formats(node: Any) -> dict[Any, str]:
     return {peer: link.format for peer, link in node.encryption._links.items()}
 
