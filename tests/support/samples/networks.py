@@ -304,6 +304,8 @@ class FakeDataplane:
     def watch(self, callback: Callable[[str], None]) -> None:
         """Nothing changes this kernel."""
 
+    watch_drift = watch
+
     async def run_in(self, network_id: str, step: Callable[[Nftables], Any]) -> Any:
         if network_id != HOST:
             raise NotFoundError(network_id)
