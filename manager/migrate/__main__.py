@@ -30,6 +30,9 @@ def main() -> int:
     parser.add_argument("directory", type=Path, help="such as /var/lib/docker/swarm")
     parser.add_argument("--output", choices=("state", "workload"), help="what follows the report")
     parser.add_argument(
+        "--state", dest="output", action="store_const", const="state", help="--output=state"
+    )
+    parser.add_argument(
         "--drained", action="append", default=[], metavar="TASK", help="replace this stopped task"
     )
     parser.add_argument(
