@@ -45,7 +45,7 @@ def in_pages(pattern, *, except_in):
 
 
 def test_no_page_keeps_a_diary():
-    assert in_pages(DIARY, except_in={"measurements.md"}) == []
+    assert in_pages(DIARY, except_in=()) == []
 
 
 def test_earlier_releases_have_their_own_pages():
