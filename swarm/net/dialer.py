@@ -165,7 +165,7 @@ class TlsDialer:
     def is_retransmitting(self, target: str) -> bool:
         """Return whether the host at ``host:port`` fails to acknowledge the data of a channel.
 
-        Its kernel does that even if the manager is busy or hangs.
+        A live host acknowledges it even if its manager is busy or hangs.
         """
         return any(
             is_retransmitting(remote.transport.get_extra_info("socket"))
