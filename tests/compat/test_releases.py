@@ -19,6 +19,7 @@ from support.lab.releases import (
     FOURTH,
     LAST,
     SECOND,
+    SEVENTH,
     SIXTH,
     THIRD,
     Release,
@@ -30,9 +31,9 @@ from swarmctl.lab.processes import processes_of, wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(400)]
 
-LOG_FORMATS = {FIRST: 0, SECOND: 0, THIRD: 1, FOURTH: 2, FIFTH: 3, SIXTH: 4, LAST: 4}
+LOG_FORMATS = {FIRST: 0, SECOND: 0, THIRD: 1, FOURTH: 2, FIFTH: 3, SIXTH: 4, SEVENTH: 4, LAST: 4}
 """The highest log format that the tests make each release write."""
-EARLIER = (SECOND, THIRD, FOURTH, FIFTH, SIXTH)
+EARLIER = (SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)
 """The releases before the last one that have backups."""
 
 SERVER = (
