@@ -33,7 +33,7 @@ from manager.raft import (
 from manager.replication import Log, LogIdentity, LogMember, SavedState, StateMachine
 from swarm.contract import ETCD_CERTIFICATES, ETCD_STATE
 from swarm.net.dialer import TlsDialer
-from swarm.util.files import read_texts
+from swarm.util.files import private_directory, read_texts
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,6 +72,7 @@ class LogOpener:
 
     async def open(self, unlock_key: bytes | None) -> OpenedLog | None:
         """Open the existing replicated log, or return None if there is none."""
+        await asyncio.to_thread(private_directory, self._directory)
         if (self._directory / ETCD_STATE).exists():
             remove_raft_state(self._directory)  # left over from before the move to etcd
             return self._etcd(await asyncio.to_thread(self._load_etcd, unlock_key))

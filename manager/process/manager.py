@@ -18,8 +18,6 @@ from typing import Final
 import grpc.aio
 import structlog
 
-from manager.ca.own_certificate import OwnCertificate
-from manager.ca.reconciler import reconcile_root_ca
 from manager.clock import Clock, utc
 from manager.cluster.changes import ChangeFeed
 from manager.cluster.cluster import forget_expired_certificates
@@ -30,19 +28,19 @@ from manager.images.evacuation import evacuate
 from manager.images.replicator import Replicator
 from manager.images.storage import ImageStorage
 from manager.process.autolock import Autolock
+from manager.process.components import Components
 from manager.process.from_backup import enter_restored_swarm, read_backup
 from manager.process.join import (
     JoinedGroup,
     check_health,
     join_raft_group,
-    report_address,
     serve_health,
     wait_for_status,
 )
-from manager.process.key_rotation import KeyAge, record_key_age, rotate_keys
+from manager.process.key_rotation import KeyAge
 from manager.process.leadership import Duty, run_while_leading, transact_until_successful
-from manager.process.log import LogOpener, OpenedLog
-from manager.process.log_migration import LogFollower, LogMovedError, prepare_log
+from manager.process.log import OpenedLog
+from manager.process.log_migration import LogMovedError, prepare_log
 from manager.process.new_swarm import create_swarm
 from manager.process.raft_state import mark_unusable
 from manager.process.roles import apply_roles
@@ -51,31 +49,26 @@ from manager.process.watchdog import Watchdog
 from manager.raft import StateLostError
 from manager.replication import Log, LogStatus
 from manager.rpc.access import authorize_by_certificate, authorize_locally
-from manager.rpc.diagnostics import Diagnostics
 from manager.rpc.forwarding import Forwarder
 from manager.rpc.images import Images, ImageTransfer
 from manager.rpc.leader import LeaderTracker
 from manager.rpc.one_off import OneOffJobs
 from manager.rpc.requests import StoreClient
 from manager.rpc.server import MANAGERS, MEMBERS, PUBLIC, RpcServer, serve
-from manager.rpc.services import manager_services
-from manager.scheduler import Scheduler
 from manager.scheduler.movability import movability
-from manager.store import Change, Store
+from manager.store import Change
 from swarm.api.docker.swarmkit import ca_pb2, ca_pb2_grpc
-from swarm.contract import BACKUP, CERTIFICATES, IMAGES, MANAGER_SOCKET, RAFT
+from swarm.contract import BACKUP, CERTIFICATES, IMAGES, RAFT
 from swarm.errors import HostError, InvariantError, PreconditionError, SwarmError, UnavailableError
 from swarm.identity.authority import new_key_and_csr, new_root
 from swarm.identity.certs import Credentials, Identity, PeerIdentity, Role
 from swarm.identity.keystore import CERT_FILE, KeyStore
 from swarm.model import Cluster, ManagerStatus, Node, NodeRole, Reachability
-from swarm.net.dialer import TlsDialer
 from swarm.net.grpc_errors import explain
-from swarm.net.listener import Listener, ListenerFactory, Server, TlsListener, server_socket
-from swarm.net.sockets import check_unix_path, listen_tcp
+from swarm.net.listener import Listener, ListenerFactory, Server, TlsListener
+from swarm.net.sockets import listen_tcp
 from swarm.process.notify import Notifier
 from swarm.reports.stalls import Part
-from swarm.util.files import private_directory
 
 KEY_AGE_FILE: Final = "network-keys.json"
 CLEANUP_SECONDS: Final = 3600.0
@@ -89,7 +82,7 @@ log = structlog.get_logger(__name__)
 
 
 class Manager:
-    """Runs all components of a manager, configured by ``manager.json`` in ``state_dir``."""
+    """Runs all components of a manager, configured by ``config`` or else by ``manager.json``."""
 
     def __init__(
         self,
@@ -100,25 +93,30 @@ class Manager:
         notifier: Notifier | None = None,
         clock: Clock | None = None,
         listener: ListenerFactory = TlsListener,
+        config: ManagerConfig | None = None,
+        components: Components | None = None,
     ) -> None:
-        self.config = ManagerConfig.load(state_dir)
+        components = self._components = components or Components()
+        self.config = config or ManagerConfig.load(state_dir)
         self.clock = clock or Clock()
-        self.store = Store(clock_ns=self.clock.wall)
+        self.store = components.store(clock_ns=self.clock.wall)
         self.started = asyncio.Event()
         self._notifier = notifier or Notifier(None)
         self._unlock_key = unlock_key
         self._log_dir = state_dir / RAFT
         self._backup = state_dir / BACKUP
-        self._control_socket = run_dir / MANAGER_SOCKET
+        self._sockets = components.sockets(run_dir)
         self._run_dir = run_dir
         self._images = ImageStorage(state_dir / IMAGES)
         self._listener = listener
         self._keystore = KeyStore(state_dir / CERTIFICATES)
-        self._dialer = TlsDialer(directory=self._control_socket.with_name("dial"))
+        self._dialer = components.dialer(directory=self._sockets.directory / "dial")
         self._key_age = KeyAge(state_dir / KEY_AGE_FILE, self.clock.wall)
         # Used for timer jitter, never for keys.
         self._rng = random.Random(secrets.token_bytes(32))  # noqa: S311
-        self._opener = LogOpener(self._log_dir, self.config, self.store, self._dialer, self._rng)
+        self._opener = components.log_opener(
+            self._log_dir, self.config, self.store, self._dialer, self._rng
+        )
         self._leader = LeaderTracker()
         self._replication: Log | None = None
         self._autolock: Autolock | None = None
@@ -127,8 +125,7 @@ class Manager:
 
     async def run(self) -> None:
         """Run until cancelled; raise a SwarmError if the manager cannot start or continue."""
-        for directory in (self._log_dir, self._control_socket.parent):
-            private_directory(directory)
+        await asyncio.to_thread(self._sockets.create_directory)
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._dialer.run())
@@ -220,7 +217,7 @@ class Manager:
         async with serve_health(
             self.store,
             self._listener,
-            self._control_socket.parent,
+            self._sockets.directory,
             self.config.listen,
             credentials,
             self._fail,
@@ -239,13 +236,15 @@ class Manager:
 
     async def _serve(self, opened: OpenedLog) -> None:
         """Serve the API and run the manager's background tasks."""
+        components = self._components
+        sockets = self._sockets
         replication = opened.log
         identity = Identity(
             node_id=opened.identity.node_id,
             cluster_id=opened.identity.cluster_id,
             role=Role.MANAGER,
         )
-        autolock = self._autolock = Autolock(
+        autolock = self._autolock = components.autolock(
             self.store, replication, self._keystore, key=self._unlock_key
         )
         if self.config.mode is Mode.INIT and not len(self.store.view.clusters):
@@ -254,7 +253,7 @@ class Manager:
         elif self.config.mode is Mode.RESTORE and self._backup.exists():
             await self._enter_swarm(identity, enter_restored_swarm)
             self._backup.unlink()
-        certificate = OwnCertificate(
+        certificate = components.certificate(
             store=self.store,
             clock=self.clock,
             keystore=self._keystore,
@@ -270,8 +269,8 @@ class Manager:
 
         client = StoreClient(store=self.store, read_barrier=replication.read_barrier)
         watchdog = Watchdog(self.store.progress, replication)
-        diagnostics = Diagnostics(client, watchdog.stalled)
-        dispatcher = Dispatcher(
+        diagnostics = components.diagnostics(client, watchdog.stalled)
+        dispatcher = components.dispatcher(
             self.store,
             self.managers,
             self.clock,
@@ -281,13 +280,13 @@ class Manager:
         )
         forwarder = Forwarder(self._leader, self._dialer, dispatcher.return_pause)
         listener = self._listener(
-            directory=self._control_socket.parent,
+            directory=sockets.directory,
             credentials=trusting,
             listen=[self.config.listen],
         )
         replicator = await self._open_images(identity)
         one_off_jobs = OneOffJobs(client, diagnostics)
-        services = manager_services(
+        services = components.services(
             client,
             replication=replication,
             raft=opened.receiver,
@@ -305,7 +304,7 @@ class Manager:
             image_transfer=ImageTransfer(client, replicator),
             one_off_jobs=one_off_jobs,
         )
-        follower = LogFollower(
+        follower = components.log_follower(
             self._log_dir,
             self.store,
             replication,
@@ -316,13 +315,13 @@ class Manager:
         listener.on_busy = dispatcher.postpone
         listener.bind()
         local = PeerIdentity(address=self.config.advertise_addr, identity=identity)
-        remotely = authorize_by_certificate(self.store, identity.cluster_id)
+        remotely = authorize_by_certificate(self.store, identity.cluster_id, sockets.identify)
         servers = []
         for socket, authorize, limits in (
-            (self._control_socket, authorize_locally(local), MANAGERS),
-            (server_socket(self._control_socket.parent, Server.MANAGERS), remotely, MANAGERS),
-            (server_socket(self._control_socket.parent, Server.MEMBERS), remotely, MEMBERS),
-            (server_socket(self._control_socket.parent, Server.PUBLIC), remotely, PUBLIC),
+            (sockets.control, authorize_locally(local), MANAGERS),
+            (sockets.path(Server.MANAGERS), remotely, MANAGERS),
+            (sockets.path(Server.MEMBERS), remotely, MEMBERS),
+            (sockets.path(Server.PUBLIC), remotely, PUBLIC),
         ):
             rpc = RpcServer(
                 authorize=authorize,
@@ -330,9 +329,7 @@ class Manager:
                 forwarder=forwarder,
                 pacer=dispatcher.pacer,
             )
-            servers.append(rpc.build(services, limits))
-            check_unix_path(socket).unlink(missing_ok=True)
-            servers[-1].add_insecure_port(f"unix:{socket}")
+            servers.append(rpc.build(services, limits, partial(sockets.create_server, socket)))
 
         def apply_credentials(credentials: Credentials) -> None:
             listener.reload(credentials)
@@ -340,26 +337,25 @@ class Manager:
 
         replication.on_status(lambda _: dispatcher.managers_changed())
         period = self.config.key_rotation_ns / SECOND
+        scheduler = components.scheduler(self.store, self.clock)
         leader_duties: tuple[Duty, ...] = (
             dispatcher.run,
-            partial(rotate_keys, self.store, self._key_age, period),
+            partial(components.rotate_keys, self.store, self._key_age, period),
             self._forget_expired_certificates,
             *opened.duties,
             partial(apply_roles, self.store, replication, partial(evacuate, replicator)),
             TaskReaper(self.store, self.clock).run,
             one_off_jobs.run,
-            partial(reconcile_root_ca, self.store, self.clock),
-            partial(
-                self.store.progress.watch, Part.SCHEDULER, Scheduler(self.store, self.clock).run
-            ),
+            partial(components.reconcile_root_ca, self.store, self.clock),
+            partial(self.store.progress.watch, Part.SCHEDULER, scheduler.run),
             watchdog.run,
         )
         async with asyncio.TaskGroup() as group:
             group.create_task(self._raise_fatal())
             if opened.receiver is not None:
-                path = server_socket(self._control_socket.parent, Server.RAFT)
+                path = sockets.path(Server.RAFT)
                 group.create_task(opened.receiver.run(path, remotely))
-            group.create_task(record_key_age(self.store, self._key_age))
+            group.create_task(components.record_key_age(self.store, self._key_age))
             group.create_task(autolock.run())
             group.create_task(self._update_listener(listener))
             group.create_task(self._follow_snapshot_interval())
@@ -374,9 +370,11 @@ class Manager:
                 started = asyncio.Event()
                 group.create_task(serve(server, started))
                 await started.wait()
-            self._control_socket.chmod(0o600)
+            sockets.restrict_control()
             group.create_task(listener.run())
-            group.create_task(report_address(replication, self.config.advertise_addr, self._dialer))
+            group.create_task(
+                components.report_address(replication, self.config.advertise_addr, self._dialer)
+            )
             group.create_task(certificate.run(credentials, apply_credentials))
             try:
                 await self._wait_until_ready(dispatcher)
@@ -390,7 +388,7 @@ class Manager:
 
     async def _open_images(self, identity: Identity) -> Replicator:
         await asyncio.to_thread(self._images.load)
-        return Replicator(
+        return self._components.image_replicator(
             node_id=identity.node_id,
             storage=self._images,
             store=self.store,
@@ -471,7 +469,7 @@ class Manager:
 
     async def _issue_certificate(self, csr: bytes) -> bytes:
         """Request a certificate through this manager's own socket, which reaches the leader."""
-        async with grpc.aio.insecure_channel(f"unix:{self._control_socket}") as channel:
+        async with grpc.aio.insecure_channel(f"unix:{self._sockets.control}") as channel:
             stub = ca_pb2_grpc.NodeCAStub(channel)
             try:
                 issued = await stub.IssueNodeCertificate(

@@ -94,12 +94,14 @@ class RaftNode:
         transport: RaftTransport,
         rng: random.Random,
         snapshot_entries: Callable[[], int] | None = None,
+        create_core: type[RaftCore] = RaftCore,
     ) -> None:
         """Create a Raft member that is not running yet.
 
         ``snapshot_entries`` overrides ``config.snapshot_entries`` with a value that may change.
         """
         self._snapshot_entries = snapshot_entries or (lambda: config.snapshot_entries)
+        self._create_core = create_core
         self._config = config
         self._storage = storage
         self._machine = machine
@@ -147,7 +149,7 @@ class RaftNode:
                 self._disk = disk
                 try:
                     stored = await loop.run_in_executor(disk, self._storage.load)
-                    core = self._core = RaftCore(self._config, stored, self._rng)
+                    core = self._core = self._create_core(self._config, stored, self._rng)
                     self._replay_to = core.log.commit
                     self._transport.update_members(core.log.membership.members)
                     self._run_round(core)

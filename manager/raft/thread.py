@@ -52,11 +52,16 @@ class RaftThread:
     Args:
         machine: the state machine, which is only called from the main loop.
         create_node: returns the node that drives a state machine.
+        create_event: returns an event on which the Raft thread can wait for the main loop.
     """
 
     def __init__(
-        self, machine: StateMachine, create_node: Callable[[StateMachine], RaftNode]
+        self,
+        machine: StateMachine,
+        create_node: Callable[[StateMachine], RaftNode],
+        create_event: Callable[[], threading.Event] = threading.Event,
     ) -> None:
+        self._create_event = create_event
         self._main = asyncio.get_running_loop()
         self._machine = _MachineProxy(machine, self._main)
         self._node = create_node(self._machine)
@@ -197,7 +202,7 @@ class RaftThread:
     async def _watch_main_loop(self) -> None:
         """Pause Raft while the main loop is stuck, so that an unresponsive leader is replaced."""
         while True:
-            answered = threading.Event()
+            answered = self._create_event()
             self._main.call_soon_threadsafe(answered.set)
             await asyncio.sleep(MAIN_LOOP_TIMEOUT)
             if not answered.is_set():

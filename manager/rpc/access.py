@@ -159,17 +159,25 @@ def access_of(method: MethodDescriptor) -> Access:
     )
 
 
-def authorize_by_certificate(store: Store, cluster_id: str) -> Authorize:
+def authorize_by_certificate(
+    store: Store, cluster_id: str, identify: Callable[[str], PeerIdentity] = peer_of
+) -> Authorize:
     """Return the function that authorizes calls on port 2377.
 
     ``cluster_id`` is passed in because a newly joined manager's store does not contain it yet.
+    ``identify`` turns gRPC's name for a client into its address and identity.
     """
 
     def authorize(access: Access, peer: str, metadata: Metadata) -> Caller:
         cluster = next(iter(store.view.clusters.all()), None)
         removed = cluster.blacklisted_certificates if cluster is not None else ()
         return check_access(
-            access, peer_of(peer), metadata, cluster_id=cluster_id, removed=removed, demoted=demoted
+            access,
+            identify(peer),
+            metadata,
+            cluster_id=cluster_id,
+            removed=removed,
+            demoted=demoted,
         )
 
     def demoted(node_id: str, issued: int | None) -> bool:

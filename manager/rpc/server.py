@@ -115,7 +115,10 @@ class RpcServer:
     """
 
     def build(
-        self, services: Iterable[RpcService], limits: CallLimits = MANAGERS
+        self,
+        services: Iterable[RpcService],
+        limits: CallLimits = MANAGERS,
+        create_server: Callable[..., grpc.aio.Server] = grpc.aio.server,
     ) -> grpc.aio.Server:
         """Return a server, or raise if an RPC has no access rule or no handler."""
         options = (
@@ -123,7 +126,7 @@ class RpcServer:
             *grpc_options.call_limits(limits.calls, MAX_METADATA),
             *grpc_options.message_limits(limits.request_bytes, grpc_options.UNLIMITED),
         )
-        server = grpc.aio.server(options=options)
+        server = create_server(options=options)
         for service in services:
             methods = {
                 method.name: self._method(service, method) for method in service.descriptor.methods

@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 from functools import partial
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from support.control_plane import rules, scenario
@@ -16,6 +16,7 @@ from support.lab.releases import PROJECT, Release
 
 from agent.networks.absent_peers import AbsentPeer
 from manager.dispatcher.leases import Leases
+from manager.process.watchdog import Watchdog
 
 
 @pytest.mark.parametrize(
@@ -23,6 +24,15 @@ from manager.dispatcher.leases import Leases
 )
 def test_the_control_plane_survives_stalls(block):
     seeds.run(scenario.simulate, block, "JOINT=1")
+
+
+@pytest.mark.long
+def test_a_leader_whose_scheduler_hangs_is_replaced_by_its_watchdog():
+    simulate = partial(scenario.simulate, course=scenario.stuck_loop_of_leader)
+    seeds.run(simulate, range(2))
+    disabled = patch.object(Watchdog, "_hand_over", AsyncMock())
+    with disabled, pytest.raises(AssertionError, match=rules.NO_TAKEOVER):
+        seeds.run(simulate, range(2))
 
 
 @pytest.mark.long

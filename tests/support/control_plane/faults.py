@@ -85,13 +85,19 @@ class StuckMainThread(ManagerFault):
 class StuckLoop(ManagerFault):
     """One of the leader's loops hangs, while the rest of the process runs."""
 
+    parts = ("scheduler", "allocator", "dispatcher")
+
     def begin(self, world):
-        self.part = world.rng.choice(("scheduler", "allocator", "dispatcher"))
+        self.part = world.rng.choice(self.parts)
         world.journal.info("LOOP", part=self.part)
         super().begin(world)
 
     def stall(self, seconds):
         self.host.manager.hangs_until[self.part] = self.world.clock.now + round(seconds * 1000)
+
+
+class StuckScheduler(StuckLoop):
+    parts = ("scheduler",)
 
 
 class KilledManager(StuckManager):

@@ -5,30 +5,25 @@ import random
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
-
-import grpc.aio
 
 from manager.clock import Clock
 from manager.config import ManagerConfig, Mode
 from manager.dispatcher.dispatcher import Dispatcher
-from manager.process import manager as manager_module
 from manager.process.learners import promote_learners
 from manager.process.log import OpenedLog
-from manager.raft import RaftNode, RaftThread
-from manager.raft import node as node_module
 from manager.raft import thread as thread_module
 from manager.replication import LogIdentity
-from manager.rpc import access
 from manager.rpc.diagnostics import Diagnostics
 from manager.rpc.services import manager_services
 from manager.scheduler import Scheduler
 from manager.store import Store
+from support.control_plane.compat_managers import Components, Manager, RaftNode, RaftThread
 from support.control_plane.hosts import Thread, kill
 from support.control_plane.rpc import Dialer, Server
-from support.managers.cluster import NoThread, Replica, SimulatedStorage, WatchedConfig, WatchedCore
+from support.managers.cluster import Replica, SimulatedStorage, WatchedConfig, WatchedCore
 from support.managers.invariants import SimulatedProcess
 
+NOWHERE = Path("/nonexistent")
 CLUSTER = "sim"
 SERVICES = {"Control", "Dispatcher"}
 
@@ -71,8 +66,10 @@ class ManagerProcess(SimulatedProcess):
 
     async def _run(self):
         clock = Clock(wall=self.world.now, monotonic=lambda: round(self.main.time() * 1e9))
-        self.product = manager_module.Manager(Path(), Path(), clock=clock, listener=_Absent)
-        self.product._control_socket = _Absent()
+        config = ManagerConfig(mode=Mode.JOIN, advertise_addr=self.addr, join_addrs=(self.addr,))
+        self.product = Manager(
+            NOWHERE, NOWHERE, clock=clock, listener=_Absent, config=config, components=_COMPONENTS
+        )
         await self.product.run()
 
     def _sync(self, call, args, done):
@@ -89,7 +86,8 @@ class ManagerProcess(SimulatedProcess):
     # In place of the log's opener
 
     async def open(self, _):
-        raft = _RaftThread(Replica(self.world, self, self.product.store), self._create_node)
+        replica = Replica(self.world, self, self.product.store)
+        raft = _RaftThread(replica, self._create_node, create_event=_ThreadEvent)
         identity = LogIdentity(cluster_id=CLUSTER, raft_id=self.id, node_id=self.host.name)
         return OpenedLog(log=raft, identity=identity, duties=(partial(promote_learners, raft),))
 
@@ -106,7 +104,12 @@ class ManagerProcess(SimulatedProcess):
         )
         storage = SimulatedStorage(self.disk)
         return RaftNode(
-            config=config, storage=storage, machine=machine, transport=_Links(self), rng=self.rng
+            config=config,
+            storage=storage,
+            machine=machine,
+            transport=_Links(self),
+            rng=self.rng,
+            create_core=WatchedCore,
         )
 
     def _born(self, core):
@@ -196,55 +199,58 @@ def _services(*args, **options):
     return [each for each in manager_services(*args, **options) if each.descriptor.name in SERVICES]
 
 
-def _config(_):
-    addr = _current().addr
-    return ManagerConfig(mode=Mode.JOIN, advertise_addr=addr, join_addrs=(addr,))
-
-
 def _dialer(**_):
     return Dialer(_current().world, _current().host.agent.identity)
 
 
-async def _ask_witness(_, node_id, hosts):
-    await asyncio.sleep(1)
-    return _current().world.hosts[node_id].agent.testify(hosts)
+class _Sockets(_Absent):
+    """Calls arrive in memory, together with their client's identity."""
+
+    control = directory = NOWHERE
+
+    def create_server(self, _, options):
+        return Server(options=options)
+
+    def identify(self, peer):
+        return peer
+
+
+class _Diagnostics(Diagnostics):
+    async def ask_witness(self, node_id, hosts):
+        await asyncio.sleep(1)
+        return _current().world.hosts[node_id].agent.testify(hosts)
 
 
 def _hanging(owner, name, part):
-    """Return the replacement that lets one step of a part's loop hang."""
-    step = getattr(owner, name)
+    """Return a subclass in which one step of a part's loop can hang."""
+    assert hasattr(owner, name), f"{owner.__name__} has no step {name}"
 
     async def hang_first(*args):
         manager = _current()
         left = manager.hangs_until.get(part, 0) - manager.host.clock.now
         if left > 0:
             await asyncio.sleep(left / 1000)
-        return await step(*args)
+        return await getattr(owner, name)(*args)
 
-    return owner, name, hang_first
+    return type(owner.__name__, (owner,), {name: hang_first})
 
 
-_ABSENT_PARTS = (
-    "Autolock ImageStorage KeyAge KeyStore LogFollower OwnCertificate Replicator "
-    "check_unix_path private_directory server_socket"
+_COMPONENTS = Components(
+    store=_hanging(Store, "_commit", "allocator"),
+    dispatcher=_hanging(Dispatcher, "_store_expired", "dispatcher"),
+    scheduler=_hanging(Scheduler, "_follow_clock", "scheduler"),
+    diagnostics=_Diagnostics,
+    services=_services,
+    dialer=_dialer,
+    sockets=_Sockets,
+    report_address=_Absent.run,
+    log_opener=lambda *_: _current(),
+    log_follower=_Absent,
+    image_replicator=_Absent,
+    autolock=_Absent,
+    certificate=_Absent,
+    reconcile_root_ca=_Absent.run,
+    record_key_age=_Absent.run,
+    rotate_keys=_Absent.run,
 )
-_ABSENT_TASKS = "reconcile_root_ca record_key_age report_address rotate_keys"
-
-REPLACEMENTS = (
-    *((manager_module, name, _Absent) for name in _ABSENT_PARTS.split()),
-    *((manager_module, name, _Absent.run) for name in _ABSENT_TASKS.split()),
-    (manager_module, "ManagerConfig", SimpleNamespace(load=_config)),
-    (manager_module, "LogOpener", lambda *_: _current()),
-    (manager_module, "TlsDialer", _dialer),
-    (manager_module, "manager_services", _services),
-    (node_module, "RaftCore", WatchedCore),
-    (node_module, "ThreadPoolExecutor", NoThread),
-    (thread_module, "threading", SimpleNamespace(Event=_ThreadEvent)),
-    (access, "peer_of", lambda peer: peer),
-    (Diagnostics, "ask_witness", _ask_witness),
-    (grpc.aio, "server", Server),
-    _hanging(Scheduler, "_follow_clock", "scheduler"),
-    _hanging(Store, "_commit", "allocator"),
-    _hanging(Dispatcher, "_store_expired", "dispatcher"),
-)
-"""What a simulated manager uses in place of the product's files, threads and sockets."""
+"""What a simulated manager uses in place of the product's files, keys and sockets."""

@@ -63,6 +63,11 @@ def stuck_disk_of_leader(world):
     one_fault(world, faults.StuckDisk(world.leader().host, slow=0.05, stuck=16))
 
 
+def stuck_loop_of_leader(world):
+    """Raft sees nothing wrong, so only the leader's watchdog can hand over."""
+    one_fault(world, faults.StuckScheduler(world.leader().host, slow=0.05, stuck=20))
+
+
 def stall_while_scheduling(world):
     """The leader stalls as soon as it has applied a change, so the scheduler is at work."""
     fault = world.rng.choice((faults.StuckDisk, faults.StuckManager, faults.StuckMainThread))
@@ -129,6 +134,7 @@ COURSES = {
     several_faults: 4,
     slow_disks: 2,
     stuck_disk_of_leader: 1,
+    stuck_loop_of_leader: 1,
     stall_while_scheduling: 3,
     stuttering_follower: 3,
 }

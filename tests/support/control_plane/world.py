@@ -16,9 +16,10 @@ from agent.member import restart
 from manager.cluster.networks import create_network
 from manager.raft import RaftRole
 from support.control_plane.agents import NETWORK, Agent
+from support.control_plane.compat_managers import old_managers
 from support.control_plane.gossip import GossipNetwork
 from support.control_plane.hosts import Host, Thread, kill
-from support.control_plane.managers import CLUSTER, REPLACEMENTS, ManagerProcess
+from support.control_plane.managers import CLUSTER, ManagerProcess
 from support.control_plane.rpc import Dialer
 from support.control_plane.rules import Rules
 from support.managers.clock import VirtualClock
@@ -225,7 +226,6 @@ def simulated_world(seed=0, **options):
     """Yield a world that has yet to start. An error gets the last lines of its log as a note."""
     world = World(seed, **options)
     replacements = (
-        *REPLACEMENTS,
         *((module, "log", world.journal) for module in _logging_modules()),
         (random, "_urandom", random.Random(~seed).randbytes),  # the source of all IDs
         (restart, "host_stays_up", lambda: True),
@@ -234,6 +234,7 @@ def simulated_world(seed=0, **options):
     with contextlib.ExitStack() as stack:
         for replacement in replacements:
             stack.enter_context(patch.object(*replacement))
+        stack.enter_context(old_managers())
         stack.callback(world.close)
         try:
             yield world

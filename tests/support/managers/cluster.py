@@ -300,6 +300,7 @@ class ClusterWorld(SimulatedGroup[SimulatedManager]):
             machine=node.replica,
             transport=SimulatedTransport(self, node, life),
             rng=random.Random(self.rng.random()),
+            create_core=WatchedCore,
         )
         node.main = loop.create_task(_main(raft, store))
         node.main.add_done_callback(lambda task: self._ended(node, life, task))
@@ -503,7 +504,6 @@ def simulated(seed: int) -> Iterator[None]:
     chunk = rng.choice((600, 4000, 512 * 1024))
     with ExitStack() as stack:
         for module, name, value in (
-            (node_module, "RaftCore", WatchedCore),
             (node_module, "ThreadPoolExecutor", NoThread),
             (node_module, "log", NoLog()),
             (leader_module, "MAX_APPEND_ENTRIES", rng.choice((2, 8, 4096))),

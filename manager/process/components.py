@@ -1,0 +1,54 @@
+"""The constructors from which a manager is assembled."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+from manager.ca.own_certificate import OwnCertificate
+from manager.ca.reconciler import reconcile_root_ca
+from manager.dispatcher.dispatcher import Dispatcher
+from manager.images.replicator import Replicator
+from manager.process.autolock import Autolock
+from manager.process.join import report_address
+from manager.process.key_rotation import record_key_age, rotate_keys
+from manager.process.log import LogOpener
+from manager.process.log_migration import LogFollower
+from manager.process.sockets import ServerSockets
+from manager.rpc.diagnostics import Diagnostics
+from manager.rpc.server import RpcService
+from manager.rpc.services import manager_services
+from manager.scheduler import Scheduler
+from manager.store import Store
+from swarm.net.dialer import TlsDialer
+
+BackgroundTask: TypeAlias = Callable[..., Coroutine[Any, Any, None]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Components:
+    """The parts of a manager that its creator may replace, for example to simulate its host."""
+
+    store: type[Store] = Store
+    dispatcher: type[Dispatcher] = Dispatcher
+    scheduler: type[Scheduler] = Scheduler
+    diagnostics: type[Diagnostics] = Diagnostics
+    services: Callable[..., tuple[RpcService, ...]] = manager_services
+
+    # The network
+    dialer: type[TlsDialer] = TlsDialer
+    sockets: type[ServerSockets] = ServerSockets
+    report_address: BackgroundTask = report_address
+
+    # Files
+    log_opener: type[LogOpener] = LogOpener
+    log_follower: type[LogFollower] = LogFollower
+    image_replicator: type[Replicator] = Replicator
+
+    # Keys and certificates
+    autolock: type[Autolock] = Autolock
+    certificate: type[OwnCertificate] = OwnCertificate
+    reconcile_root_ca: BackgroundTask = reconcile_root_ca
+    record_key_age: BackgroundTask = record_key_age
+    rotate_keys: BackgroundTask = rotate_keys
