@@ -13,10 +13,11 @@ import os
 import random
 import signal
 import sys
-from collections.abc import Callable, Iterator
-from dataclasses import replace
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import Any, Final
 
 import structlog
 import uvloop
@@ -53,6 +54,23 @@ from swarm.release import version
 from swarm.reports.problems import status_message
 
 log = structlog.get_logger(component="daemon")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DaemonParts:
+    """Factories and functions for the daemon's components. The simulation passes models of them."""
+
+    keeper: Callable[[Path], SocketKeeper] = SocketKeeper
+    dns: Callable[..., DnsService] = DnsService
+    runtime: Callable[..., Runtime] = Runtime
+    member: Callable[..., Member] = Member
+    api: Callable[..., ApiServer] = ApiServer
+    docker_socket: Callable[..., DockerSocket] = DockerSocket
+    follow_host: Callable[[Member], Awaitable[None]] = follow_host
+    answer_queries: Callable[..., Coroutine[Any, Any, None]] = listen
+
+
+DAEMON_PARTS: Final = DaemonParts()
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -92,6 +110,8 @@ async def serve(
     withdrawal: asyncio.Event,
     stop: Callable[[], None],
     before_stop: contextlib.AsyncExitStack | None = None,
+    *,
+    parts: DaemonParts = DAEMON_PARTS,
 ) -> None:
     """Run all components until cancelled, or until one fails with an exception group.
 
@@ -104,16 +124,16 @@ async def serve(
     redirect = Redirect(options.engine or DOCKER, run_dir / DOCKER_SOCKET)
     replacing = options.replace_docker_socket and not _has_only_podman(options, redirect)
     engine = redirect.engine if replacing else options.engine
-    keeper = SocketKeeper(run_dir)
-    dns = DnsService(NameTable(), rng=random.SystemRandom(), keeper=keeper)
-    runtime = Runtime(run_dir, shared=tuple(map(str, options.share)))
+    keeper = parts.keeper(run_dir)
+    dns = parts.dns(NameTable(), rng=random.SystemRandom(), keeper=keeper)
+    runtime = parts.runtime(run_dir, shared=tuple(map(str, options.share)))
     settings = replace(options, state_dir=state_dir, run_dir=run_dir, engine=engine)
     esp_socket = KeptSocket(keeper, ESP, run_dir)
-    member = Member(settings, dns=dns, runtime=runtime, keeper=keeper, esp_socket=esp_socket)
+    member = parts.member(settings, dns=dns, runtime=runtime, keeper=keeper, esp_socket=esp_socket)
     if before_stop is not None:
         before_stop.push_async_callback(member.announce_restart)
     containers = Containers(runtime, member)
-    api = ApiServer(
+    api = parts.api(
         run_dir / DAEMON_SOCKET,
         LocalService(member, runtime, containers),
         ManagerProxy(
@@ -124,7 +144,7 @@ async def serve(
         ),
         group=options.socket_group,
     )
-    docker = DockerSocket(settings, keeper)
+    docker = parts.docker_socket(settings, keeper)
     metrics = None
     if options.metrics_addr:
         from agent.metrics import Metrics  # prometheus_client takes 2 MiB
@@ -154,7 +174,8 @@ async def serve(
         esp_socket.take_over()
         group.create_task(keeper.run())
         group.create_task(dns.run())
-        group.create_task(member.run(follow_host, partial(listen, Answers(member, runtime))))
+        answer_queries = partial(parts.answer_queries, Answers(member, runtime))
+        group.create_task(member.run(parts.follow_host, answer_queries))
         await member.ready.wait()
         group.create_task(runtime.run())
         if metrics is not None:
@@ -209,7 +230,9 @@ async def _withdraw(
     stop()
 
 
-async def _until_signalled(options: config.Options) -> None:
+async def _until_signalled(
+    options: config.Options, serve: Callable[..., Coroutine[Any, Any, None]] = serve
+) -> None:
     loop = asyncio.get_running_loop()
     task = asyncio.current_task()
     assert task is not None  # noqa: S101  # for mypy

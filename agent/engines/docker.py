@@ -121,8 +121,8 @@ class _Described(NamedTuple):
 class Docker(Adapter):
     """The adapter for Docker. Call :meth:`identify` to check whether the engine is Podman."""
 
-    def __init__(self, path: Path) -> None:
-        super().__init__(Engine(path), Engine(path, chunked=False), EngineVersion(api=()))
+    def __init__(self, path: Path, client: type[Engine] = Engine) -> None:
+        super().__init__(client(path), client(path, chunked=False), EngineVersion(api=()))
         self._data_root = ""
         self._warnings: frozenset[str] = frozenset()
         self._changes = 0  # restarts and events that may have changed the description

@@ -23,7 +23,6 @@ from agent.networks import NetnsOwner, Networks, NetworksGate
 from agent.session.service import Session
 from swarm.docker.client import EngineError
 from swarm.errors import InvalidArgumentError, SwarmError
-from swarm.linux.peers import root_of
 from swarm.settings.policy import OUTBOUND
 
 RETRY: Final = 1.0
@@ -67,6 +66,7 @@ class DockerPlugin:
             data_root=docker.data_root,
             name_servers=docker.name_servers,
             group=self._group,
+            await_link=engine.parts.await_link,
             # Docker 28 and later check the MAC address. Assume so while the version is unknown.
             checks_mac=lambda: not docker.version.api or docker.version.api >= (1, 48),
         )
@@ -127,7 +127,9 @@ class DockerPlugin:
         responds to any.
         """
         async with self._binding:
-            self._driver.root = await asyncio.to_thread(root_of, self._docker.path)
+            self._driver.root = await asyncio.to_thread(
+                self._engine.parts.root_of, self._docker.path
+            )
             path = plugin.socket_path(self._driver.root)
             with contextlib.suppress(FileNotFoundError):
                 if path.stat().st_ino == self._inode:
@@ -141,7 +143,7 @@ class DockerPlugin:
         with contextlib.suppress(FileNotFoundError):
             self._inode = path.stat().st_ino
         log.info("engine.found", socket=str(self._docker.path), plugin=str(path))
-        return self._group.create_task(plugin.serve(sock, self._driver.calls))
+        return self._group.create_task(self._engine.parts.serve_driver(sock, self._driver.calls))
 
     # -- containers ------------------------------------------------------------------------------
 

@@ -31,7 +31,6 @@ from agent.engines.hosts_file import remove_address, unmap_address
 from agent.engines.links import (
     NAME_OPTION,
     SYSCTLS_OPTION,
-    await_link,
     name_prefix,
     rename_link,
     sysctl_names,
@@ -165,6 +164,7 @@ class Driver:
         data_root: returns the directory of dockerd's files, below ``root``.
         name_servers: returns the DNS servers in dockerd's configuration.
         group: owns the tasks that wait for interfaces.
+        await_link: waits for an interface with a MAC address in a namespace, and returns its name.
         checks_mac: returns whether dockerd fails if a MAC address changes while it sets a link up.
 
     Attributes:
@@ -181,6 +181,7 @@ class Driver:
         data_root: Callable[[], Awaitable[str]],
         name_servers: Callable[[], Awaitable[tuple[str, ...]]],
         group: asyncio.TaskGroup,
+        await_link: Callable[[str, str], Awaitable[str]],
         checks_mac: Callable[[], bool] = lambda: True,
     ) -> None:
         self.root = Path("/")
@@ -193,6 +194,7 @@ class Driver:
         self._name_servers = name_servers
         self._checks_mac = checks_mac
         self._group = group
+        self._await_link = await_link
         self._leases: list[_Lease] = []
         self._waiting: dict[str, asyncio.Task[None]] = {}
         self._setups: dict[str, _Setup] = {}
@@ -509,7 +511,7 @@ class Driver:
                 await networks.refresh_dns(attachment.container_id)
                 with contextlib.suppress(SwarmError):  # the task tries again, and reports the error
                     await networks.attach_expected(attachment.container_id)
-                name = await await_link(attachment.netns, mac or attachment.mac)
+                name = await self._await_link(attachment.netns, mac or attachment.mac)
                 if may_change := self._mac_changes.get(attachment.endpoint_id):
                     await wait_for(may_change, RENAME_SECONDS)
             setup = self._setups.get(attachment.endpoint_id)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import shutil
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -20,11 +19,11 @@ from typing import TYPE_CHECKING, Any, Final
 import structlog
 
 from agent.engines.detect import DOCKER, PODMAN, Event, find_engine
+from agent.engines.parts import ENGINE_PARTS, EngineParts
 from agent.supervision import first_of
 from agent.watched import Watched, next_poll
 from swarm.contract import ENGINE_PROBLEM_PREFIX
 from swarm.errors import SwarmError, UnavailableError
-from swarm.linux.peers import root_of
 from swarm.reports.problems import status_message
 
 if TYPE_CHECKING:
@@ -88,11 +87,13 @@ class HostEngine:
 
     Attributes:
         chosen: the daemon's option ``--engine``; None to look for a socket.
+        parts: the calls that reach the engine and its containers.
         last: the adapter of the most recently connected engine, if any.
     """
 
-    def __init__(self, chosen: Path | None) -> None:
+    def __init__(self, chosen: Path | None, parts: EngineParts = ENGINE_PARTS) -> None:
         self.chosen = chosen
+        self.parts = parts
         self.state = Watched(EngineState(phase=Phase.CONNECTING))
         self.last: Adapter | None = None
         self._dockers: dict[Path, Docker] = {}
@@ -143,8 +144,8 @@ class HostEngine:
         At startup, dockerd calls our driver before it responds to API requests.
         """
         if path not in self._dockers:
-            module = await asyncio.to_thread(importlib.import_module, "agent.engines.docker")
-            self._dockers[path] = self._dockers.get(path) or module.Docker(path)
+            adapter = await self.parts.load_docker()
+            self._dockers[path] = self._dockers.get(path) or adapter(path)
         return self._dockers[path]
 
     @contextlib.contextmanager
@@ -191,7 +192,7 @@ class HostEngine:
         docker = await self.docker(path)
         with self._down_if_slow(path):
             adapter = await docker.identify()
-            adapter.root = await asyncio.to_thread(root_of, path)
+            adapter.root = await asyncio.to_thread(self.parts.root_of, path)
         return adapter
 
     async def _follow(self, adapter: Adapter) -> None:

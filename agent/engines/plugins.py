@@ -52,6 +52,8 @@ class Plugins:
         engine: the host's container engine.
         problem: returns why the node's networks do not run, as the end of a sentence.
         no_traffic: returns why running networks cannot carry traffic, or an empty string.
+        cni_server: creates the server that the CNI plugin calls.
+        cni_service: creates the writer of the runtimes' network files.
     """
 
     def __init__(
@@ -61,6 +63,9 @@ class Plugins:
         engine: HostEngine,
         problem: Callable[[], str],
         no_traffic: Callable[[], str] = str,
+        *,
+        cni_server: Callable[..., CniServer] = CniServer,
+        cni_service: Callable[..., CniService] = CniService,
     ) -> None:
         self._run_dir = run_dir
         self._state_dir = state_dir
@@ -70,7 +75,8 @@ class Plugins:
         self._attachable: Watched[tuple[Network, ...] | None] = Watched(None)
         self._cni: CniService | None = None
         self._session: Session | None = None
-        self._cni_server = CniServer(
+        self._create_cni = cni_service
+        self._cni_server = cni_server(
             run_dir / SOCKET, self._gate, no_manager=self._no_manager, no_traffic=no_traffic
         )
 
@@ -107,7 +113,7 @@ class Plugins:
 
     async def connect(self, networks: Networks, session: Session) -> None:
         """Offer a node's networks to the engines until cancelled."""
-        self._cni = CniService(self._run_dir, self._attachable)
+        self._cni = self._create_cni(self._run_dir, self._attachable)
         self._session = session
         try:
             with self._gate.open(networks):

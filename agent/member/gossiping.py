@@ -15,7 +15,7 @@ import structlog
 from agent.config import Options
 from agent.dataplane import Dataplane
 from agent.gossip import LAN, LOCAL, Gossip, GossipConfig, GossipKey, MemberState, random_name
-from agent.member.manager_client import ManagerClient
+from agent.member.parts import MEMBER_PARTS, MemberParts
 from agent.member.state import MemberInfo, RunDirectory
 from agent.networks import LocalNetworks, esp_announcements
 from agent.session.events import (
@@ -67,7 +67,9 @@ class Gossiping:
         info: MemberInfo,
         session: Session,
         intercept: Callable[[bytes], bool],
+        parts: MemberParts = MEMBER_PARTS,
     ) -> None:
+        self._parts = parts
         self.gossip: Gossip | None = None
         self.error = ""
         self._settings = settings
@@ -114,7 +116,7 @@ class Gossiping:
     ) -> None:
         """Run gossip until it is cancelled or fails, with ``started`` running alongside it."""
         addresses = self._info.addresses
-        gossip = Gossip(
+        gossip = self._parts.gossip(
             GossipConfig(
                 advertise_host=addresses.advertise,
                 advertise_port=GOSSIP_PORT,
@@ -160,7 +162,8 @@ class Gossiping:
         if not self._info.manager or self._info.others(self._session.managers) or _others(gossip):
             return
         with contextlib.suppress(SwarmError):
-            nodes = set(await ManagerClient(self._settings.run_dir).node_addresses())
+            manager = self._parts.manager_client(self._settings.run_dir)
+            nodes = set(await manager.node_addresses())
             nodes.discard(self._info.addresses.advertise)
             chosen = random.sample(sorted(nodes), min(len(nodes), MAX_NODE_SEEDS))
             seeds = (*self._last_members, *((address, GOSSIP_PORT) for address in chosen))

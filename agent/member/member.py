@@ -14,18 +14,17 @@ import structlog
 from agent.config import Options
 from agent.dns.service import DnsService
 from agent.engines.cni.files import RuntimeFiles
-from agent.engines.host import HostEngine
-from agent.engines.plugins import Plugins
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
 from agent.keeper.protocol import GUARD, PORT
 from agent.member import backup
 from agent.member.address import Addresses
-from agent.member.certificate import is_manager, load_credentials
+from agent.member.certificate import is_manager
 from agent.member.cleanup import remove_dataplane
 from agent.member.join import manager_addresses
 from agent.member.manager import ManagerProcess, current_config, join_config, stop_orphan
-from agent.member.manager_client import ClusterStatus, ManagerClient
+from agent.member.manager_client import ClusterStatus
+from agent.member.parts import MEMBER_PARTS, MemberParts
 from agent.member.restart import hold_lease
 from agent.member.running import Companion, RunningMember
 from agent.member.state import MemberInfo, RunDirectory, StateDirectory
@@ -144,7 +143,9 @@ class Member:
         runtime: Runtime,
         keeper: SocketKeeper | None = None,
         esp_socket: KeptSocket | None = None,
+        parts: MemberParts = MEMBER_PARTS,
     ) -> None:
+        self._parts = parts
         self.settings = settings
         self.info: MemberInfo | None = None
         self.manager: ManagerProcess | None = None
@@ -155,8 +156,8 @@ class Member:
         self._keeper = keeper
         self._esp_socket = esp_socket
         self._runtime = runtime
-        self.engine = HostEngine(settings.engine)
-        self._plugins = Plugins(
+        self.engine = parts.engine(settings.engine)
+        self._plugins = parts.plugins(
             settings.run_dir,
             settings.state_dir,
             self.engine,
@@ -165,7 +166,7 @@ class Member:
         )
         self.state_dir = StateDirectory(settings.state_dir)
         self.run_dir = RunDirectory(settings.run_dir)
-        self.manager_client = ManagerClient(settings.run_dir, lambda: self.manager_problem)
+        self.manager_client = parts.manager_client(settings.run_dir, lambda: self.manager_problem)
         self.changing = asyncio.Lock()
         self._group = asyncio.TaskGroup()
         self._manager_task: asyncio.Task[None] | None = None
@@ -551,7 +552,7 @@ class Member:
         return [peer.addr for peer in managers]
 
     def start_manager(self, unlock_key: bytes = b"") -> ManagerProcess:
-        manager = self.manager = ManagerProcess(
+        manager = self.manager = self._parts.manager(
             state_dir=self.settings.state_dir,
             run_dir=self.settings.run_dir,
             log_level=self.settings.log_level,
@@ -657,7 +658,8 @@ class Member:
             self.start_running()
 
     async def _run_once(self, accepted: asyncio.Future[None] | None) -> None:
-        credentials = self._credentials or await load_credentials(self.settings, self._unlock_key)
+        load = self._parts.load_credentials
+        credentials = self._credentials or await load(self.settings, self._unlock_key)
         self._unlock_key = b""
         self._credentials = None
         assert self.info is not None  # noqa: S101  # this task runs only in a cluster
@@ -677,6 +679,7 @@ class Member:
             crash_problem=lambda: self.crash_problem,
             accepted=accepted,
             keeper=self._keeper,
+            parts=self._parts,
         )
         self._failure = ""
         self.changes.notify()

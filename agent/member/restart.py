@@ -33,7 +33,11 @@ log = structlog.get_logger(component="member")
 
 
 async def announce_restart(
-    session: Session, seconds: float = STOP_LEASE, now: Callable[[], float] = lease.now
+    session: Session,
+    seconds: float = STOP_LEASE,
+    now: Callable[[], float] = lease.now,
+    *,
+    stays_up: Callable[[], bool] | None = None,
 ) -> tuple[float, NodeLease] | None:
     """Ask the managers for a lease, if this node has tasks that will outlive the daemon.
 
@@ -46,7 +50,7 @@ async def announce_restart(
         task.spec.attachment is None and task.status.state <= TaskState.RUNNING
         for task in session.tasks()
     )
-    if not has_tasks or not await asyncio.to_thread(host_stays_up):
+    if not has_tasks or not await asyncio.to_thread(stays_up or host_stays_up):
         return None
 
     def is_stored() -> bool:

@@ -17,7 +17,6 @@ import structlog
 from agent.config import Options
 from agent.dataplane import Dataplane, DataplaneSettings, IpsecKey
 from agent.dataplane.drivers import hardened_port
-from agent.dataplane.drivers.host_routes import routes_label
 from agent.dns.service import DnsService
 from agent.engines.plugins import Plugins
 from agent.flows import FlowRecorder
@@ -26,15 +25,15 @@ from agent.images.fetcher import ImageFetcher
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
 from agent.linux import privileges
-from agent.member.certificate import expiry_problem, is_manager, load_credentials
+from agent.member.certificate import expiry_problem, is_manager
 from agent.member.describe import describe
 from agent.member.engine import EngineWatcher
 from agent.member.gossiping import Gossiping
-from agent.member.manager_client import ManagerClient
 from agent.member.nat import NatCheck
+from agent.member.parts import MEMBER_PARTS, MemberParts
 from agent.member.renewal import CertificateRenewer
 from agent.member.restart import announce_restart, hold_lease, stop_orders, take_over_lease
-from agent.member.restored_manager import RestoreWatcher, notify_unseen_nodes
+from agent.member.restored_manager import notify_unseen_nodes
 from agent.member.state import MemberInfo, RunDirectory, SavedSession, StateDirectory
 from agent.networks import Networks, NetworkService
 from agent.runtime.runtime import Runtime
@@ -63,7 +62,6 @@ from swarm.contract import IPSEC_KEYS, VXLAN_PORT
 from swarm.errors import HostError, SwarmError
 from swarm.identity.certs import Credentials, Role
 from swarm.model import NodeDescription, NodeRole, Peer
-from swarm.net.dialer import TlsDialer
 from swarm.util.backoff import Backoff
 
 FIRST_ENGINE_TIMEOUT: Final = 3.0
@@ -106,6 +104,7 @@ class RunningMember:
         accepted: on the first run after init or join, resolved once a manager has accepted this
             node and networks and gossip run. Until then every failure is final.
         keeper: holds published ports between two runs.
+        parts: the components that reach the host and other nodes.
 
     Attributes:
         failure: why networks and tasks do not run after a failure; empty if they run or start for
@@ -129,8 +128,10 @@ class RunningMember:
         esp_socket: KeptSocket | None = None,
         accepted: asyncio.Future[None] | None = None,
         keeper: SocketKeeper | None = None,
+        parts: MemberParts = MEMBER_PARTS,
     ) -> None:
         rng = random.SystemRandom()
+        self._parts = parts
         self._settings = settings
         self._info = info
         self._state_dir = StateDirectory(settings.state_dir)
@@ -144,7 +145,7 @@ class RunningMember:
         self._changes = changes
         self._address_problem = address_problem
         self._crash_problem = crash_problem
-        self._routes = routes_label()
+        self._routes = parts.routes_label()
         self._engine = EngineWatcher(plugins.engine, self._state_dir)
         self._devices = DeviceWatcher(settings)
         saved = self._run_dir.load_session()
@@ -153,7 +154,7 @@ class RunningMember:
         redirects = None
         if info.addresses.advertise_nat:
             redirects = {info.addresses.manager: info.addresses.local_manager}
-        self._dialer = TlsDialer(
+        self._dialer = parts.dialer(
             directory=settings.run_dir / "dial", credentials=credentials, redirects=redirects
         )
         self._nat = NatCheck(
@@ -181,7 +182,7 @@ class RunningMember:
             credentials,
             dialer=self._dialer,
             managers=lambda: self.session.managers,
-            load=lambda: load_credentials(settings),
+            load=lambda: parts.load_credentials(settings),
             install=install,
             changed=self.session.update_description,
             rng=rng,
@@ -191,10 +192,10 @@ class RunningMember:
         self.dataplane: Dataplane | None = None
         self.flows: FlowRecorder | None = None
         self._tasks: TaskRunner | None = None
-        self._restore = RestoreWatcher(
+        self._restore = parts.restore_watcher(
             info, lambda: self.credentials.root_pem, self.session.suggest
         )
-        self.gossiping = Gossiping(settings, info, self.session, self._restore.receive)
+        self.gossiping = Gossiping(settings, info, self.session, self._restore.receive, parts)
         self.failure = ""
         self.sessions = 0
 
@@ -296,7 +297,7 @@ class RunningMember:
 
     async def _notify_unseen_nodes(self) -> None:
         await self.session.active()
-        manager = ManagerClient(self._settings.run_dir)
+        manager = self._parts.manager_client(self._settings.run_dir)
         await notify_unseen_nodes(manager, self._info.addresses.manager, lambda: self.credentials)
 
     async def _prepare_first_session(self) -> None:
@@ -320,7 +321,9 @@ class RunningMember:
 
     async def announce_restart(self) -> None:
         """Ask the managers for a lease, and have the keeper process enforce its end."""
-        answer = await announce_restart(self.session, self._settings.stop_lease)
+        answer = await announce_restart(
+            self.session, self._settings.stop_lease, stays_up=self._parts.host_stays_up
+        )
         if answer is None or self._keeper is None:
             return
         ends_at, lease = answer
@@ -384,7 +387,7 @@ class RunningMember:
         run_dir = self._settings.run_dir
         vtep = ipaddress.ip_address(self._info.addresses.data_path)
         nat = self._info.addresses.data_path_nat
-        await asyncio.to_thread(privileges.require_namespaces)
+        await asyncio.to_thread(self._parts.require_namespaces)
         settings = DataplaneSettings(
             vtep=vtep,
             local=ipaddress.ip_address(nat) if nat else None,
@@ -399,7 +402,7 @@ class RunningMember:
             outbound_pool=self._settings.outbound_pool or settings.outbound_pool,
             outbound_pool6=self._settings.outbound_pool6 or settings.outbound_pool6,
         )
-        dataplane = Dataplane(
+        dataplane = self._parts.dataplane(
             settings,
             gone=self._endpoints_gone,
             routes_changed=self._routes_changed,
@@ -428,7 +431,7 @@ class RunningMember:
             keeper=self._keeper,
         )
         networks = service.networks
-        self.flows = FlowRecorder(networks.local, dataplane, self._settings.state_dir)
+        self.flows = self._parts.flows(networks.local, dataplane, self._settings.state_dir)
         group.create_task(self.flows.run())
         group.create_task(service.run())
         await networks.local.restored.wait()
@@ -456,7 +459,7 @@ class RunningMember:
             images=images,
             engine=self._plugins.engine,
         )
-        self._tasks = TaskRunner(host, self._runtime)
+        self._tasks = self._parts.task_runner(host, self._runtime)
         group.create_task(self._tasks.run())
         if self.session.has_all_tasks:
             service.events.assignments_complete()
@@ -476,7 +479,7 @@ class RunningMember:
 
     def _routes_changed(self) -> None:
         with contextlib.suppress(HostError):  # the data plane reports this
-            self._routes = routes_label()
+            self._routes = self._parts.routes_label()
             self.session.update_description()
 
     def _endpoints_gone(self, endpoint_ids: tuple[str, ...]) -> None:

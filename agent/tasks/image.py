@@ -17,7 +17,6 @@ from urllib.parse import quote
 from agent.engines.adapter import Adapter
 from agent.engines.detect import SOCKETS, TASK_LABEL, EngineVersion
 from agent.engines.host import EngineState
-from agent.linux.init_process import InitProcess
 from agent.runtime.logs import LogLine
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import CommandError, State
@@ -460,7 +459,7 @@ class ImageContainer:
         container_id = self._id
         if not container_id and self._task.status.container is not None:
             container_id = self._task.status.container.container_id
-        process = await asyncio.to_thread(InitProcess.find, container_id)
+        process = await asyncio.to_thread(self._engine.parts.processes.find, container_id)
         if process is None:
             return True
         configured = specs.container_of(self._task.spec).stop_signal

@@ -64,6 +64,7 @@ class OutageGuard:
     def __init__(self, host: ImageHost, task: Task) -> None:
         self._host = host
         self._task = task
+        self._processes = host.engine.parts.processes
         self._process: InitProcess | None = None
 
     def note_process(self, root: Path, pid: int, container_id: str) -> None:
@@ -72,7 +73,7 @@ class OutageGuard:
         ``pid`` is in the engine's PID namespace, and ``root`` is the engine's root directory.
         """
         if self._process is None or self._has_ended():  # a user may have restarted the container
-            process = InitProcess.open(root / f"proc/{pid}", container_id)
+            process = self._processes.open(root / f"proc/{pid}", container_id)
             if process is not None:
                 self.forget_process()
                 self._process = process
@@ -110,7 +111,7 @@ class OutageGuard:
         reported = self._task.status.container
         if self._process is not None or reported is None:
             return
-        process = await asyncio.to_thread(InitProcess.find, reported.container_id)
+        process = await asyncio.to_thread(self._processes.find, reported.container_id)
         if process is not None:
             self.forget_process()
             self._process = process

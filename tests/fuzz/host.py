@@ -178,6 +178,7 @@ def docker_plugin(data: bytes) -> None:
             data_root=lambda: asyncio.sleep(0, "/nowhere"),
             name_servers=lambda: asyncio.sleep(0, ()),
             group=group,
+            await_link=lambda *_: asyncio.sleep(0, "eth0"),
         )
         source = Source(data, (*TEXTS, *JSON_TEXTS))
         while choice := source.byte():
@@ -191,8 +192,7 @@ def docker_plugin(data: bytes) -> None:
         for task in tasks:
             await _attempt(task)
 
-    with patch.object(driver, "await_link", lambda *_: asyncio.sleep(0, "eth0")):
-        _with_networks(use)
+    _with_networks(use)
 
 
 def cni(data: bytes) -> None:

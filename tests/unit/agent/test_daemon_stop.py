@@ -10,7 +10,7 @@ from swarm.errors import HostError
 
 
 @pytest.mark.parametrize("error", [RuntimeError("closed"), OSError("closed"), HostError("closed")])
-def test_an_error_during_a_requested_stop_is_only_logged(monkeypatch, error):
+def test_an_error_during_a_requested_stop_is_only_logged(error):
     async def component(stop):
         try:
             stop()
@@ -22,16 +22,14 @@ def test_an_error_during_a_requested_stop_is_only_logged(monkeypatch, error):
         async with asyncio.TaskGroup() as group:
             group.create_task(component(stop))
 
-    monkeypatch.setattr(daemon, "serve", serve)
     with capture_logs() as logs:
-        asyncio.run(daemon._until_signalled(None))
+        asyncio.run(daemon._until_signalled(None, serve))
     assert "daemon.stop.error" in [entry["event"] for entry in logs]
 
 
-def test_an_error_at_any_other_time_is_fatal(monkeypatch):
+def test_an_error_at_any_other_time_is_fatal():
     async def serve(*_):
         raise HostError("broken")
 
-    monkeypatch.setattr(daemon, "serve", serve)
     with pytest.raises(HostError):
-        asyncio.run(daemon._until_signalled(None))
+        asyncio.run(daemon._until_signalled(None, serve))

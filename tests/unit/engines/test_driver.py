@@ -85,13 +85,14 @@ class Dockerd:
 
 
 @pytest.fixture
-def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SampleNode:
-    monkeypatch.setattr(module, "await_link", lambda *_: asyncio.sleep(0, "eth0"))
+def world(tmp_path: Path) -> SampleNode:
     return SampleNode(tmp_path)
 
 
 @asynccontextmanager
-async def engine(world: SampleNode) -> AsyncIterator[Dockerd]:
+async def engine(
+    world: SampleNode, await_link=lambda *_: asyncio.sleep(0, "eth0")
+) -> AsyncIterator[Dockerd]:
     started: list[str] = []
 
     async def joining(_: str, __: str) -> Container:
@@ -114,21 +115,21 @@ async def engine(world: SampleNode) -> AsyncIterator[Dockerd]:
                     data_root=data_root,
                     name_servers=None,
                     group=group,
+                    await_link=await_link,
                 ),
                 networks,
                 started,
             )
 
 
-async def test_a_migrated_container_gets_its_mac_back_once_dockerd_is_done(world, monkeypatch):
+async def test_a_migrated_container_gets_its_mac_back_once_dockerd_is_done(world):
     awaited = []
 
     async def await_link(_, mac):
         awaited.append(mac)
         return "eth0"
 
-    monkeypatch.setattr(module, "await_link", await_link)
-    async with engine(world) as dockerd:
+    async with engine(world, await_link) as dockerd:
         address = await dockerd.request_address()
         await dockerd.create_endpoint(address, **{"overswarm.derived-mac": "true"})
         await dockerd.join()
@@ -140,12 +141,9 @@ async def test_a_migrated_container_gets_its_mac_back_once_dockerd_is_done(world
         assert (settled.netns, settled.mac) == (SANDBOX, "02:42:0a:00:01:02")
 
 
-async def test_a_container_is_announced_once_it_has_its_interface(
-    world: SampleNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_container_is_announced_once_it_has_its_interface(world: SampleNode) -> None:
     interface = asyncio.get_running_loop().create_future()
-    monkeypatch.setattr(module, "await_link", lambda *_: interface)
-    async with engine(world) as dockerd:
+    async with engine(world, lambda *_: interface) as dockerd:
         address = await dockerd.request_address()
         assert address == "10.0.1.2/24"
         assert await dockerd.create_endpoint(address) == {"Interface": {}}
@@ -259,7 +257,15 @@ async def test_without_networks_releases_succeed_and_requests_share_one_wait(
     async with engine(world) as dockerd:
         await dockerd.run()
     gate = NetworksGate(lambda: "the swarm is locked")
-    driver = Driver(gate, joining=None, settled=None, data_root=None, name_servers=None, group=None)
+    driver = Driver(
+        gate,
+        joining=None,
+        settled=None,
+        data_root=None,
+        name_servers=None,
+        await_link=None,
+        group=None,
+    )
     offline = Dockerd(driver, None, [])
     await offline.remove("10.0.1.2")
     pool = {"Pool": "10.0.1.0/24", "Options": {"network": NETWORK}}

@@ -25,6 +25,7 @@ from agent.member import member as module
 from agent.member.address import Addresses, HostAddress
 from agent.member.addressing import follow_host
 from agent.member.member import Lifecycle, Member
+from agent.member.parts import MemberParts
 from agent.member.running import RunningMember
 from agent.member.state import MemberInfo, StateDirectory
 from agent.session.events import SessionPhase
@@ -98,7 +99,6 @@ class FakeRunningMember:
 
 @pytest.fixture(autouse=True)
 def _fakes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "ManagerProcess", FakeManagerProcess)
     monkeypatch.setattr(module, "RunningMember", FakeRunningMember)
     host = [HostAddress(interface="eth0", ip=ipaddress.ip_address("192.0.2.1"))]
     monkeypatch.setattr(follow, "host_addresses", lambda: host)
@@ -118,7 +118,8 @@ async def restarted(tmp_path: Path, *, manager: bool, role: Role | None) -> Asyn
     settings = Options(
         state_dir=state.path, run_dir=tmp_path / "run", hostname="h1", engine=tmp_path / "no.sock"
     )
-    member = Member(settings, dns=None, runtime=None)  # type: ignore[arg-type]  # only passed on
+    parts = MemberParts(manager=FakeManagerProcess)
+    member = Member(settings, dns=None, runtime=None, parts=parts)
     async with asyncio.timeout(10), asyncio.TaskGroup() as group:
         running = group.create_task(member.run(follow_host))
         await member.ready.wait()
@@ -257,10 +258,7 @@ async def test_lost_certificates_are_reported(tmp_path: Path) -> None:
         assert "leave the swarm with --force and join again" in member.error
 
 
-async def test_only_the_member_reports_a_lost_address(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("agent.member.running.routes_label", str)
+async def test_only_the_member_reports_a_lost_address(tmp_path: Path) -> None:
     reason = ""
     running = RunningMember(
         Options(state_dir=tmp_path / "state", run_dir=tmp_path / "run", hostname="h1"),
@@ -272,6 +270,7 @@ async def test_only_the_member_reports_a_lost_address(
         install=None,
         changes=Changes(),
         address_problem=lambda: reason,
+        parts=MemberParts(routes_label=str),
     )
     settings = DataplaneSettings(vtep=ipaddress.ip_address("192.0.2.1"), run_dir=tmp_path / "run")
     running.dataplane = Dataplane(settings)

@@ -1,0 +1,50 @@
+"""The components through which a member reaches its host and other nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from agent.dataplane import Dataplane
+from agent.dataplane.drivers.host_routes import routes_label
+from agent.engines.host import HostEngine
+from agent.engines.plugins import Plugins
+from agent.flows import FlowRecorder
+from agent.gossip import Gossip
+from agent.linux import privileges
+from agent.member.certificate import load_credentials
+from agent.member.manager import ManagerProcess
+from agent.member.manager_client import ManagerClient
+from agent.member.restart import host_stays_up
+from agent.member.restored_manager import RestoreWatcher
+from agent.tasks.runner import TaskRunner
+from swarm.identity.certs import Credentials
+from swarm.net.dialer import TlsDialer
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberParts:
+    """Factories and functions that use the kernel, sockets or other processes.
+
+    The simulation passes models of them, and runs the rest of the agent unchanged.
+    """
+
+    load_credentials: Callable[..., Awaitable[Credentials]] = load_credentials
+    dialer: Callable[..., TlsDialer] = TlsDialer
+    manager: Callable[..., ManagerProcess] = ManagerProcess
+    manager_client: Callable[..., ManagerClient] = ManagerClient
+    restore_watcher: Callable[..., RestoreWatcher] = RestoreWatcher
+    gossip: Callable[..., Gossip] = Gossip
+    dataplane: Callable[..., Dataplane] = Dataplane
+    flows: Callable[..., FlowRecorder] = FlowRecorder
+    engine: Callable[[Path | None], HostEngine] = HostEngine
+    plugins: Callable[..., Plugins] = Plugins
+    task_runner: Callable[..., TaskRunner] = TaskRunner
+    require_namespaces: Callable[[], None] = privileges.require_namespaces
+    routes_label: Callable[[], str] = routes_label
+    host_stays_up: Callable[[], bool] = host_stays_up
+
+
+MEMBER_PARTS: Final = MemberParts()
