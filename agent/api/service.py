@@ -90,8 +90,10 @@ class LocalService:
         return response
 
     async def Init(self, request: local_pb2.InitRequest, _: Context) -> local_pb2.InitResponse:
-        info, unlock_key = await admission.init(self._member, convert.init_options(request))
-        return local_pb2.InitResponse(node_id=info.node_id, unlock_key=unlock_key)
+        result = await admission.init(self._member, convert.init_options(request))
+        return local_pb2.InitResponse(
+            node_id=result.info.node_id, unlock_key=result.unlock_key, warnings=result.warnings
+        )
 
     async def Join(
         self, request: local_pb2.JoinRequest, context: Context

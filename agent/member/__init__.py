@@ -4,6 +4,7 @@ Start with ``member``, then read ``running``.
 
 - ``member``: :class:`Member`, which handles restarts, role changes and leaving.
 - ``admission``: creates, restores or joins a cluster.
+- ``recovery``: applies the options of ``init --force-new-cluster``.
 - ``running``: runs the session, networks, tasks and gossip while the node is in a cluster.
 - ``parts``: the components that reach the host, which the simulation replaces.
 - ``gossiping``: seeds gossip, and passes its members to the session and the data plane.

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
-from typing import Final
+from collections.abc import AsyncIterator, Sequence
+from typing import Final, NamedTuple
 
 import structlog
 
-from agent.member import backup
+from agent.member import backup, recovery
 from agent.member import join as joining
 from agent.member.address import Addresses
 from agent.member.addressing import choose_addresses, move, with_addresses
@@ -50,14 +50,21 @@ DEFAULT_LISTEN: Final = f"0.0.0.0:{MANAGER_PORT}"
 log = structlog.get_logger(component="member")
 
 
-async def init(member: Member, options: InitOptions) -> tuple[MemberInfo, str]:
-    """Create a cluster with this node as its manager.
+class InitResult(NamedTuple):
+    """The result of ``init``. The unlock key is empty unless the options enable autolock."""
 
-    Return the membership and the unlock key, which is empty unless autolock is on.
-    """
+    info: MemberInfo
+    unlock_key: str
+    warnings: Sequence[str] = ()
+
+
+async def init(member: Member, options: InitOptions) -> InitResult:
+    """Create a cluster with this node as its manager, or recover the cluster of this manager."""
     async with member.changing:
         if options.force_new_cluster and member.info is not None:
-            return await _force_new_cluster(member, options), ""
+            info = await _force_new_cluster(member, options)
+            warnings = await recovery.apply_options(member.manager_client, info.node_id, options)
+            return InitResult(info, await _unlock_key(member, options), warnings)
         if member.info is not None:
             raise PreconditionError(ALREADY_MEMBER)
         _refuse_during_migration(member)
@@ -69,8 +76,12 @@ async def init(member: Member, options: InitOptions) -> tuple[MemberInfo, str]:
             if options.spec:
                 await member.manager_client.apply_settings(options.spec)
             info = await _enter_as_manager(member, addresses)
-            key = await member.manager_client.unlock_key() if options.cluster.autolock else b""
-        return info, format_unlock_key(key) if key else ""
+            return InitResult(info, await _unlock_key(member, options))
+
+
+async def _unlock_key(member: Member, options: InitOptions) -> str:
+    key = await member.manager_client.unlock_key() if options.cluster.autolock else b""
+    return format_unlock_key(key) if key else ""
 
 
 async def restore(

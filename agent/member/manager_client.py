@@ -35,7 +35,7 @@ from swarm.api.overswarm.v1 import (
 from swarm.contract import FROM_MANAGER_KEY, MANAGER_SOCKET, UNSEEN_LABEL
 from swarm.docker.jobs import job_size
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
-from swarm.model import JobStatus, Service, Task
+from swarm.model import JobStatus, NodeAvailability, Service, Task
 from swarm.net import grpc_options
 from swarm.reports.facts import Facts
 from swarm.reports.job_health import failure_of, is_scheduled
@@ -108,20 +108,36 @@ class ManagerClient:
             )
         return bytes(answer.unlock_key)
 
-    async def apply_settings(self, settings: bytes) -> None:
-        """Change the settings of the cluster that are set in a serialized ``ClusterSpec``."""
+    async def cluster(self) -> objects_pb2.Cluster:
         async with self._channel() as channel:
-            stub = control_pb2_grpc.ControlStub(channel)
-            answer = await stub.ListClusters(
+            answer = await control_pb2_grpc.ControlStub(channel).ListClusters(
                 control_pb2.ListClustersRequest(), timeout=LIST_TIMEOUT
             )
-            cluster = answer.clusters[0]
-            spec = merge_settings(cluster.spec, specs_pb2.ClusterSpec.FromString(settings))
-            if spec != cluster.spec:
-                request = control_pb2.UpdateClusterRequest(
-                    cluster_id=cluster.id, cluster_version=cluster.meta.version, spec=spec
-                )
-                await stub.UpdateCluster(request, timeout=LIST_TIMEOUT)
+        return answer.clusters[0]
+
+    async def apply_settings(self, settings: bytes) -> None:
+        """Change the settings of the cluster that are set in a serialized ``ClusterSpec``."""
+        cluster = await self.cluster()
+        spec = merge_settings(cluster.spec, specs_pb2.ClusterSpec.FromString(settings))
+        if spec == cluster.spec:
+            return
+        request = control_pb2.UpdateClusterRequest(
+            cluster_id=cluster.id, cluster_version=cluster.meta.version, spec=spec
+        )
+        async with self._channel() as channel:
+            await control_pb2_grpc.ControlStub(channel).UpdateCluster(request, timeout=LIST_TIMEOUT)
+
+    async def set_availability(self, node_id: str, availability: NodeAvailability) -> None:
+        async with self._channel() as channel:
+            stub = control_pb2_grpc.ControlStub(channel)
+            answer = await stub.GetNode(
+                control_pb2.GetNodeRequest(node_id=node_id), timeout=LIST_TIMEOUT
+            )
+            request = control_pb2.UpdateNodeRequest(
+                node_id=node_id, node_version=answer.node.meta.version, spec=answer.node.spec
+            )
+            request.spec.availability = types_pb2.NodeAvailability.ValueType(availability)
+            await stub.UpdateNode(request, timeout=LIST_TIMEOUT)
 
     async def export_state(self) -> bytes:
         """Return the state of the cluster for a backup."""
@@ -260,9 +276,9 @@ def explain_outage(error: grpc.aio.AioRpcError, problem: str) -> str:
 def merge_settings(
     defaults: specs_pb2.ClusterSpec, given: specs_pb2.ClusterSpec
 ) -> specs_pb2.ClusterSpec:
-    """Merge the user's cluster settings into the defaults.
+    """Merge the user's cluster settings into the present ones, ``defaults``.
 
-    A zero value selects the default, except for the task history limit.
+    A zero value keeps the present setting, except for the task history limit.
     """
     spec = specs_pb2.ClusterSpec()
     spec.CopyFrom(defaults)
@@ -273,6 +289,8 @@ def merge_settings(
         spec.dispatcher.ClearField("heartbeat_period")
     if given.ca_config.node_cert_expiry.ToNanoseconds():
         spec.ca_config.ClearField("node_cert_expiry")
+    if given.task_defaults.HasField("log_driver"):
+        spec.task_defaults.ClearField("log_driver")
     spec.MergeFrom(given)
     return spec
 

@@ -99,5 +99,7 @@ class InitOptions(AddressOptions):
 
     cluster: ClusterOptions
     force_new_cluster: bool = False
+    has_availability: bool = False
+    """Whether the user gave the availability. If not, a recovery keeps the node's."""
     spec: bytes = field(default=b"", repr=False)
     """Further settings: a serialized ``ClusterSpec``, in which zero values mean the default."""

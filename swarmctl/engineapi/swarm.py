@@ -78,6 +78,8 @@ async def init(call: Call) -> Response:
     )
     response = await call.daemon.local("Init", request, limit=JOIN_TIMEOUT)
     _log_ineffective(spec)
+    for warning in response.warnings:
+        log.warning("swarm.setting.ignored", detail=warning)
     if force:
         await _await_manager(call)
     return answer(response.node_id)
@@ -185,7 +187,7 @@ def _addresses(values: dict[str, Any]) -> dict[str, Any]:
         "listen_addr": values.get("listenaddr") or "",
         "advertise_addr": values.get("advertiseaddr") or "",
         "data_path_addr": values.get("datapathaddr") or "",
-        "availability": number,
+        "availability": number if values.get("availability") else None,
     }
 
 

@@ -26,11 +26,12 @@ from swarmctl.cli.parsing.options import (
     add_options,
     flag,
     format_option,
+    is_given,
     option,
     pass_client,
     repeatable,
 )
-from swarmctl.cli.printing.output import print_objects
+from swarmctl.cli.printing.output import print_objects, print_warning
 from swarmctl.cli.printing.progress import spinner
 
 JOIN_TIMEOUT: Final = 600
@@ -123,21 +124,26 @@ def init(client: Client, availability: str, data_path_port: int, **flags: Any) -
             "--force-new-cluster keeps the existing networks, so --encrypt-networks cannot encrypt"
             " them; run 'swarm update --encrypt-networks' afterwards to encrypt new networks"
         )
+    # Send no defaults, because in a recovery they would replace the swarm's settings.
+    given = {name: value for name, value in flags.items() if is_given(name)}
     request = local_pb2.InitRequest(
-        availability=availability_value(availability),
+        availability=availability_value(availability) if is_given("availability") else None,
         data_path_port=data_path_port,
-        cert_expiry_ns=flags.pop("cert_expiry"),
-        dispatcher_heartbeat_ns=flags.pop("dispatcher_heartbeat"),
-        **flags,
+        cert_expiry_ns=given.pop("cert_expiry", 0),
+        dispatcher_heartbeat_ns=given.pop("dispatcher_heartbeat", 0),
+        **given,
     )
-    # Set the limit in the spec too, where 0 can be distinguished from "unset".
-    request.spec.orchestration.task_history_retention_limit = request.task_history_limit
+    if "task_history_limit" in given:
+        # Set the limit in the spec too, where 0 can be distinguished from "unset".
+        request.spec.orchestration.task_history_retention_limit = request.task_history_limit
     if encrypt_networks:
         request.spec.annotations.labels[ENCRYPT_NETWORKS_LABEL] = "true"
     with spinner("Initializing the swarm"):
         answer = client.local.Init(request, timeout=JOIN_TIMEOUT)
         cluster = client.cluster()
         address = manager_address(client)
+    for warning in answer.warnings:
+        print_warning(warning)
     click.echo(f"Swarm initialized: current node ({answer.node_id}) is now a manager.\n")
     print_join_command("worker", cluster.root_ca.join_tokens.worker, address)
     click.echo(

@@ -77,6 +77,12 @@ def flag(names: str, help_text: str, **settings: Any) -> Callable[[FunctionT], F
     return option(names, help_text, is_flag=True, **settings)
 
 
+def is_given(name: str) -> bool:
+    """Return whether the user gave the running command's parameter ``name``."""
+    source = click.get_current_context().get_parameter_source(name)
+    return source is not click.core.ParameterSource.DEFAULT
+
+
 def switch(names: str, help_text: str) -> Callable[[FunctionT], FunctionT]:
     """Declare a three-state flag: True if given, False for ``--NAME=false``, None if absent."""
 
