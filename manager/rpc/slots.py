@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 from manager.clock import Clock
 from manager.cluster.homes import release_slot
 from manager.cluster.offload import Offloader
-from manager.rpc.access import Caller
+from manager.rpc.access import MAX_REQUEST_ID, Caller
 from manager.rpc.requests import StoreClient, required
 from manager.scheduler.drain import rehearse_drain
 from manager.scheduler.rebalance import Move, plan_moves, start_rebalance
 from manager.store import RepeatedError, Transaction
 from swarm.api.overswarm.v1 import slots_pb2 as pb
-from swarm.errors import PreconditionError
+from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.identity.ids import new_id
 
 
@@ -30,6 +31,10 @@ class Slots:
     ) -> pb.ReleaseSlotResponse:
         name = required(request.service, "service")
         node_id = request.node_id and required(request.node_id, "node ID")
+        if len(request.request_id) > MAX_REQUEST_ID:
+            raise InvalidArgumentError(f"request ID is longer than {MAX_REQUEST_ID} characters")
+        if request.request_id:
+            caller = replace(caller, request_id=request.request_id)
 
         def build(tx: Transaction) -> None:
             release_slot(tx, tx.services.resolve(name), request.slot, node_id, force=request.force)

@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from secrets import token_hex
 
 from swarm.api.docker.swarmkit.control_pb2 import ListServicesRequest
 from swarm.api.docker.swarmkit.objects_pb2 import Service
@@ -23,7 +24,7 @@ from swarmctl.cli.services.registry import registry_auth
 from swarmctl.cli.services.rollouts import read_rollout
 from swarmctl.deploy.changes import as_update, changed_settings
 from swarmctl.deploy.files import new_files, set_file_ids
-from swarmctl.deploy.model import ClusterState, FileName, Stack
+from swarmctl.deploy.model import ClusterState, FileName, Stack, StackService
 from swarmctl.deploy.placement import remove_first_pin
 from swarmctl.deploy.plan import Action, Step
 from swarmctl.deploy.specs import copy_of, pinned_node, runs_once
@@ -95,6 +96,9 @@ class Submitter:
     Every update of a job runs it, so each service is changed at most once, however often a call is
     repeated after an error. A request is sent again only while the spec has the version that it had
     before the first attempt, and managers accept only one request for that version.
+
+    A second release of a slot would move it away from the data that it has written since the first.
+    Each release therefore has a request ID, by which managers recognise a repetition.
     """
 
     api: Api
@@ -107,24 +111,35 @@ class Submitter:
         self.cluster = self.read_state()
         self._versions: dict[str, tuple[str, int] | None] = {}
         """The version of each service's spec before the first attempt to change it."""
-        self._submitted: set[str] = set()
+        self._releases: dict[str, list[ReleaseSlotRequest]] = {}
+        """For each service whose spec has been submitted, the releases that are not confirmed."""
 
     def submit(self, step: Step) -> bool:
         """Create or update a step's service. Return False if an earlier run must end first."""
         service = step.service
         if not self._is_needed(step):
             return True
-        if service.name not in self._submitted and not self._submit_once(step):
-            return False
-        self._submitted.add(service.name)
+        if service.name not in self._releases:
+            if not self._submit_once(step):
+                return False
+            self._releases[service.name] = self._release_requests(service)
+        pending = self._releases[service.name]
+        while pending:
+            with contextlib.suppress(NotFoundError):  # The update may have removed the slot.
+                self.client.slots.ReleaseSlot(pending[0])
+            del pending[0]
+        return True
+
+    def _release_requests(self, service: StackService) -> list[ReleaseSlotRequest]:
         homes = dict(service.released_slots)
         if service.new_home:
             homes |= dict.fromkeys(self.cluster.home_slots.get(service.name, ()), service.new_home)
-        for slot, node in sorted(homes.items()):
-            request = ReleaseSlotRequest(service=service.name, slot=slot, node_id=node, force=True)
-            with contextlib.suppress(NotFoundError):  # The update may have removed the slot.
-                self.client.slots.ReleaseSlot(request)
-        return True
+        return [
+            ReleaseSlotRequest(
+                service=service.name, slot=slot, node_id=node, force=True, request_id=token_hex(16)
+            )
+            for slot, node in sorted(homes.items())
+        ]
 
     def _is_needed(self, step: Step) -> bool:
         """Return whether a step sends a spec. Renewing credentials does, but restarts nothing."""

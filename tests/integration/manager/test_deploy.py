@@ -1,8 +1,10 @@
 """A real manager validates the plans of ``swarm deploy``, which survive an error at any call."""
 
 import asyncio
+import contextlib
 import itertools
 import time
+from collections import Counter
 from functools import partial
 from types import SimpleNamespace
 
@@ -10,6 +12,7 @@ import pytest
 
 from manager.rpc import plans
 from swarm.api.docker.swarmkit import control_pb2, types_pb2
+from swarm.api.overswarm.v1.slots_pb2 import ReleaseSlotRequest
 from swarm.client import connect
 from swarm.contract import MANAGER_SOCKET
 from swarm.errors import DeadlineError, SwarmError, UnavailableError
@@ -19,10 +22,11 @@ from swarmctl.cli.deploy.rollout import Rollout
 from swarmctl.cli.deploy.submit import Submitter, create_prerequisites
 from swarmctl.cli.deploy.validation import validate
 from swarmctl.deploy.model import ClusterState, FileName, Project
-from swarmctl.deploy.plan import plan
-from swarmctl.deploy.translate import translate
+from swarmctl.deploy.plan import Action, plan
+from swarmctl.deploy.translate import complete, translate
 
 JOB = {"deploy": {"mode": "replicated-job"}, "network_mode": "host"}
+FAULTS = ("request lost", "response lost", "repeated", "delayed")
 PORT = {"ports": [{"target": 80, "published": "8080"}]}
 
 
@@ -36,7 +40,9 @@ class Site:
         control = self.client.control
         services = control.ListServices(control_pb2.ListServicesRequest()).services
         networks = control.ListNetworks(control_pb2.ListNetworksRequest()).networks
+        tasks = control.ListTasks(control_pb2.ListTasksRequest()).tasks
         return ClusterState(
+            tasks=tasks,
             id="cluster",
             node_id=self.node_id,
             nodes={node.id: node for node in self.client.nodes()},
@@ -50,6 +56,7 @@ class Site:
         project = Project({"name": name, "services": services, **parts}, "/project", contents)
         cluster = self.state()
         stack = translate(project, cluster, prune=True)
+        complete(project, stack, cluster)
         assert stack.report.errors == []
         return stack, cluster, plan(stack, cluster)
 
@@ -71,16 +78,16 @@ class Site:
         for step in steps:
             submitter.submit(step)
 
-    def roll_out(self, services, name, through):
+    def roll_out(self, stack, steps, through):
         """Carry out a plan, passing each call to ``through``."""
-        stack, _, steps = self.plan(services, name)
         api = SimpleNamespace(
             get=partial(through, self.api.get), call=partial(through, self.api.call)
         )
         control = SimpleNamespace(ListServices=partial(through, self.client.control.ListServices))
+        slots = SimpleNamespace(ReleaseSlot=partial(through, self.client.slots.ReleaseSlot))
         submitter = Submitter(
             api=api,
-            client=SimpleNamespace(control=control),
+            client=SimpleNamespace(control=control, slots=slots),
             stack=stack,
             read_state=self.state,
             with_registry_auth=False,
@@ -183,7 +190,7 @@ class Fault:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["request lost", "response lost", "repeated", "delayed"])
+@pytest.mark.parametrize("kind", FAULTS)
 async def test_a_job_runs_once_whichever_call_fails(site, swarm, monkeypatch, kind):
     await swarm.use_scheduler()
     loop = asyncio.get_running_loop()
@@ -216,6 +223,140 @@ async def test_a_job_runs_once_whichever_call_fails(site, swarm, monkeypatch, ki
         services = {"migrate": JOB | {"image": "app:1" if phase == "new" else "app:2"}}
         fault = Fault(kind, number, finish_job)
         before = len(runs)
-        await asyncio.to_thread(site.roll_out, services, f"shop{number}", fault)
+        stack, _, steps = await asyncio.to_thread(site.plan, services, f"shop{number}")
+        await asyncio.to_thread(site.roll_out, stack, steps, fault)
         assert len(runs) == before + 1, f"call {number} for the {phase} job"
     assert fault.remaining > 0, "a deployment makes more calls than were disturbed"
+
+
+class Workers:
+    """Three nodes whose tasks do at once what the managers want. ``runs`` has those that ran."""
+
+    def __init__(self, swarm):
+        self.swarm, self.reports, self.sessions, self.runs = swarm, {}, [], {}
+
+    async def join(self):
+        for name in ("a", "b", "c"):
+            worker = await self.swarm.worker(name)
+            self.sessions.append(await worker.register())
+            self.reports[worker.node_id] = partial(worker.report, self.sessions[-1].id)
+
+    def _due(self):
+        for task in self.swarm.view.tasks.all():
+            wanted = min(task.desired_state, TaskState.SHUTDOWN)
+            if wanted is TaskState.RUNNING and task.job_iteration is not None:
+                wanted = TaskState.COMPLETE
+            if task.node_id and task.status.state < min(wanted, TaskState.COMPLETE):
+                return task, wanted
+        return None
+
+    async def run(self):
+        changes = self.swarm.manager.store.watch()
+        while True:
+            while due := self._due():
+                task, state = due
+                if state in {TaskState.RUNNING, TaskState.COMPLETE}:
+                    self.runs[task.id] = task.service_annotations.name.removeprefix("shop_")
+                await self.reports[task.node_id](task.id, state)
+                await self.swarm.until(lambda due=due: self._due() != due)
+            await anext(changes)
+
+    async def await_move(self, name):
+        """Wait until a released slot has run on its new node."""
+        await self.swarm.until(lambda: Counter(self.runs.values())[name.removeprefix("shop_")] > 1)
+
+
+class EveryCallFails:
+    """Disturbs each distinct call once. A delayed call arrives after its retry has succeeded."""
+
+    def __init__(self, kind, await_move):
+        self.kind, self.await_move = kind, await_move
+        self.seen, self.delayed = set(), {}
+
+    def __call__(self, function, *arguments):
+        def call():
+            result = function(*arguments)
+            if arguments and isinstance(arguments[0], ReleaseSlotRequest):
+                self.await_move(arguments[0].service)
+            return result
+
+        key = str(arguments[:2])
+        if key in self.seen:
+            result = call()
+            with contextlib.suppress(SwarmError):  # nobody waits for its response
+                self.delayed.pop(key, str)()
+            return result
+        self.seen.add(key)
+        if self.kind in {"response lost", "repeated"}:
+            call()
+        if self.kind == "repeated":
+            return call()
+        if self.kind == "delayed":
+            self.delayed[key] = call
+        raise UnavailableError("the daemon is restarting")
+
+
+def on(constraint, volume=""):
+    """Return a service with a constraint on the host name, and perhaps a volume."""
+    mounts = [{"type": "volume", "source": volume, "target": "/data"}] if volume else []
+    return {
+        "deploy": {"placement": {"constraints": [f"node.hostname{constraint}"]}},
+        "volumes": mounts,
+    }
+
+
+STEPS = {
+    # The service before and after the deployment, its step, and how many of its tasks run in all.
+    "created": (None, {}, Action.CREATE, 1),
+    "kept": ({}, {}, Action.KEEP, 1),
+    "labelled": ({}, {"deploy": {"labels": {"a": "b"}}}, Action.UPDATE, 1),
+    "changed": ({}, {"image": "app:2"}, Action.RESTART, 2),
+    "forced": ({}, {"depends_on": {"changed": {"restart": True}}}, Action.RESTART, 2),
+    "job": (JOB, JOB | {"image": "app:2"}, Action.RUN, 2),
+    "pruned": (PORT, None, None, 1),
+    "heir": (None, PORT, Action.CREATE, 1),
+    "released": (on("==a"), on("!=a", "first"), Action.RESTART, 2),
+    "moved": (on("==a"), on("==b", "second"), Action.RESTART, 2),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", FAULTS)
+async def test_every_kind_of_step_happens_once_whichever_call_fails(site, swarm, monkeypatch, kind):
+    assert {action for _, _, action, _ in STEPS.values()} >= set(Action)
+    monkeypatch.setattr("swarmctl.cli.deploy.rollout.MAX_POLL_INTERVAL", 0.05)
+    monkeypatch.setattr("swarmctl.cli.deploy.rollout.POLL_INTERVAL", 0.05)
+    loop = asyncio.get_running_loop()
+    workers = Workers(swarm)
+    workers.reports[site.node_id] = site.report
+    await workers.join()
+    await swarm.use_scheduler()
+
+    def deploy(version, through):
+        services = {}
+        for key, row in STEPS.items():
+            if (service := row[version]) is not None:
+                quick = {"update_config": {"monitor": "1ms"}, **service.get("deploy", {})}
+                services[key] = {"network_mode": "bridge", **service, "deploy": quick}
+        volumes = {name: {"name": name} for name in ("first", "second")}
+        stack, _, steps = site.plan(services, volumes=volumes)
+        site.roll_out(stack, steps, through)
+        return {step.service.key: step for step in steps}
+
+    def await_move(name):
+        asyncio.run_coroutine_threadsafe(workers.await_move(name), loop).result()
+
+    running = asyncio.create_task(workers.run())
+    try:
+        await asyncio.to_thread(deploy, 0, lambda function, *arguments: function(*arguments))
+        steps = await asyncio.to_thread(deploy, 1, EveryCallFails(kind, await_move))
+    finally:
+        running.cancel()
+        await asyncio.gather(*(session.close() for session in workers.sessions))
+    assert {key: step.action for key, step in steps.items()} == {
+        key: action for key, (_, _, action, _) in STEPS.items() if action
+    }
+    assert steps["released"].service.released_slots == {1: ""}
+    assert steps["forced"].force
+    assert steps["heir"].service.replaces
+    assert Counter(workers.runs.values()) == {key: row[3] for key, row in STEPS.items()}
