@@ -541,6 +541,7 @@ class ClientCertificate:
     expiry: int | None = None
     deploy: bool = False
     docker: str = ""
+    no_renew: bool = False
 
 
 # Specs

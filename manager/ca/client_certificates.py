@@ -28,6 +28,7 @@ from swarm.identity.certs import (
     Identity,
     Role,
     is_issued_by,
+    is_renewable,
     verify_chain,
 )
 from swarm.model import BlacklistedCertificate, ClientCertificate, Cluster
@@ -54,12 +55,14 @@ def issue_client_certificate(
     csr: bytes,
     deploy: bool = False,
     docker: str = "",
+    no_renew: bool = False,
     validity: timedelta = DEFAULT_VALIDITY,
 ) -> tuple[ClientCertificate, bytes]:
     """Issue a named client certificate, and return its record and PEM chain.
 
     ``cn`` identifies the client, which has a scheduler's rights by default. ``deploy`` also lets it
-    create services. ``docker`` grants access to the Docker API instead.
+    create services. ``docker`` grants access to the Docker API instead. With ``no_renew``, the
+    client's access ends when this certificate expires.
     """
     check_name(name)
     if not csr:
@@ -87,9 +90,16 @@ def issue_client_certificate(
         role=role,
         validity=validity,
         now=utc(tx.now),
+        is_renewable=not no_renew,
     )
     client = ClientCertificate(
-        name=name, cn=cn, issued_at=tx.now, expiry=expiry_of(chain), deploy=deploy, docker=docker
+        name=name,
+        cn=cn,
+        issued_at=tx.now,
+        expiry=expiry_of(chain),
+        deploy=deploy,
+        docker=docker,
+        no_renew=no_renew,
     )
     tx.update(replace(cluster, client_certificates=(*valid, client)))
     return client, chain
@@ -105,6 +115,8 @@ def renew_client_certificate(tx: Transaction, caller: Identity | None, cert_pem:
         raise InvalidArgumentError("the request must contain the current certificate")
     cluster = tx.clusters.only()
     try:
+        if not is_renewable(cert_pem):
+            raise _not_renewable("it was issued with --no-renew")
         identity = verify_chain(cert_pem, cluster.root_ca.ca_cert, utc(tx.now))
     except CertificateError as error:
         raise _not_renewable(str(error)) from error

@@ -184,6 +184,7 @@ class ClientCertificates:
                 csr=request.csr,
                 deploy=request.deploy,
                 docker=request.docker,
+                no_renew=request.no_renew,
                 validity=validity,
             )
 

@@ -97,10 +97,13 @@ class SigningCA:
         validity: timedelta = DEFAULT_VALIDITY,
         now: datetime,
         hosts: Iterable[str] = (),
+        is_renewable: bool = True,
     ) -> bytes:
         """Issue a certificate for a CSR's public key. Return it as PEM, with any intermediates.
 
         ``hosts`` lists the subject alternative names. The default is the names that nodes expect.
+        A certificate that is not renewable is valid only for clients; see
+        :func:`swarm.identity.certs.is_renewable`.
 
         Raises:
             CsrError: the request is malformed or its key is not accepted.
@@ -108,7 +111,8 @@ class SigningCA:
             InvalidArgumentError: the node or cluster id is not valid in a certificate.
         """
         identity = Identity(node_id=node_id, cluster_id=cluster_id, role=role)
-        return self._issue(csr_key_untrusted(csr_pem), identity, validity, now, hosts)
+        key = csr_key_untrusted(csr_pem)
+        return self._issue(key, identity, validity, now, hosts, is_for_servers=is_renewable)
 
     def renew(self, cert_pem: bytes, now: datetime) -> bytes:
         """Issue a verified certificate again, with the same key, identity and validity period."""
@@ -123,6 +127,8 @@ class SigningCA:
         validity: timedelta,
         now: datetime,
         hosts: Iterable[str] = (),
+        *,
+        is_for_servers: bool = True,
     ) -> bytes:
         node_id = identity.node_id
         cluster_id = identity.cluster_id
@@ -148,7 +154,9 @@ class SigningCA:
             raise InvalidArgumentError(
                 f"node id {node_id!r} or cluster id {cluster_id!r} is not valid in a certificate"
             ) from error
-        purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+        purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
+        if is_for_servers:
+            purposes.insert(0, ExtendedKeyUsageOID.SERVER_AUTH)
         signed = _sign(
             signer,
             issuer=issuer.subject,

@@ -414,6 +414,21 @@ def tls_info(credentials: Credentials, now: datetime) -> NodeTLSInfo:
     )
 
 
+def is_renewable(cert_pem: bytes) -> bool:
+    """Return whether a scheduler's certificate is of the kind that managers renew.
+
+    The other kind is not valid for servers. That fails :func:`verify_chain`, which the managers of
+    every release call before a renewal, so a downgrade cannot lift the restriction.
+
+    Raises:
+        CertificateError: the certificate cannot be parsed.
+    """
+    for extension in certificates_untrusted(cert_pem)[0].extensions:
+        if isinstance(extension.value, x509.ExtendedKeyUsage):
+            return ExtendedKeyUsageOID.SERVER_AUTH in extension.value
+    return False
+
+
 def renewal_time(cert_pem: bytes, rng: random.Random) -> datetime:
     """Choose when to renew a certificate: between 50% and 80% of its lifetime.
 

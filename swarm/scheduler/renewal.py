@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from swarm.errors import SwarmError
-from swarm.identity.certs import Credentials, Role, renewal_time, same_key
+from swarm.identity.certs import Credentials, Role, is_renewable, renewal_time, same_key
 from swarm.util import text
 from swarm.util.files import replace_file
 
@@ -36,12 +36,14 @@ async def keep_renewed(
     """Keep a client certificate valid during the block. Failures are logged, and retried.
 
     Args:
-        credentials: the current certificate and its key. A node's certificate is left alone.
+        credentials: the current certificate and its key. A node's certificate is left alone, and so
+            is one that cannot be renewed.
         renew: asks the managers for the successor of a certificate.
         use: makes new connections present the renewed certificate.
     """
     identity = credentials.identity
-    if identity is None or identity.role not in {Role.SCHEDULER, Role.DEPLOYER}:
+    is_client = identity is not None and identity.role in {Role.SCHEDULER, Role.DEPLOYER}
+    if not is_client or not is_renewable(credentials.cert_pem or b""):
         yield
         return
     renewer = _Renewer(credentials, renew, use)

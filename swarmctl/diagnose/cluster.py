@@ -208,6 +208,8 @@ def _judge_clients(facts: ClusterFacts) -> Iterator[Check]:
             rights = " --deploy" if client.deploy else ""
             if client.docker:
                 rights += f" --docker {client.docker}"
+            if client.no_renew:
+                rights += " --no-renew"
             command = (
                 f"swarm client-cert revoke {name} && swarm client-cert create{rights}"
                 f" --out {name}-{(client.expiry or 0) // SECOND} {name}"

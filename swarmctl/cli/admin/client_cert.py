@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -11,8 +12,9 @@ import click
 
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.client import Client
-from swarm.errors import HostError
+from swarm.errors import HostError, PreconditionError
 from swarm.identity.authority import new_key_and_csr
+from swarm.identity.certs import is_renewable
 from swarmctl.cli.parsing.groups import Group, for_each
 from swarmctl.cli.parsing.options import (
     DIRECTORY,
@@ -50,9 +52,17 @@ def client_cert() -> None:
     "Grant access to the Docker API instead (needs api-addr in the daemon's configuration)",
     type=click.Choice(["read-only", "full"]),
 )
+@flag("--no-renew", "Do not let the client renew the certificate, so that its access expires")
 @pass_client
 def create(
-    client: Client, name: str, out: Path | None, expiry: int, deploy: bool, docker: str | None
+    client: Client,
+    name: str,
+    *,
+    out: Path | None,
+    expiry: int,
+    deploy: bool,
+    docker: str | None,
+    no_renew: bool,
 ) -> None:
     """Create a client certificate. Its private key stays on this host."""
     directory = out or Path(name)
@@ -60,9 +70,21 @@ def create(
         raise HostError(f"{directory} exists and is not empty; choose another with --out")
     key, csr = new_key_and_csr()
     request = scheduler_pb2.CreateClientCertificateRequest(
-        name=name, csr=csr, validity_ns=expiry, deploy=deploy, docker=docker or ""
+        name=name,
+        csr=csr,
+        validity_ns=expiry,
+        deploy=deploy,
+        docker=docker or "",
+        no_renew=no_renew,
     )
     answer = client.client_certificates.CreateClientCertificate(request)
+    can_renew = not docker and is_renewable(answer.certificate)
+    if no_renew and can_renew:
+        # Compatibility with 0.7 and earlier: such a leader ignores the request's no_renew.
+        _revoke(client, name)
+        raise PreconditionError(
+            "the leader is too old for --no-renew: upgrade the managers to Overswarm 0.8"
+        )
     directory.mkdir(mode=stat.S_IRWXU, parents=True, exist_ok=True)
     for file, content, mode in (
         ("key.pem", key, 0o600),
@@ -75,6 +97,12 @@ def create(
             os.fchmod(output.fileno(), mode)  # the file may have existed
             output.write(content)
     click.echo(str(directory))
+    expires = rfc3339(answer.client.expiry.ToNanoseconds())
+    if can_renew:
+        kind = f"can renew itself until you revoke it; with --no-renew, it would end at {expires}"
+    else:
+        kind = f"cannot be renewed, and expires at {expires}"
+    click.echo(f"This certificate {kind}.", err=True)
 
 
 @client_cert.command()
@@ -104,9 +132,9 @@ def ls(client: Client, options: ListOptions) -> None:
 @pass_client
 def revoke(client: Client, names: tuple[str, ...]) -> int:
     """Revoke client certificates and close their connections."""
+    return for_each(names, partial(_revoke, client))
 
-    def revoke_one(name: str) -> None:
-        request = scheduler_pb2.RevokeClientCertificateRequest(name=name)
-        client.client_certificates.RevokeClientCertificate(request)
 
-    return for_each(names, revoke_one)
+def _revoke(client: Client, name: str) -> None:
+    request = scheduler_pb2.RevokeClientCertificateRequest(name=name)
+    client.client_certificates.RevokeClientCertificate(request)

@@ -6,6 +6,7 @@ import asyncio
 import time
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from datetime import UTC, datetime
 
 import pytest
 from support.store.manager_groups import Group
@@ -20,7 +21,7 @@ from swarm.api.overswarm.v1 import scheduler_pb2 as pb
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub, SchedulerStub
 from swarm.errors import ConflictError, PermissionDeniedError
 from swarm.identity.authority import new_key_and_csr
-from swarm.identity.certs import certificates_untrusted
+from swarm.identity.certs import CertificateError, certificates_untrusted, verify_chain
 from swarm.model import (
     Annotations,
     IndexEntry,
@@ -418,6 +419,17 @@ class TestRenewal:
             again = await client.create_tasks([site.slot(1)], request_id="r")
         assert (again.repeated, again.results) == (True, first.results)
         assert new.cert_path.read_bytes() == new.cert_pem
+
+    async def test_a_certificate_with_no_renew_works_but_is_never_renewed(self, site, caplog):
+        old = await site.issue("robot", age=80 * DAY, deploy=True, no_renew=True)
+        async with site.connect(old) as client:
+            assert (await client.create_tasks([site.slot(1)])).committed
+            with pytest.raises(PermissionDeniedError, match="issued with --no-renew"):
+                await client.renew_certificate(old.cert_pem)
+        assert old.cert_path.read_bytes() == old.cert_pem
+        assert "cannot renew" not in caplog.text, "the library must not try"
+        with pytest.raises(CertificateError):  # the check by which managers of 0.7 refuse it
+            verify_chain(old.cert_pem, old.root_pem, datetime.now(UTC))
 
     async def test_a_failure_to_save_is_logged_and_retried(self, site, caplog, monkeypatch):
         monkeypatch.setattr("swarm.scheduler.renewal.CHECK_SECONDS", 0.05)
