@@ -12,12 +12,12 @@ import os
 import signal
 import sys
 from argparse import Namespace
-from pathlib import Path
 from typing import Final, NoReturn
 
 import structlog
 import uvloop
 
+from manager.config import ManagerConfig
 from manager.process.front import Front
 from manager.process.gc_tuning import collect_garbage
 from manager.process.log_migration import LogMovedError
@@ -58,7 +58,8 @@ def main(options: Namespace, front: Front) -> int:
     notifier = Notifier.from_environment()
     try:
         unlock_key = parse_unlock_key(sys.stdin.readline()) if options.unlock else None
-        uvloop.run(_run(options.state_dir, options.run_dir, unlock_key, notifier, front))
+        config = ManagerConfig.load(options.state_dir)
+        uvloop.run(_run(options, config, unlock_key, notifier, front))
     except (LogMovedError, _RestartError) as restart:
         _start_again(restart.unlock_key)
     except SwarmError as error:
@@ -87,10 +88,19 @@ def main(options: Namespace, front: Front) -> int:
 
 
 async def _run(
-    state_dir: Path, run_dir: Path, unlock_key: bytes | None, notifier: Notifier, front: Front
+    options: Namespace,
+    config: ManagerConfig,
+    unlock_key: bytes | None,
+    notifier: Notifier,
+    front: Front,
 ) -> None:
     manager = Manager(
-        state_dir, run_dir, unlock_key=unlock_key, notifier=notifier, listener=front.listener
+        options.state_dir,
+        options.run_dir,
+        config=config,
+        unlock_key=unlock_key,
+        notifier=notifier,
+        listener=front.listener,
     )
     task = asyncio.ensure_future(manager.run())
     signals: set[int] = set()

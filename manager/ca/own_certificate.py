@@ -27,6 +27,7 @@ from swarm.identity.certs import (
 from swarm.identity.keystore import KeyStore, LockedError
 from swarm.model import Cluster, IssuanceState, Node, NodeRole
 from swarm.util.backoff import Backoff
+from swarm.util.disk import on_disk
 
 MAX_SLEEP: Final = 3600.0
 """Maximum seconds to sleep before rechecking the wall clock, which may have been adjusted."""
@@ -77,7 +78,7 @@ class OwnCertificate:
         """
         cluster = next(iter(self._store.view.clusters.all()), None)
         try:
-            stored = await asyncio.to_thread(self._keystore.load, self._unlock_key())
+            stored = await on_disk(self._keystore.load, self._unlock_key())
         except LockedError:
             if cluster is None:
                 raise
@@ -177,5 +178,5 @@ class OwnCertificate:
 
     async def _save(self, cluster: Cluster, key: bytes | None, chain: bytes | None) -> Credentials:
         credentials = Credentials(root_pem=cluster.root_ca.ca_cert, cert_pem=chain, key_pem=key)
-        await asyncio.to_thread(self._keystore.save, credentials, self._unlock_key())
+        await on_disk(self._keystore.save, credentials, self._unlock_key())
         return credentials

@@ -26,6 +26,7 @@ from manager.replication import (
     StateMachine,
 )
 from swarm.errors import InvariantError, PreconditionError, SwarmError, UnavailableError
+from swarm.util.disk import on_disk
 
 CREATE_SECONDS: Final = 8.0
 """Seconds to keep trying to reach etcd when a log is checked or created."""
@@ -293,9 +294,9 @@ class EtcdLog:
 
     async def lock(self, old: bytes | None, new: bytes | None) -> None:
         """Change the unlock key. See :meth:`manager.replication.Log.lock`."""
-        current = old if is_locked(self._directory) else None
+        current = old if await on_disk(is_locked, self._directory) else None
         if current != new:
-            await asyncio.to_thread(self._state.save, self._directory, new)
+            await on_disk(self._state.save, self._directory, new)
 
     def _check_running(self) -> None:
         if self._stopped is not None:

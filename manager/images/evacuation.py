@@ -34,7 +34,9 @@ async def evacuate(replicator: Replicator, node_id: str) -> None:
     users = images_in_use(replicator.store.view)
     doubtful = sorted(users)
     if replicator.node_id in staying:
-        doubtful = [reference for reference in doubtful if not replicator.storage.has(reference)]
+        doubtful = [
+            reference for reference in doubtful if not await replicator.storage.has(reference)
+        ]
     if not doubtful or not staying:  # the last manager cannot be demoted anyway
         return
     inventory = await replicator.exchange()

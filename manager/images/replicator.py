@@ -95,7 +95,8 @@ class Replicator:
             if self.node_id in copies[reference]:
                 continue
             source, record = max(copies[reference].items(), key=lambda copy: copy[1].used_at)
-            is_wanted = self.storage.lacks(record) and not has_expired(record, self.clock.wall())
+            is_current = not has_expired(record, self.clock.wall())
+            is_wanted = is_current and await self.storage.lacks(record)
             if reference in used or is_wanted:
                 try:
                     await self.copy(record, source, lambda _done, _total: None)
@@ -105,7 +106,7 @@ class Replicator:
     async def exchange(self) -> Inventory:
         """Exchange records with the other managers, and return what everyone has."""
         inventory = Inventory()
-        request = pb.ImageRecords(records=self.storage.summaries())
+        request = pb.ImageRecords(records=await self.storage.summaries())
 
         async def ask(node_id: str, stub: Any) -> None:
             response = await stub.ExchangeRecords(request, timeout=CALL_SECONDS)
@@ -114,7 +115,7 @@ class Replicator:
         inventory.failures = await self._call_peers(ask)
         for records in inventory.records.values():
             await self.merge(records)
-        inventory.records[self.node_id] = self.storage.summaries()
+        inventory.records[self.node_id] = await self.storage.summaries()
         return inventory
 
     async def merge(self, records: list[pb.ImageRecord]) -> None:
@@ -136,7 +137,7 @@ class Replicator:
         )
         download.patience = COPY_PATIENCE_SECONDS
         async with self._copying, self.storage.writing():
-            if not self.storage.has(offered.reference):
+            if not await self.storage.has(offered.reference):
                 await self.storage.add(await download.fetch(progress))
                 log.info("image.copied", image=offered.reference)
         await self.merge([offered])

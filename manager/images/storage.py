@@ -18,6 +18,7 @@ from swarm.api.overswarm.v1.images_pb2 import Blob, ImageRecord
 from swarm.errors import NotFoundError, SwarmError
 from swarm.images.blobs import BlobDirectory, disk_errors
 from swarm.images.reference import DIGEST, RETENTION_SECONDS, parse
+from swarm.util.disk import on_disk
 from swarm.util.files import private_directory, replace_file
 
 RESUME_SECONDS: Final = 3600
@@ -74,42 +75,43 @@ class ImageStorage:
             else:
                 self.records[record.reference] = record
 
-    def has(self, reference: str) -> bool:
+    async def has(self, reference: str) -> bool:
         """Return whether this manager has a complete copy of an image."""
         record = self.records.get(reference)
         if record is None or record.removed:
             return False
-        return all(map(self._has_blob, blobs_of(record)))
+        return await on_disk(self._has_blobs, record)
 
-    def require(self, reference: str) -> ImageRecord:
+    async def require(self, reference: str) -> ImageRecord:
         """Return the record of a complete image, or raise NotFoundError."""
-        if not self.has(reference):
+        record = self.records.get(reference)
+        if record is None or not await self.has(reference):
             raise NotFoundError("it has no copy of the image")
-        return self.records[reference]
+        return record
 
-    def lacks(self, offered: ImageRecord) -> bool:
+    async def lacks(self, offered: ImageRecord) -> bool:
         """Return whether another manager's image is missing here without having been removed."""
-        if offered.removed or self.has(offered.reference):
+        if offered.removed or await self.has(offered.reference):
             return False
         own = self.records.get(offered.reference)
         return own is None or not own.removed or _version(own) < _version(offered)
 
-    def summaries(self) -> list[ImageRecord]:
+    async def summaries(self) -> list[ImageRecord]:
         """Return the tombstones, and the records of complete images without their layers."""
         summaries = []
-        for reference, record in self.records.items():
-            if record.removed or self.has(reference):
+        for reference, record in list(self.records.items()):
+            if record.removed or await self.has(reference):
                 summary = _copy(record)
                 summary.ClearField("layers")
                 summaries.append(summary)
         return summaries
 
-    def layers(self) -> dict[str, Blob]:
+    async def layers(self) -> dict[str, Blob]:
         """Return the stored layers by the digest of their uncompressed content."""
         layers = {}
-        for record in self.records.values():
+        for record in list(self.records.values()):
             for layer in record.layers:
-                if layer.diff_id not in layers and self._has_blob(layer):
+                if layer.diff_id not in layers and await on_disk(self._has_blob, layer):
                     layers[layer.diff_id] = layer
         return layers
 
@@ -117,7 +119,7 @@ class ImageStorage:
     async def writing(self) -> AsyncGenerator[None]:
         """Suspend the deletion of blobs, while an image that has no record yet is written."""
         async with self._lock:
-            private_directory(self._root)
+            await on_disk(private_directory, self._root)
             self._writers += 1
         try:
             yield
@@ -151,7 +153,7 @@ class ImageStorage:
                         await self._advance(record, record.pushed_at, now)
                 elif has_expired(record, now):
                     with disk_errors(self._root):
-                        self._path(reference).unlink(missing_ok=True)
+                        await on_disk(self._path(reference).unlink, missing_ok=True)
                     del self.records[reference]
                     self.release(blob.digest for blob in blobs_of(record))
                     log.info("image.expired", image=reference)
@@ -163,7 +165,7 @@ class ImageStorage:
     async def sweep(self) -> None:
         """Delete the files that no image needs, except those of recently interrupted transfers."""
         async with self._lock:
-            if self._writers or not self.blobs.root.exists():
+            if self._writers or not await on_disk(self.blobs.root.exists):
                 return
             needed: set[str] = set()
             for record in self.records.values():
@@ -171,7 +173,7 @@ class ImageStorage:
             released = self._released
             self._released = set()
             with disk_errors(self._root):
-                await asyncio.to_thread(self._delete_blobs, needed, released)
+                await on_disk(self._delete_blobs, needed, released)
 
     def _delete_blobs(self, needed: set[str], released: set[str]) -> None:
         for path in self.blobs.root.iterdir():
@@ -180,6 +182,9 @@ class ImageStorage:
             with contextlib.suppress(FileNotFoundError):
                 if path.name in released or time.time() - path.stat().st_mtime > RESUME_SECONDS:
                     path.unlink()
+
+    def _has_blobs(self, record: ImageRecord) -> bool:
+        return all(map(self._has_blob, blobs_of(record)))
 
     def _has_blob(self, blob: Blob) -> bool:
         return bool(DIGEST.fullmatch(blob.digest)) and self.blobs.has(blob.digest, blob.size)
@@ -192,9 +197,9 @@ class ImageStorage:
             await self._save(updated)
 
     async def _save(self, record: ImageRecord) -> None:
-        private_directory(self._root)
+        await on_disk(private_directory, self._root)
         path = self._path(record.reference)
-        await asyncio.to_thread(replace_file, path, record.SerializeToString(), durable=True)
+        await on_disk(replace_file, path, record.SerializeToString(), durable=True)
         previous = self.records.get(record.reference)
         if previous is not None:
             self.release(blob.digest for blob in blobs_of(previous))

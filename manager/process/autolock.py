@@ -11,6 +11,7 @@ from manager.replication import DroppedError, Log, QuorumLostError
 from manager.store import Store
 from swarm.identity.keystore import KeyStore, LockedError
 from swarm.model import Cluster
+from swarm.util.disk import on_disk
 
 RETRY_SECONDS: Final = 0.5
 
@@ -59,7 +60,7 @@ class Autolock:
             for cluster in self._store.view.clusters.all():
                 key = unlock_key(cluster)
                 await self._replication.lock(self.key, key)
-                await asyncio.to_thread(self._lock_private_key, key)
+                await on_disk(self._lock_private_key, key)
                 self.key = key
 
     def _lock_private_key(self, key: bytes | None) -> None:

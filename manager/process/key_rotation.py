@@ -27,6 +27,7 @@ from manager.cluster.network_keys import (
 from manager.process.leadership import transact_until_successful
 from manager.store import Store
 from swarm.model import Cluster, Node
+from swarm.util.disk import on_disk
 
 MAX_FILE: Final = 4096
 MAX_SLEEP: Final = 3600.0
@@ -36,15 +37,18 @@ log = structlog.get_logger(__name__)
 
 
 class KeyAge:
-    """Tracks the age of the current network keys in a file."""
+    """Tracks the age of the current network keys. :meth:`load` and :meth:`save` wait for a disk."""
 
     def __init__(self, path: Path, wall: Callable[[], int]) -> None:
         self._path = path
         self._wall = wall
         self._lamport: int | None = None
         self._since = wall()
+        self.is_saved = True
+
+    def load(self) -> None:
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-            stored = json.loads(path.read_bytes()[:MAX_FILE])
+            stored = json.loads(self._path.read_bytes()[:MAX_FILE])
             self._lamport, self._since = int(stored["lamport"]), int(stored["since"])
 
     def record(self, lamport: int, since: int | None = None) -> None:
@@ -57,9 +61,13 @@ class KeyAge:
             return
         self._lamport = lamport
         self._since = now if since is None else min(since, now)
+        self.is_saved = False
+
+    def save(self) -> None:
+        self.is_saved = True
         temporary = self._path.with_suffix(".new")
         with contextlib.suppress(OSError):  # At worst, the next rotation is late.
-            temporary.write_text(json.dumps({"lamport": lamport, "since": self._since}))
+            temporary.write_text(json.dumps({"lamport": self._lamport, "since": self._since}))
             temporary.replace(self._path)
 
     def seconds_left(self, period: float) -> float:
@@ -76,6 +84,8 @@ async def record_key_age(store: Store, age: KeyAge) -> None:
         for cluster in store.view.clusters.all():
             since = cluster.meta.updated_at if missed else None
             age.record(cluster.encryption_key_lamport_clock, since)
+        if not age.is_saved:
+            await on_disk(age.save)
 
 
 async def rotate_keys(store: Store, age: KeyAge, period: float) -> None:

@@ -33,6 +33,7 @@ from manager.raft import (
 from manager.replication import Log, LogIdentity, LogMember, SavedState, StateMachine
 from swarm.contract import ETCD_CERTIFICATES, ETCD_STATE
 from swarm.net.dialer import TlsDialer
+from swarm.util.disk import on_disk
 from swarm.util.files import private_directory, read_texts
 
 
@@ -72,19 +73,20 @@ class LogOpener:
 
     async def open(self, unlock_key: bytes | None) -> OpenedLog | None:
         """Open the existing replicated log, or return None if there is none."""
-        await asyncio.to_thread(private_directory, self._directory)
-        if (self._directory / ETCD_STATE).exists():
-            remove_raft_state(self._directory)  # left over from before the move to etcd
-            return self._etcd(await asyncio.to_thread(self._load_etcd, unlock_key))
-        if not RaftStorage.exists(self._directory):
+        await on_disk(private_directory, self._directory)
+        if await on_disk((self._directory / ETCD_STATE).exists):
+            # Left over from before the move to etcd.
+            await on_disk(remove_raft_state, self._directory)
+            return self._etcd(await on_disk(self._load_etcd, unlock_key))
+        if not await on_disk(RaftStorage.exists, self._directory):
             return None
-        return self._raft(await asyncio.to_thread(open_raft_state, self._directory, unlock_key))
+        return self._raft(await on_disk(open_raft_state, self._directory, unlock_key))
 
     async def create(self) -> OpenedLog:
         """Create the log of a new swarm."""
         if self._config.log:
             return await self._create_etcd(new_identity(), None)
-        return self._raft(await asyncio.to_thread(create_raft_state, self._directory))
+        return self._raft(await on_disk(create_raft_state, self._directory))
 
     async def restore(self, state: SavedState) -> OpenedLog:
         """Create a replicated log from a saved state, with this manager as its only member."""
@@ -93,7 +95,7 @@ class LogOpener:
             return await self._create_etcd(identity, state)
         members = RaftMembership(members={identity.raft_id: self._member(identity)})
         return self._raft(
-            await asyncio.to_thread(restore_raft_state, self._directory, identity, state, members)
+            await on_disk(restore_raft_state, self._directory, identity, state, members)
         )
 
     async def join(self, joined: JoinedGroup) -> OpenedLog:
@@ -102,7 +104,7 @@ class LogOpener:
             access = EtcdAccess.decode(joined.access)
             state = EtcdState(identity=joined.identity, access=access)
             return await self._save_etcd(state, joined.unlock_key)
-        storage = await asyncio.to_thread(
+        storage = await on_disk(
             RaftStorage.create, self._directory, joined.identity, unlock_key=joined.unlock_key
         )
         return self._raft(storage, joined.addresses)
@@ -152,7 +154,7 @@ class LogOpener:
         config = self._config
         certificates: tuple[str, ...] = ()
         if config.log_cert:
-            certificates = read_texts(Path(config.log_cert), ETCD_CERTIFICATES)
+            certificates = await on_disk(read_texts, Path(config.log_cert), ETCD_CERTIFICATES)
         access = EtcdAccess.create(config.log, certificates)
         state = EtcdState(identity=identity, access=access)
         await check_etcd(access)
@@ -165,7 +167,7 @@ class LogOpener:
         )
 
     async def _save_etcd(self, state: EtcdState, unlock_key: bytes | None) -> OpenedLog:
-        await asyncio.to_thread(state.save, self._directory, unlock_key)
+        await on_disk(state.save, self._directory, unlock_key)
         return self._etcd(state)
 
     def _etcd(self, state: EtcdState) -> OpenedLog:

@@ -69,6 +69,7 @@ from swarm.net.listener import Listener, ListenerFactory, Server, TlsListener
 from swarm.net.sockets import listen_tcp
 from swarm.process.notify import Notifier
 from swarm.reports.stalls import Part
+from swarm.util.disk import on_disk
 
 KEY_AGE_FILE: Final = "network-keys.json"
 CLEANUP_SECONDS: Final = 3600.0
@@ -126,6 +127,7 @@ class Manager:
     async def run(self) -> None:
         """Run until cancelled; raise a SwarmError if the manager cannot start or continue."""
         await asyncio.to_thread(self._sockets.create_directory)
+        await on_disk(self._key_age.load)
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._dialer.run())
@@ -133,9 +135,9 @@ class Manager:
         except BaseExceptionGroup as failures:
             cause = first_cause(failures)
             if isinstance(cause, LogMovedError):
-                await asyncio.to_thread(cause.replace_files)
+                await on_disk(cause.replace_files)
             if isinstance(cause, StateLostError):
-                mark_unusable(self._log_dir, str(cause))
+                await on_disk(mark_unusable, self._log_dir, str(cause))
             raise cause from failures
 
     async def _run_log(self, group: asyncio.TaskGroup) -> None:
@@ -194,7 +196,8 @@ class Manager:
             return opened
         if self.config.mode is Mode.JOIN:
             return await opener.join(await self._join())
-        if not self._backup.exists() and (self._keystore.directory / CERT_FILE).exists():
+        has_certificate = await on_disk((self._keystore.directory / CERT_FILE).exists)
+        if has_certificate and not await on_disk(self._backup.exists):
             raise PreconditionError(
                 f"the state of the swarm is missing from {self._log_dir}, and no other manager "
                 "is known: put the directory back, or run 'swarm leave --force' and then "
@@ -203,11 +206,11 @@ class Manager:
         for listener in listen_tcp(*self.config.listen):  # fails now if the port is in use
             listener.close()
         if self.config.mode is Mode.RESTORE:
-            return await opener.restore(await asyncio.to_thread(read_backup, self._backup))
+            return await opener.restore(await on_disk(read_backup, self._backup))
         return await opener.create()
 
     async def _join(self) -> JoinedGroup:
-        credentials = await asyncio.to_thread(self._keystore.load, self._unlock_key)
+        credentials = await on_disk(self._keystore.load, self._unlock_key)
         identity = None if credentials is None else credentials.identity
         if credentials is None or identity is None or identity.role is not Role.MANAGER:
             raise PreconditionError(
@@ -231,7 +234,7 @@ class Manager:
         self._has_joined = True
         self._unlock_key = joined.unlock_key
         if joined.unlock_key is not None:
-            await asyncio.to_thread(self._keystore.save, credentials, joined.unlock_key)
+            await on_disk(self._keystore.save, credentials, joined.unlock_key)
         return joined
 
     async def _serve(self, opened: OpenedLog) -> None:
@@ -250,9 +253,9 @@ class Manager:
         if self.config.mode is Mode.INIT and not len(self.store.view.clusters):
             root = new_root(utc(self.clock.wall()))
             await self._enter_swarm(identity, partial(create_swarm, root=root))
-        elif self.config.mode is Mode.RESTORE and self._backup.exists():
+        elif self.config.mode is Mode.RESTORE and await on_disk(self._backup.exists):
             await self._enter_swarm(identity, enter_restored_swarm)
-            self._backup.unlink()
+            await on_disk(self._backup.unlink)
         certificate = components.certificate(
             store=self.store,
             clock=self.clock,
@@ -387,7 +390,7 @@ class Manager:
                     await replication.stop_gracefully()  # the port must still accept votes
 
     async def _open_images(self, identity: Identity) -> Replicator:
-        await asyncio.to_thread(self._images.load)
+        await on_disk(self._images.load)
         return self._components.image_replicator(
             node_id=identity.node_id,
             storage=self._images,
@@ -404,7 +407,7 @@ class Manager:
         chain = await self.store.transact(lambda tx: build(tx, self.config, identity, csr=csr))
         cluster = self.store.view.clusters.require(identity.cluster_id)
         credentials = Credentials(root_pem=cluster.root_ca.ca_cert, cert_pem=chain, key_pem=key)
-        await asyncio.to_thread(self._keystore.save, credentials, self._unlock_key)
+        await on_disk(self._keystore.save, credentials, self._unlock_key)
         log.info(
             "swarm.entered",
             mode=str(self.config.mode),

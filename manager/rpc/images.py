@@ -32,6 +32,7 @@ from swarm.errors import (
 from swarm.identity.certs import Role
 from swarm.images.blobs import CHUNK_BYTES, disk_errors
 from swarm.images.reference import parse
+from swarm.util.disk import on_disk
 
 PROGRESS_SECONDS: Final = 0.25
 
@@ -64,7 +65,7 @@ class Images:
     ) -> None:
         if request.dry_run:
             async with self._importing:
-                record = await _run_import(self._new_importer(), request, status)
+                record = await _run_import(await self._new_importer(), request, status)
             status.reference = record.reference
             return
         try:
@@ -86,7 +87,7 @@ class Images:
         self, request: pb.PushImageRequest, status: pb.ImageProgress
     ) -> pb.ImageRecord:
         async with self._importing, self._storage.writing():
-            importer = self._new_importer()
+            importer = await self._new_importer()
             try:
                 record = await _run_import(importer, request, status)
             except HostError:  # after other failures, the next push can reuse the blobs
@@ -100,8 +101,8 @@ class Images:
             await self._storage.add(record)
         return record
 
-    def _new_importer(self) -> Importer:
-        return Importer(self._host, self._storage.blobs, self._storage.layers())
+    async def _new_importer(self) -> Importer:
+        return Importer(self._host, self._storage.blobs, await self._storage.layers())
 
     async def ListImages(self, _: pb.ListImagesRequest, caller: Caller) -> pb.ListImagesResponse:
         users = images_in_use(await self._client.read())
@@ -169,13 +170,13 @@ class ImageTransfer:
 
     async def GetImage(self, request: pb.ImageRequest, caller: Caller) -> pb.ImageRecord:
         await self._authorize(request.reference, caller)
-        return self._storage.require(request.reference)
+        return await self._storage.require(request.reference)
 
     async def ReadBlob(
         self, request: pb.ReadBlobRequest, caller: Caller
     ) -> AsyncGenerator[pb.BlobChunk]:
         await self._authorize(request.reference, caller)
-        record = self._storage.require(request.reference)
+        record = await self._storage.require(request.reference)
         sizes = {blob.digest: blob.size for blob in blobs_of(record)}
         if request.digest not in sizes:
             raise NotFoundError("the image has no such blob")
@@ -201,7 +202,7 @@ class ImageTransfer:
 
     async def ExchangeRecords(self, request: pb.ImageRecords, caller: Caller) -> pb.ImageRecords:
         await self._replicator.merge(list(request.records))
-        return pb.ImageRecords(records=self._storage.summaries())
+        return pb.ImageRecords(records=await self._storage.summaries())
 
     def CopyImage(
         self, request: pb.ImageRecord, caller: Caller
@@ -228,18 +229,18 @@ class ImageTransfer:
 
 async def _read(path: Path, offset: int, *, verify: bool) -> AsyncGenerator[bytes]:
     """Yield a blob from ``offset`` on. While verifying it, yield empty chunks as keepalives."""
-    with await asyncio.to_thread(path.open, "rb") as file:
+    with await on_disk(path.open, "rb", buffering=0) as file:
         if verify:
             digest = hashlib.sha256()
-            while data := await asyncio.to_thread(file.read, CHUNK_BYTES):
+            while data := await on_disk(file.read, CHUNK_BYTES):
                 await asyncio.to_thread(digest.update, data)
                 yield b""
             if digest.hexdigest() != path.name:
                 log.warning("image.blob_damaged", file=str(path))
-                await asyncio.to_thread(path.unlink, missing_ok=True)
+                await on_disk(path.unlink, missing_ok=True)
                 raise NotFoundError("its copy of the image was damaged")
         file.seek(offset)
-        while data := await asyncio.to_thread(file.read, CHUNK_BYTES):
+        while data := await on_disk(file.read, CHUNK_BYTES):
             yield data
 
 
@@ -247,7 +248,7 @@ async def _run_import(
     importer: Importer, request: pb.PushImageRequest, status: pb.ImageProgress
 ) -> pb.ImageRecord:
     """Run an importer in a thread, and copy its progress to ``status``."""
-    thread = asyncio.create_task(asyncio.to_thread(importer.run, request))
+    thread = asyncio.create_task(on_disk(importer.run, request))
     try:
         while not thread.done():
             status.step, status.done_bytes, status.total_bytes = importer.progress

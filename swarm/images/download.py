@@ -29,6 +29,7 @@ from swarm.images.reference import Reference
 from swarm.net.dialer import TlsDialer
 from swarm.net.grpc_errors import explain
 from swarm.util.backoff import Backoff
+from swarm.util.disk import on_disk
 
 CALL_SECONDS: Final = 10.0
 STALL_SECONDS: Final = 30.0
@@ -156,7 +157,7 @@ class Download:
             record = await self._read_record(stub)
             missing = {}
             for layer in record.layers[layers]:
-                if not self.blobs.has(layer.digest, layer.size):
+                if not await on_disk(self.blobs.has, layer.digest, layer.size):
                     missing[layer.digest] = layer
             total = sum(layer.size for layer in record.layers[layers])
             finished = total - sum(layer.size for layer in missing.values())
@@ -182,16 +183,16 @@ class Download:
             raise WireError("it has offered another image")
         if record.config.size > config.MAX_CONFIG_BYTES:
             raise WireError("the image's config is too large")
-        if not self.blobs.has(digest, record.config.size):
+        if not await on_disk(self.blobs.has, digest, record.config.size):
             await self._read_blob(stub, record.config, lambda _: None)
-        pinned = config.parse_untrusted(self.blobs.path(digest).read_bytes())
+        pinned = config.parse_untrusted(await on_disk(self.blobs.path(digest).read_bytes))
         if pinned.diff_ids != tuple(layer.diff_id for layer in record.layers):
             raise WireError("it has offered the layers of another image")
         return record
 
     async def _read_blob(self, stub: Any, blob: pb.Blob, advance: Callable[[int], None]) -> None:
-        writer = await asyncio.to_thread(BlobWriter, self.blobs, blob.digest)
-        self.blobs.require_space(blob.size - writer.size)
+        writer = await on_disk(BlobWriter, self.blobs, blob.digest)
+        await on_disk(self.blobs.require_space, blob.size - writer.size)
         request = pb.ReadBlobRequest(
             reference=str(self.reference),
             digest=blob.digest,
@@ -200,10 +201,10 @@ class Download:
         )
         call = stub.ReadBlob(request)
         while writer.size <= blob.size and (chunk := await next_message(call)) is not None:
-            await asyncio.to_thread(writer.write, chunk.data)
+            await on_disk(writer.write, chunk.data)
             advance(writer.size)
         try:
-            await asyncio.to_thread(writer.finish, blob.digest)
+            await on_disk(writer.finish, blob.digest)
         except CorruptBlobError:
             if request.verify:
                 raise

@@ -27,14 +27,25 @@ class Wall:
         return self.now * 10**9
 
 
+def loaded(path: Path, wall) -> KeyAge:
+    age = KeyAge(path, wall)
+    age.load()
+    return age
+
+
+def record(age: KeyAge, lamport: int, since: int | None = None) -> None:
+    age.record(lamport, since)
+    age.save()
+
+
 def test_the_age_of_keys_survives_restarts(tmp_path: Path) -> None:
     wall = Wall()
-    age = KeyAge(tmp_path / "age", wall)
-    age.record(7)
+    age = loaded(tmp_path / "age", wall)
+    record(age, 7)
     wall.now += 40
     age.record(7)
     assert age.seconds_left(100) == 60
-    again = KeyAge(tmp_path / "age", wall)
+    again = loaded(tmp_path / "age", wall)
     again.record(7)
     assert again.seconds_left(100) == 60
     wall.now += 1000
@@ -48,9 +59,9 @@ def test_keys_rotated_while_a_manager_was_down_have_the_right_age(
 ) -> None:
     """A time in the future counts as now."""
     wall = Wall()
-    KeyAge(tmp_path / "age", wall).record(7)
+    record(KeyAge(tmp_path / "age", wall), 7)
     wall.now += 1000
-    age = KeyAge(tmp_path / "age", wall)
+    age = loaded(tmp_path / "age", wall)
     age.record(13, (wall.now - 40) * 10**9)
     assert age.seconds_left(100) == 60
     age.record(19, (wall.now + 40) * 10**9)
@@ -60,16 +71,16 @@ def test_keys_rotated_while_a_manager_was_down_have_the_right_age(
 @pytest.mark.parametrize("content", [b"", b"{}", b"[1]", b'{"lamport": "x", "since": 1}', b"\xff"])
 def test_a_damaged_file_restarts_the_period(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "age").write_bytes(content)
-    age = KeyAge(tmp_path / "age", Wall())
+    age = loaded(tmp_path / "age", Wall())
     age.record(7)
     assert age.seconds_left(100) == 100
 
 
 def test_a_clock_that_is_set_back_restarts_the_period(tmp_path: Path) -> None:
     wall = Wall()
-    KeyAge(tmp_path / "age", wall).record(7)
+    record(KeyAge(tmp_path / "age", wall), 7)
     wall.now -= 500
-    age = KeyAge(tmp_path / "age", wall)
+    age = loaded(tmp_path / "age", wall)
     age.record(7)
     assert age.seconds_left(100) == 100
 
@@ -98,7 +109,7 @@ async def test_rotations_are_twelve_hours_apart_across_leaders_and_restarts(
         return int((now + base[number]) * 10**9)
 
     def age_of(number: int) -> KeyAge:
-        return KeyAge(tmp_path / f"age{number}", lambda: at(number))
+        return loaded(tmp_path / f"age{number}", lambda: at(number))
 
     class Changes:
         """No changes of the store, but time passes."""
@@ -120,7 +131,7 @@ async def test_rotations_are_twelve_hours_apart_across_leaders_and_restarts(
         results = store.apply(store.index + 1, data)
         lamport = store.view.clusters.only().encryption_key_lamport_clock
         for age in ages.values():
-            age.record(lamport)
+            record(age, lamport)
         rotations.append(now)
         return results
 
@@ -139,7 +150,7 @@ async def test_rotations_are_twelve_hours_apart_across_leaders_and_restarts(
                 ages.pop(number, None)  # down
             elif number not in ages:
                 ages[number] = age_of(number)
-                ages[number].record(cluster.encryption_key_lamport_clock, cluster.meta.updated_at)
+                record(ages[number], cluster.encryption_key_lamport_clock, cluster.meta.updated_at)
         end = now + rng.choice((60, 3600, 40_000, 100_000)) * rng.random()
         with monkeypatch.context() as patch:
             patch.setattr("manager.process.key_rotation.ChangeFeed", Changes)
