@@ -5,18 +5,16 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import platform
-import shutil
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
-from pathlib import Path
 from typing import Final, TypeVar
 
 from agent.dataplane import Dataplane
 from agent.diagnostics import outdated_rules
 from agent.diagnostics.connections import Place, connect
-from agent.diagnostics.disks import engine_disks
+from agent.diagnostics.disks import DiskUsage
 from agent.diagnostics.foreign_answers import ForeignAnswers, locate
 from agent.diagnostics.inventory import find_listeners, find_volumes
 from agent.diagnostics.listeners import listeners
@@ -75,6 +73,7 @@ class Answers:
         self._member = member
         self._runtime = runtime
         self._foreign = ForeignAnswers()
+        self._disks = DiskUsage()
 
     async def answer(self, question: Question) -> Facts:
         if question.find is not None:
@@ -238,12 +237,12 @@ class Answers:
     # -- the node ----------------------------------------------------------------------------
 
     async def _node(self) -> NodeFacts:
-        disks = await engine_disks(self._member.engine.last)
         member = self._member
-        running = self._member.running
-        state_dir = member.settings.state_dir  # may not exist outside a swarm
-        existing = next(filter(Path.exists, (state_dir, *state_dir.parents)))
-        disk = shutil.disk_usage(existing)
+        disk, disks = await asyncio.gather(
+            self._disks.of_state(member.settings.state_dir),
+            self._disks.of_engine(member.engine.last),
+        )
+        running = member.running
         facts = NodeFacts(
             hostname=member.settings.node_name,
             version=version(),
@@ -252,8 +251,8 @@ class Answers:
             error=member.error,
             status_problem=problem_in(member.problem),
             engine_problem=problem_in(member.engine.state.value.problem),
-            disk_free=disk.free,
-            disk_size=disk.total,
+            disk_free=disk.free if disk else 0,
+            disk_size=disk.size if disk else 0,
             engine_disks=disks,
             unconfined={
                 container.spec.name: container.spec.labels.get("com.docker.swarm.service.name", "")

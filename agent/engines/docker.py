@@ -28,6 +28,7 @@ from swarm.docker.client import Engine, EngineError
 from swarm.docker.network_copies import original_name
 from swarm.errors import SwarmError, UnavailableError
 from swarm.model import Driver, IPAMOptions, Network, NodeDescription
+from swarm.util.disk import on_disk
 from swarm.util.ip import IPNetwork
 
 JOIN_SECONDS: Final = 0.25
@@ -169,7 +170,7 @@ class Docker(Adapter):
         plugins, because dockerd loads some of them on first use and sends no event.
         """
         now = time.monotonic()
-        if has_other_plugins(self.root):
+        if await on_disk(has_other_plugins, self.root):
             self._changes += 1
             return await self._read_description()
         changes = self._changes
@@ -192,7 +193,7 @@ class Docker(Adapter):
         return facts
 
     async def id_maps(self) -> tuple[IdMap, IdMap]:
-        return await self._get("/info", lambda info: id_maps(info, self.root))
+        return await on_disk(id_maps, await self._get("/info", dict), self.root)
 
     async def has_interrupted(self, finished_at: float) -> bool:
         """Return whether a container was stopped by a shutdown of the host or of Docker.
@@ -266,7 +267,7 @@ class Docker(Adapter):
             return process.name_servers(Path(f"/proc/{pid}"))
 
         try:
-            return await asyncio.to_thread(read)
+            return await on_disk(read)
         except (SwarmError, OSError) as error:
             log.warning("engine.dns.unknown", reason=str(error), remedy="give the service --dns")
             return ()

@@ -52,6 +52,7 @@ from swarm.errors import (
 from swarm.linux.netns import netns_exists
 from swarm.linux.peers import below
 from swarm.settings import policy
+from swarm.util.disk import on_disk
 from swarm.util.ip import parse_interface
 
 START_SECONDS: Final = 300.0
@@ -417,7 +418,7 @@ class Driver:
             ip = attachment.ips[0]
             if ip.version == 4:
                 containers = self.root / (await self._data_root()).lstrip("/") / "containers"
-                await asyncio.to_thread(edit, containers, attachment.container_id, str(ip))
+                await on_disk(edit, containers, attachment.container_id, str(ip))
 
     def _lease_lost(self) -> SwarmError:
         self.turned_away.set()

@@ -6,7 +6,6 @@ servers' access lists see no difference. In case of doubt, Docker's server stays
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from ipaddress import ip_address
 from pathlib import Path
@@ -20,6 +19,7 @@ from agent.engines.docker import INSPECT_SECONDS, PING_SECONDS, Docker
 from agent.engines.plugin import NAME
 from swarm.docker import process
 from swarm.errors import SwarmError
+from swarm.util.disk import on_disk
 
 _MAX_SERVERS: Final = 3  # Docker ignores further ones.
 _HOST_NAMESPACE_API: Final = (1, 48)
@@ -43,7 +43,7 @@ async def find_bypass(docker: Docker, container_id: str) -> Bypass | None:
         configured = container["HostConfig"]["Dns"]
         inherited: Sequence[str] = ()
         if not configured:
-            configured, inherited = await asyncio.to_thread(_default_servers, docker.path)
+            configured, inherited = await on_disk(_default_servers, docker.path)
         servers = direct_servers(configured, inherited, docker.version.api)
         return Bypass(servers, _engine_suffixes(container)) if servers else None
     except (SwarmError, OSError, LookupError, TypeError, ValueError, AttributeError) as error:

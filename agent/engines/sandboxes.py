@@ -6,7 +6,6 @@ late to prepare a container, and it answers no inspection while the container st
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import re
@@ -20,6 +19,7 @@ from agent.processes import readable
 from swarm.docker import process
 from swarm.linux import libc
 from swarm.linux.peers import below
+from swarm.util.disk import on_disk
 
 MOUNT_ATTEMPTS: Final = 100
 MOUNT_PAUSE: Final = 0.002
@@ -34,7 +34,7 @@ async def watch(docker: Docker, created: Callable[[Path], object]) -> None:
     Raises:
         HostError, OSError: the directory cannot be found or watched.
     """
-    directory = await asyncio.to_thread(_directory, docker)
+    directory = await on_disk(_directory, docker)
     descriptor = libc.inotify(directory, libc.IN_CREATE)
     try:
         known = set(directory.iterdir())

@@ -6,7 +6,6 @@ None of them reads a layer that it already has on top of the same lower layers.
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import json
 import tarfile
@@ -18,6 +17,7 @@ from swarm.api.overswarm.v1.images_pb2 import Blob, ImageRecord
 from swarm.errors import PreconditionError
 from swarm.images.blobs import CHUNK_BYTES, BlobDirectory
 from swarm.images.reference import parse
+from swarm.util.disk import on_disk
 
 _OCI: Final = "application/vnd.oci.image"
 
@@ -52,10 +52,10 @@ async def stream(files: Mapping[str, bytes | Path]) -> AsyncGenerator[bytes]:
             header.size = len(content)
             yield header.tobuf() + content
         else:
-            header.size = content.stat().st_size
+            header.size = (await on_disk(content.stat)).st_size
             yield header.tobuf()
-            with content.open("rb") as file:
-                while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
+            with await on_disk(content.open, "rb", buffering=0) as file:
+                while chunk := await on_disk(file.read, CHUNK_BYTES):
                     yield chunk
         if padding := -header.size % tarfile.BLOCKSIZE:
             yield bytes(padding)

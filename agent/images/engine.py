@@ -19,6 +19,7 @@ from swarm.docker.client import EngineError
 from swarm.errors import HostError
 from swarm.images.blobs import BlobDirectory
 from swarm.images.reference import PREFIX, Reference, is_local_tag, parse
+from swarm.util.disk import on_disk
 from swarm.util.files import load, write_json
 
 SMALL_DOWNLOAD_BYTES: Final = 4 << 20
@@ -40,7 +41,8 @@ class EngineImages:
     def __init__(self, engine: HostEngine, layers_file: Path) -> None:
         self._engine = engine
         self._layers_file = layers_file
-        self._layers = _read_layers(layers_file)  # uncompressed digests by image ID
+        self._layers: dict[str, Sequence[str]] = {}  # uncompressed digests by image ID
+        self._has_read_layers = False
         self._layers_lock = asyncio.Lock()
 
     async def find(self, reference: Reference) -> str | None:
@@ -62,6 +64,7 @@ class EngineImages:
 
         The result may be too low if the other layers are small.
         """
+        await self._load_layers()
         diff_ids = [layer.diff_id for layer in record.layers]
         known = {key: _common_length(diff_ids, layers) for key, layers in self._layers.items()}
         closest = max(reversed(known), key=known.__getitem__, default="")
@@ -113,11 +116,18 @@ class EngineImages:
         else:
             log.info("image.removed", image=tag)
 
+    async def _load_layers(self) -> None:
+        if not self._has_read_layers:
+            saved = await on_disk(_read_layers, self._layers_file)
+            self._layers = saved | self._layers
+            self._has_read_layers = True
+
     async def _remember_layers(self, image_id: str, record: ImageRecord) -> None:
+        await self._load_layers()
         async with self._layers_lock:
             self._layers[image_id] = [layer.diff_id for layer in record.layers]
             try:
-                await asyncio.to_thread(write_json, self._layers_file, self._layers)
+                await on_disk(write_json, self._layers_file, dict(self._layers))
             except (HostError, OSError) as error:
                 log.warning("image.layers_not_saved", reason=str(error))
 
@@ -125,7 +135,7 @@ class EngineImages:
         """Return the error in the engine's output, or an empty string."""
         engine = await self._engine.require()
         if not engine.version.podman and engine.version.api < _ZSTD_SINCE:
-            record = await asyncio.to_thread(without_zstd, record, blobs, skip=skip)
+            record = await on_disk(without_zstd, record, blobs, skip=skip)
         files = archive.entries(record, blobs, skip=skip, for_podman=engine.version.podman)
         headers = {"Content-Type": "application/x-tar"}
         problem = ""

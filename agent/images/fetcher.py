@@ -24,6 +24,7 @@ from swarm.images.blobs import BlobDirectory
 from swarm.images.download import CALL_SECONDS, Download, Progress, connect
 from swarm.images.reference import RETENTION_SECONDS, Reference
 from swarm.net.dialer import TlsDialer
+from swarm.util.disk import on_disk
 from swarm.util.files import private_directory
 
 if TYPE_CHECKING:
@@ -68,7 +69,8 @@ class ImageFetcher:
         async with self._lock(reference.digest):
             if name := await self._images.find(reference):
                 return name
-            directory = private_directory(self._state_dir / DOWNLOADS) / reference.digest
+            downloads = await on_disk(private_directory, self._state_dir / DOWNLOADS)
+            directory = downloads / reference.digest
             addresses = {peer.node_id: peer.addr for peer in self._session.managers}
             download = Download(
                 self._dialer,
@@ -78,7 +80,7 @@ class ImageFetcher:
                 preferred=addresses.get(self._node_id, ""),
             )
             await self._install(download, progress)
-            await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
+            await on_disk(shutil.rmtree, directory, ignore_errors=True)
         return reference.local_tag
 
     async def _install(self, download: Download, progress: Progress) -> None:
@@ -136,11 +138,11 @@ class ImageFetcher:
         return set()
 
     async def _remove_old_files(self) -> None:
-        for directory in (self._state_dir / DOWNLOADS).glob("*"):
+        for directory in await on_disk(lambda: list((self._state_dir / DOWNLOADS).glob("*"))):
             async with self._lock(directory.name):
                 await _remove_if_older(directory, RESUME_SECONDS)
         # A demoted manager keeps its images for a while, in case it had the only copies.
-        if not (self._state_dir / MANAGER_CONFIG).exists():
+        if not await on_disk((self._state_dir / MANAGER_CONFIG).exists):
             await _remove_if_older(self._state_dir / IMAGES, RETENTION_SECONDS)
 
     def _managers(self) -> list[str]:
@@ -152,6 +154,6 @@ class ImageFetcher:
 
 async def _remove_if_older(directory: Path, seconds: float) -> None:
     with contextlib.suppress(OSError):
-        status = await asyncio.to_thread(directory.stat)
+        status = await on_disk(directory.stat)
         if time.time() - status.st_mtime > seconds:
-            await asyncio.to_thread(shutil.rmtree, directory)
+            await on_disk(shutil.rmtree, directory)

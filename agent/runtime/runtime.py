@@ -38,6 +38,7 @@ from swarm.errors import (
     SwarmError,
 )
 from swarm.linux.netns import NetnsDirectory, in_netns
+from swarm.util.disk import on_disk
 from swarm.util.files import read_json, write_json
 from swarm.util.lookup import lookup
 
@@ -206,10 +207,10 @@ class Runtime:
         namespace = self._namespaces.path(spec.id)
         bundle.create()
         try:
-            await asyncio.to_thread(bundle.write, spec, namespace, self._shared)
+            await on_disk(bundle.write, spec, namespace, self._shared)
             await asyncio.to_thread(self._create_namespace, spec.id)
             try:
-                bundle.check_command(spec.argv, environment(spec), spec.cwd)
+                await on_disk(bundle.check_command, spec.argv, environment(spec), spec.cwd)
             except CommandError as error:
                 _write_failure(container.path, error)  # Docker reports this at the start, too
             else:
@@ -401,13 +402,13 @@ class Runtime:
         if current.state is not State.RUNNING:
             raise PreconditionError(f"container {current.spec.name} is not running")
         refuse_if_adopted(container.path)
-        if container.execs.locked():
-            raise PreconditionError(f"container {current.spec.name} is running too many commands")
         terminal = {"TERM": "xterm"} if tty else {}
         variables = environment(current.spec) | terminal | dict(env or {})
         directory = cwd or current.spec.cwd
-        container.bundle.check_command(argv, variables, directory)
-        account = find_user(user or current.spec.user)
+        await on_disk(container.bundle.check_command, argv, variables, directory)
+        account = await on_disk(find_user, user or current.spec.user)
+        if container.execs.locked():
+            raise PreconditionError(f"container {current.spec.name} is running too many commands")
         process = process_config(argv, variables, directory, user=account, tty=tty, size=size)
         command = self._oci.exec(current.spec.id, container.path, process)
         await container.execs.acquire()

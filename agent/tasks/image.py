@@ -54,6 +54,7 @@ from swarm.errors import SwarmError, UnavailableError
 from swarm.images import reference
 from swarm.model import PortConfig, PortProtocol, PublishMode, Task, TaskState
 from swarm.settings.compose import health_mode
+from swarm.util.disk import on_disk
 
 PAUSE_LABEL: Final = "overswarm.network"
 """Label of the pause container that holds a task's network namespace.
@@ -570,7 +571,7 @@ class ImageContainer:
         await asyncio.to_thread(self._secrets.remove)
         # Compatibility with 0.1: it kept each task's name resolution files here.
         name_files = self._host.settings.state_dir / "tasks" / self._key
-        await asyncio.to_thread(shutil.rmtree, name_files, ignore_errors=True)
+        await on_disk(shutil.rmtree, name_files, ignore_errors=True)
         await self._wiring.remove()
 
     async def _call(self, method: str, action: str, **options: Any) -> Any:
