@@ -207,6 +207,8 @@ class Dataplane:
     default_mtu = _in_part(lambda node: node.underlay.default_mtu)
     encryption_formats = _in_part(lambda node: node.encryption.formats)
     outbound_addresses = _in_part(lambda node: node.outbound.addresses)
+    host_routes = _in_part(lambda node: node.kernel.routes)
+    reserve_subnets = _in_part(lambda node: node.routes.reserve)
     set_members = _in_part(lambda node: node.senders.set_members)
     disable_forwarding = _in_part(lambda node: node.forwarding.disable)
     connect_mesh = _changing_paths(_of_part(lambda node: node.mesh.connect))

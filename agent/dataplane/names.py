@@ -63,6 +63,8 @@ MESH_PROTOCOL: Final = 84
 """``rtm_protocol`` of the load balancer's routes."""
 OPTIONS_PROTOCOL: Final = 85
 """``rtm_protocol`` of the routes that a network's options add to containers."""
+RESERVATION_PROTOCOL: Final = 86
+"""``rtm_protocol`` of the host's routes that keep Docker out of the overlay networks' subnets."""
 
 MESH_ROUTING_TABLE: Final = 0x6F76
 """The host's routing table for the ingress network, used only for published ports."""

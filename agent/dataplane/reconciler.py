@@ -399,7 +399,8 @@ class Reconciler:
             if self.networks.of_endpoint(endpoint_id) is None:
                 self.outbound.forget(endpoint_id)
         self.outbound.mtu = self.kernel.uplink_mtu()
-        return self.senders.check() + self.outbound.repair() + self.forwarding.repair()
+        result = self.senders.check() + self.outbound.repair() + self.forwarding.repair()
+        return result + self.routes.repair()
 
     def check_router(self, network_id: str, *, may_skip: bool = False) -> CheckResult:
         """Check and repair a router, except for the interfaces inside containers.
@@ -468,6 +469,7 @@ class Reconciler:
         self.kernel.remove_outbound_access()
         self.forwarding.disable()
         self.outbound.recall()
+        self.routes.reserve(frozenset())
         self.encryption.destroy()
         self.senders.remove()
         self.kernel.close_probe_device()

@@ -45,6 +45,7 @@ FAMILY: Final = {4: 2, 6: 10}
 RTN_UNICAST = 1
 RTN_LOCAL = 2
 RTN_UNREACHABLE = 7
+RTN_THROW = 9
 RT_TABLE_MAIN = 254
 RT_TABLE_LOCAL = 255
 NUD_NOARP = 0x40
@@ -381,23 +382,24 @@ def put_route(
     table: int = RT_TABLE_MAIN,
     onlink: bool = False,
     metric: int = 0,
+    tos: int = 0,
 ) -> Message:
     """Add a route, or replace the one with the same target and metric.
 
     Local routes always go into the local table. ``protocol`` identifies the route's owner. With
-    ``onlink``, the next hop needs no route.
+    ``onlink``, the next hop needs no route. With ``tos``, it matches only that type of service.
     """
     scope = _SCOPE_UNIVERSE
     if kind == RTN_LOCAL:
         scope = _SCOPE_HOST
         table = RT_TABLE_LOCAL
-    elif index is not None and via is None:
+    elif kind == RTN_THROW or (index is not None and via is None):
         scope = _SCOPE_LINK
     family = FAMILY[target.version]
     short_table = table if table < 256 else 0
     flags = _RTNH_F_ONLINK if onlink else 0
     body = _RTMSG.pack(
-        family, target.prefixlen, 0, 0, short_table, protocol, scope, kind, flags
+        family, target.prefixlen, 0, tos, short_table, protocol, scope, kind, flags
     ) + attribute(_RTA_DST, target.network_address)
     if not short_table:
         body += attribute(_RTA_TABLE, table)
@@ -418,10 +420,13 @@ def delete_route(
     via: IPAddress | None = None,
     kind: int = RTN_UNICAST,
     table: int = RT_TABLE_MAIN,
+    tos: int = 0,
 ) -> Message:
     """Delete the route that :func:`put_route` adds with the same arguments."""
-    body = put_route(target, protocol=protocol, index=index, via=via, kind=kind, table=table).body
-    return Message(_DELROUTE, 0, body, accepted=NOT_FOUND)
+    put = put_route(
+        target, protocol=protocol, index=index, via=via, kind=kind, table=table, tos=tos
+    )
+    return Message(_DELROUTE, 0, put.body, accepted=NOT_FOUND)
 
 
 def append_loopback_route(index: int, *, protocol: int) -> Message:

@@ -1,4 +1,4 @@
-"""The host's own routes, which automatic subnets and outbound addresses avoid."""
+"""The host's own routes, which our addresses avoid, and our reservations, which Docker avoids."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import structlog
 
 from agent.dataplane.host.outbound import OutboundAccess
 from agent.dataplane.kernel.kernel import Kernel
+from agent.dataplane.kernel.runner import CheckResult
 from agent.dataplane.model import OverlayNetwork
 from swarm.linux.interface_names import ENGINE_BRIDGE
 from swarm.util.ip import IPNetwork
@@ -20,15 +21,30 @@ class HostRoutes:
         self._kernel = kernel
         self._outbound = outbound
         self._known: set[IPNetwork] = set()
+        self._reserved: frozenset[IPNetwork] = frozenset()
 
     def read(self) -> bool:
         """Read the host's routes, and return whether there is a new one to report to managers."""
         routes = self._outbound.host_routes = self._kernel.routes()
-        # Engines often create bridges from their own pools, so the managers are not notified.
+        # Most bridges lie outside the swarm's pools. agent.engines.subnets reports the others.
         own = (route for route in routes if not ENGINE_BRIDGE.fullmatch(route.interface))
         new = {route.target for route in own if route.target.version == 4} - self._known
         self._known |= new
         return bool(new)
+
+    def reserve(self, subnets: frozenset[IPNetwork], *, is_complete: bool = True) -> None:
+        """Keep Docker from choosing these IPv4 subnets for its local networks.
+
+        Other reservations are released only if the list ``is_complete``.
+        """
+        self._kernel.reserve_subnets(subnets, keep_others=not is_complete)
+        self._reserved = subnets
+
+    def repair(self) -> CheckResult:
+        """Restore the reservations that another program has removed."""
+        if not self._reserved:
+            return CheckResult()
+        return CheckResult(drift=self._kernel.reserve_subnets(self._reserved, keep_others=True))
 
     def log_hidden(self, network: OverlayNetwork) -> None:
         """Log the host's routes whose addresses a network hides from its containers.

@@ -18,6 +18,7 @@ from agent.dataplane.drivers import (
     host_routes,
     ipsec,
     iptables,
+    reservations,
 )
 from agent.dataplane.drivers.host_ipsec import HostPolicy
 from agent.dataplane.kernel import executor, fast_upgrade, features, observer
@@ -62,7 +63,7 @@ from swarm.linux.nftables import Nftables, NftablesError
 from swarm.reports.facts import FAST_PATH_DISABLED
 from swarm.reports.problems import Problem
 from swarm.settings.routes import HostRoute
-from swarm.util.ip import IPAddress
+from swarm.util.ip import IPAddress, IPNetwork
 
 T = TypeVar("T")
 
@@ -313,6 +314,11 @@ class Kernel:
         """Return the host's routes, except for ours, default routes and link-local ones."""
         with self._inside(HOST_SCOPE):
             return host_routes.host_routes()
+
+    def reserve_subnets(self, subnets: frozenset[IPNetwork], *, keep_others: bool = False) -> int:
+        """Set the host's reserved subnets, and return the number of routes that this changed."""
+        with self._inside(HOST_SCOPE):
+            return reservations.reserve(subnets, keep_others=keep_others)
 
     def foreign_tunnels(self) -> frozenset[ForeignTunnel]:
         """Return the host's own VXLAN tunnels on the data path port."""

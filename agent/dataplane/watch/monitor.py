@@ -445,7 +445,7 @@ def _subjects(kind: int, flags: int, body: bytes, *, on_host: bool) -> Iterator[
 
 def _route_subjects(route: rtnetlink.RouteEntry, *, deleted: bool) -> Iterator[Subject]:
     target = route.target
-    if route.protocol in {names.ROUTE_PROTOCOL, names.MESH_PROTOCOL}:
+    if route.protocol in {names.ROUTE_PROTOCOL, names.MESH_PROTOCOL, names.RESERVATION_PROTOCOL}:
         single = route.protocol == names.ROUTE_PROTOCOL and target.num_addresses == 1
         if deleted:
             yield target.network_address if single else Topic.ANYTHING

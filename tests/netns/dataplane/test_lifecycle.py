@@ -267,6 +267,38 @@ def test_destroy_leaves_nothing(world: Overlay, network: Any) -> None:
     one.plane.destroy()
 
 
+def test_reservations_last_until_they_are_released_and_divert_no_packet(world: Overlay) -> None:
+    one, _ = world.pair(planes=1)
+    first, second = map(ipaddress.ip_network, ("172.19.0.0/16", "10.0.1.0/24"))
+    one.sh("ip route add 172.16.0.0/12 dev lo")
+
+    def reserved() -> set[str]:
+        routes = one.sh("ip route show type throw scope link").splitlines()
+        return {route.split()[1] for route in routes}
+
+    def paths() -> str:
+        return one.sh(
+            "for tos in $(seq 0 4 252); do ip route get 172.19.0.5 tos $(printf %#x $tos); done"
+        )
+
+    before = paths(), one.plane.host_routes()
+    one.plane.reserve_subnets(frozenset({first}))
+    assert reserved() == {str(first)}
+    assert (paths(), one.plane.host_routes()) == before
+    one.sh("ip route flush type throw")
+    one.plane.check()
+    assert reserved() == {str(first)}
+    one.restart()
+    one.plane.check()
+    one.plane.reserve_subnets(frozenset({second}), is_complete=False)
+    assert reserved() == {str(first), str(second)}
+    one.plane.reserve_subnets(frozenset({second}))
+    assert reserved() == {str(second)}
+    one.restart()
+    one.plane.destroy()
+    assert reserved() == set()
+
+
 def test_the_router_answers_for_service_addresses(world: Overlay, network: Any) -> None:
     """It refuses connections at once while no rule translates them."""
     net = network(1)

@@ -132,6 +132,10 @@ class FakeKernel:
     def routes(self) -> tuple[HostRoute, ...]:
         return self.host_routes
 
+    def reserve_subnets(self, subnets: frozenset, *, keep_others: bool = False) -> int:
+        """Change no route, because this kernel has no routing table for the host."""
+        return 0
+
     def underlay(self) -> Any:
         index, name = self.device
         return self.mtu and SimpleNamespace(index=index, name=name, mtu=self.mtu, up=True)
