@@ -43,7 +43,7 @@ class MemberParts:
     plugins: Callable[..., Plugins] = Plugins
     task_runner: Callable[..., TaskRunner] = TaskRunner
     require_namespaces: Callable[[], None] = privileges.require_namespaces
-    routes_label: Callable[[], str] = routes_label
+    routes_label: Callable[..., str] = routes_label
     host_stays_up: Callable[[], bool] = host_stays_up
 
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Iterable, Iterator
-from ipaddress import IPv4Network, collapse_addresses, ip_network
-from typing import Final, NamedTuple
+from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
+from typing import Final, NamedTuple, TypeVar
 
 from swarm.model import Network, Node
 from swarm.util.ip import IPNetwork
@@ -18,13 +18,15 @@ from swarm.util.ip import IPNetwork
 ROUTES_LABEL: Final = "overswarm.routes"
 
 MAX_ROUTES: Final = 32
-"""Maximum number of routes of each kind (direct or via a gateway) that a node reports.
+"""Maximum number of routes of each kind (direct, via a gateway, or IPv6) that a node reports.
 
 If a host has more routes, they are merged into wider subnets.
 """
 
 MAX_NAMED: Final = 3
 """Maximum number of routes that one warning names."""
+
+_Subnet = TypeVar("_Subnet", IPv4Network, IPv6Network)
 
 
 class HostRoute(NamedTuple):
@@ -45,26 +47,28 @@ class HostRoute(NamedTuple):
         return self.overlaps(subnet) and (self.direct or self.target.prefixlen >= subnet.prefixlen)
 
 
-def encode_routes(routes: Iterable[HostRoute]) -> str:
-    """Encode a host's IPv4 routes as a label value.
+def encode_routes(routes: Iterable[HostRoute], local: Iterable[IPNetwork] = ()) -> str:
+    """Encode a host's IPv4 routes and the ``local`` subnets of its engines as a label value.
 
-    IPv6 routes are omitted, because automatically allocated IPv6 subnets are unique anyway.
+    IPv6 routes are omitted, because the default pool of IPv6 subnets is unique to the swarm.
     """
+    local = set(local)
     kinds: dict[str, set[IPv4Network]] = {"": set(), "~": set()}
-    for route in routes:
+    for route in (*routes, *(HostRoute(subnet, direct=True) for subnet in local)):
         if isinstance(route.target, IPv4Network):
             marker = "" if route.direct else "~"
             kinds[marker].add(route.target)
     entries: list[str] = []
     for mark, subnets in kinds.items():
         entries.extend(f"{mark}{subnet}" for subnet in _summary(subnets))
+    entries += map(str, _summary(subnet for subnet in local if isinstance(subnet, IPv6Network)))
     return ",".join(entries)
 
 
-def _summary(subnets: Iterable[IPv4Network]) -> list[IPv4Network]:
+def _summary(subnets: Iterable[_Subnet]) -> list[_Subnet]:
     """Merge subnets into wider ones until at most ``MAX_ROUTES`` remain."""
     merged = sorted(subnets)
-    for length in range(32, -1, -1):
+    for length in range(merged[0].max_prefixlen if merged else 0, -1, -1):
         if len(merged) <= MAX_ROUTES:
             break
         wider = (subnet.supernet(new_prefix=min(length, subnet.prefixlen)) for subnet in merged)
@@ -76,9 +80,9 @@ def _summary(subnets: Iterable[IPv4Network]) -> list[IPv4Network]:
 def decode_routes(label: str) -> frozenset[HostRoute]:
     """Return the routes in a label; malformed and surplus entries are skipped."""
     routes = set()
-    for text in label.split(",", 2 * MAX_ROUTES)[: 2 * MAX_ROUTES]:
+    for text in label.split(",", 3 * MAX_ROUTES)[: 3 * MAX_ROUTES]:
         with contextlib.suppress(ValueError):
-            routes.add(HostRoute(IPv4Network(text.removeprefix("~")), direct=text[0] != "~"))
+            routes.add(HostRoute(ip_network(text.removeprefix("~")), direct=text[0] != "~"))
     return frozenset(routes)
 
 

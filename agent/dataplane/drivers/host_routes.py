@@ -5,11 +5,13 @@ All functions read the calling thread's network namespace.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from agent.dataplane.names import DEVICE_GROUP, MESH_DEVICE
 from agent.linux.rtnetlink import LOOPBACK, RTN_UNICAST, Link, RouteEntry, RouteSocket
 from swarm.settings.routes import HostRoute, encode_routes
+from swarm.util.ip import IPNetwork
 
 MIN_PREFIX: Final = 8
 """Shortest prefix length of a route that counts as a route to a subnet.
@@ -33,9 +35,12 @@ def host_routes() -> tuple[HostRoute, ...]:
     )
 
 
-def routes_label() -> str:
-    """Return the host's routes, encoded for the managers (see :mod:`swarm.settings.routes`)."""
-    return encode_routes(host_routes())
+def routes_label(local: Iterable[IPNetwork] = ()) -> str:
+    """Return the host's routes, encoded for the managers (see :mod:`swarm.settings.routes`).
+
+    ``local`` are subnets of the engines' networks, to which the host may have no route.
+    """
+    return encode_routes(host_routes(), local)
 
 
 def uplink() -> Link | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from ipaddress import IPv4Network, ip_network
 
 import pytest
@@ -9,11 +10,12 @@ from support.store.replicas import Replicas
 
 from manager.cluster.ingress import create_first_ingress
 from manager.cluster.networks import create_network
-from manager.cluster.subnets import grow_network
+from manager.cluster.subnets import address_pools, grow_network
 from swarm.errors import ExhaustedError
 from swarm.model import (
     Annotations,
     EngineDescription,
+    IPAMFamily,
     Network,
     NetworkSpec,
     Node,
@@ -126,3 +128,12 @@ def test_a_host_with_many_routes_reports_wider_ones() -> None:
     assert len(reported) <= MAX_ROUTES + 1
     assert all(any(each.overlaps(route.target) for each in reported) for route in many)
     assert not any(each.overlaps(IPv4Network("10.10.0.0/16")) for each in reported)
+
+
+def test_the_local_networks_of_engines_are_avoided_in_both_ip_versions(replicas: Replicas) -> None:
+    (pool,), _ = address_pools(replicas.view, IPAMFamily.IPV6)
+    first, second = itertools.islice(pool.subnets(new_prefix=64), 2)
+    add_node(replicas, "n", encode_routes((), [ip_network("10.0.0.0/24"), first]))
+    spec = NetworkSpec(annotations=Annotations(name="net"), ipv6_enabled=True)
+    network = replicas.transact(lambda tx: create_network(tx, spec, network_id="net"))
+    assert subnets(network) == ["10.0.1.0/24", str(second)]
