@@ -40,6 +40,9 @@ HANDOVER_INTERVAL: Final = 30.0
 DATAPLANE_TIMEOUT: Final = 15.0
 """A node's data plane is stalled after this long without progress."""
 
+STOP_TIMEOUT: Final = 10.0
+"""Time that the daemon's components have to stop. It then exits without waiting for them."""
+
 MAX_SCHEDULER_PAUSE: Final = 0.5
 """Longest pause between two scheduling passes, however long the first one took."""
 
@@ -128,6 +131,12 @@ MAX_GOSSIP_SLOWDOWN: Final = 32.0
 
 GOSSIP_RECOVERY: Final = 20.0
 """Time in which that slowdown decays by 63 % once the node keeps up again."""
+
+RETURN_HOLD: Final = 5.0
+"""Time for which the backends of a peer that has returned to gossip remain a fallback.
+
+It covers the peer's withdrawal of tasks that have ended, or were replaced, in its absence.
+"""
 
 CUT_OFF_AFTER: Final = 5.0
 """Time without an answer to a liveness probe after which a peer that gossip has lost is cut off."""

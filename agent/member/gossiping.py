@@ -115,6 +115,7 @@ class Gossiping:
         started: Callable[[], Coroutine[Any, Any, None]],
     ) -> None:
         """Run gossip until it is cancelled or fails, with ``started`` running alongside it."""
+        await networks.may_announce.wait()
         addresses = self._info.addresses
         gossip = self._parts.gossip(
             GossipConfig(

@@ -10,12 +10,17 @@ reading in ``networks``. Each step of an attach is one call in ``Networks._attac
    and the node joins it in gossip.
 3. ``attachment`` builds the endpoint's record, and ``files`` saves it for a restarted agent.
 4. :mod:`agent.policy` installs the container's rules, if the network has a policy. Then
-   ``exchange`` publishes the endpoint's location, so that other nodes can send packets to it.
+   the endpoint's location is announced, so that other nodes can send packets to it.
 5. The data plane connects the container (:mod:`agent.dataplane`), and its ports are published.
-6. ``network`` adds the endpoint to the endpoint table (:mod:`agent.endpoints`), and ``exchange``
-   announces its names to other nodes.
+6. Its names are announced.
 
-A detach does the same in reverse. A network is removed from the node with its last endpoint.
+A detach first withdraws the endpoint, and then does the rest in reverse. A network is removed from
+the node with its last endpoint.
+
+What is announced is derived from each endpoint's record and exposure, after every change to them.
+``network`` derives the rows of the endpoint table (:mod:`agent.endpoints`), and ``own_entries`` the
+gossip entries. ``announcements`` sends the difference to gossip. After a restart, ``adopted``
+limits the exposure of tasks that may have ended or been replaced.
 
 Records from other nodes arrive in ``exchange``, which passes them through ``network`` into the same
 table. ``absent_peers`` decides how long they outlast their node.

@@ -8,7 +8,7 @@ import secrets
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import StrEnum, auto
+from enum import Enum, StrEnum, auto
 from typing import Final
 
 from agent.dataplane import LocalEndpoint, OverlayNetwork
@@ -49,6 +49,17 @@ class Stage(StrEnum):
     SERVING = "serving"
     DRAINING = "draining"
     """The task keeps its existing connections, but new ones go to other backends."""
+
+
+class Exposure(Enum):
+    """How much this node announces about one of its endpoints. It is not saved."""
+
+    NONE = auto()
+    LOCATION = auto()
+    """Only where the endpoint is, so that other nodes can send packets to it."""
+    DRAINING = auto()
+    """Also its names, but it gets no new connections as a backend, whatever its stage."""
+    FULL = auto()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
-
 import structlog
 
 from agent.networks.allocation import Allocations
@@ -113,6 +111,6 @@ class ManagerEvents:
                 self._allocations.release(task.id)
                 await self._networks.detach_locked(attachment)
                 return
-            self._networks.save(dataclasses.replace(attachment, attachment_id=task.id))
+            self._networks.amend(attachment, attachment_id=task.id)
             self._allocations.report(task.id, TaskState.RUNNING, container_id)
             self._session.forget(attachment.attachment_id)

@@ -1,4 +1,4 @@
-"""The exchange of endpoint records with other nodes over gossip."""
+"""Applies the gossip entries of other nodes to this node's networks."""
 
 from __future__ import annotations
 
@@ -14,13 +14,12 @@ from agent.dataplane import Dataplane
 from agent.gossip import ChangeKind, Gossip, TableChange
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE
 from agent.networks.absent_peers import AbsentPeer
-from agent.networks.attachment import Attachment
 from agent.networks.lans import Lan
 from agent.networks.network import LocalNetwork
-from agent.networks.records import addresses_by_key, endpoint_records, peer_records
 from agent.networks.routes import CLAIM_TABLE
 from agent.supervision import RetryLoop
 from swarm.presence import MEANINGS, Meaning, Presence
+from swarm.timing import RETURN_HOLD
 from swarm.util.ip import IPAddress
 
 _Entry: TypeAlias = tuple[str, str, str]
@@ -45,10 +44,7 @@ class _Kept:
 
 
 class EndpointExchange:
-    """Publishes this node's endpoints and applies the entries of other nodes.
-
-    Load balancer addresses (``Node.attachments``) are not published, except on the ingress network:
-    service traffic keeps the client's address, so no packet is ever sent to them.
+    """Applies the entries of other nodes, also while those are absent or have just returned.
 
     Attributes:
         gossip: None while gossip does not run.
@@ -57,75 +53,40 @@ class EndpointExchange:
     def __init__(
         self,
         networks: Mapping[str, LocalNetwork],
-        vtep: IPAddress,
         dataplane: Dataplane,
         lans: Mapping[str, Lan] | None = None,
     ) -> None:
         self.gossip: Gossip | None = None
         self._networks = networks
         self._lans = {} if lans is None else lans
-        self._vtep = vtep
         self._dataplane = dataplane
         self._removed: frozenset[str] = frozenset()
         """Addresses of nodes that are no longer in the cluster."""
         self._kept: dict[_Entry, _Kept] = {}
         self._absent: dict[str, AbsentPeer] = {}
         """The presence of the owners of those entries."""
+        self._held: dict[_Entry, float] = {}
+        """The names of nodes that have just returned, with the time at which they count again."""
         self.updates = RetryLoop("probing of silent nodes", "hosts.unasked", RETRY)
-
-    # -- endpoints on this node ----------------------------------------------------------------
-
-    def join(self, network_id: str) -> None:
-        """Join a network in gossip. This must precede publishing anything on it."""
-        if self.gossip is not None:
-            self.gossip.join_network(network_id)
-
-    def leave(self, network_id: str) -> None:
-        if self.gossip is not None:
-            self.gossip.leave_network(network_id)
-
-    def put(self, table: str, network_id: str, key: str, value: bytes) -> None:
-        if self.gossip is not None:
-            self.gossip.put(table, network_id, key, value)
-
-    def delete(self, table: str, network_id: str, key: str) -> None:
-        if self.gossip is not None:
-            self.gossip.delete(table, network_id, key)
-
-    def publish_location(self, attachment: Attachment) -> None:
-        """Publish where an endpoint is, so that other nodes can already send packets to it."""
-        network = self._networks.get(attachment.network_id)
-        in_udp = network is not None and network.overlay.encrypted and self._dataplane.esp_in_udp
-        limit = self._dataplane.mtu_limit(network.id) if network and network.overlay.l2 else 0
-        records = peer_records(attachment, self._vtep, esp_in_udp=in_udp, mtu_limit=limit)
-        for key, record in records.items():
-            self.put(PEER_TABLE, attachment.network_id, key, record.encode())
-
-    def publish(self, attachment: Attachment) -> None:
-        """Publish an endpoint's location and names."""
-        self.publish_location(attachment)
-        for key, record in endpoint_records(attachment).items():
-            self.put(ENDPOINT_TABLE, attachment.network_id, key, record.encode())
-
-    def withdraw(self, attachment: Attachment) -> None:
-        for table in (ENDPOINT_TABLE, PEER_TABLE):
-            for key in addresses_by_key(attachment):
-                self.delete(table, attachment.network_id, key)
-
-    # -- entries of other nodes ----------------------------------------------------------------
 
     def entry_changed(self, change: TableChange) -> None:
         """Apply a changed gossip entry.
 
         The entries of a node that gossip has lost are kept for as long as its presence allows.
+        When it returns, gossip shows what it had said before, which may be outdated. So its
+        backends remain a fallback until it has had time to withdraw them.
         """
         network = self._find(change.network)
         if network is None or (self.gossip is not None and change.owner == self.gossip.node_name):
             return
         entry = (change.network, change.table, change.key)
-        self._kept.pop(entry, None)
+        kept = self._kept.pop(entry, None)
+        self._held.pop(entry, None)
         if change.kind is not ChangeKind.DELETE:
-            network.put_entry(change.table, change.key, change.value, change.owner)
+            if change.has_returned and change.table == ENDPOINT_TABLE:
+                self._hold(network, change, is_restarting=kept is not None and kept.is_restarting)
+            else:
+                network.put_entry(change.table, change.key, change.value, change.owner)
         elif self._may_return(change.owner):
             self._keep(network, change.table, change.key, change.owner)
         else:
@@ -167,6 +128,25 @@ class EndpointExchange:
 
     def _find(self, network_id: str) -> LocalNetwork | Lan | None:
         return self._networks.get(network_id) or self._lans.get(network_id)
+
+    def _hold(
+        self, network: LocalNetwork | Lan, change: TableChange, *, is_restarting: bool
+    ) -> None:
+        network.put_entry(change.table, change.key, change.value, change.owner)
+        if (change.table, change.key) in network.cache.entries:
+            network.mark_stale(change.table, change.key, restarting=is_restarting)
+        ends_at = asyncio.get_running_loop().time() + RETURN_HOLD
+        self._held[change.network, change.table, change.key] = ends_at
+        asyncio.get_running_loop().call_at(ends_at, self._release, change, ends_at)
+
+    def _release(self, change: TableChange, ends_at: float) -> None:
+        entry = (change.network, change.table, change.key)
+        if self._held.get(entry) != ends_at:
+            return
+        del self._held[entry]
+        network = self._find(change.network)
+        if network is not None and (change.table, change.key) in network.cache.entries:
+            network.put_entry(change.table, change.key, change.value, change.owner)
 
     def _keep(self, network: LocalNetwork | Lan, table: str, key: str, owner: str) -> None:
         cached = network.cache.entries.get((table, key))

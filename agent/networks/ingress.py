@@ -15,7 +15,7 @@ from contextlib import AbstractAsyncContextManager
 import structlog
 
 from agent.gossip.records import PEER_TABLE
-from agent.networks.exchange import EndpointExchange
+from agent.networks.announcements import Entries
 from agent.networks.network import LocalNetwork
 from agent.ports.mesh import RoutingMesh
 from swarm.errors import SwarmError
@@ -28,6 +28,8 @@ log = structlog.get_logger(component="networks")
 class Ingress:
     """Joins and leaves the ingress network as directed by the managers.
 
+    It calls ``changed`` with a network's ID when :meth:`entries` has a new result for it.
+
     Attributes:
         node: this node's object as last received from a manager.
         error: the error from the last attempt to join or leave, or empty.
@@ -36,12 +38,12 @@ class Ingress:
     def __init__(
         self,
         mesh: RoutingMesh,
-        exchange: EndpointExchange,
+        changed: Callable[[str], None],
         use: Callable[[Network], AbstractAsyncContextManager[LocalNetwork]],
         node: Node | None,
     ) -> None:
         self._mesh = mesh
-        self._exchange = exchange
+        self._changed = changed
         self._use = use
         self._lock = asyncio.Lock()
         self._joined: NetworkAttachment | None = None
@@ -87,14 +89,11 @@ class Ingress:
         self._joined = assigned
         addresses = [ipaddress.ip_interface(address) for address in assigned.addresses]
         self._mesh.join(network.endpoints, addresses)
-        self.publish()
+        self._changed(assigned.network.id)
 
     async def _leave(self, assigned: NetworkAttachment) -> None:
-        record = self._mesh.peer_record()
-        if record is not None:
-            network_id, key, _ = record
-            self._exchange.delete(PEER_TABLE, network_id, key)
         self._joined = None
+        self._changed(assigned.network.id)
         async with self._use(assigned.network) as network:
             network.ingress = False
             try:
@@ -102,8 +101,11 @@ class Ingress:
             except SwarmError as error:  # must not prevent the join of a new ingress network
                 log.warning("ingress.leave.failed", reason=str(error))
 
-    def publish(self) -> None:
-        """Publish this node's address on the ingress network."""
-        record = self._mesh.peer_record()
-        if record is not None:
-            self._exchange.put(PEER_TABLE, *record)
+    def entries(self, network_id: str) -> Entries:
+        """Return the gossip entry with this node's address, if a network is the ingress network."""
+        is_joined = self._joined is not None and self._joined.network.id == network_id
+        record = self._mesh.peer_record() if is_joined else None
+        if record is None:
+            return {}
+        _, key, value = record
+        return {(PEER_TABLE, key): value}

@@ -19,6 +19,7 @@ from agent.dns.names import NameTable
 from agent.dns.records import name_record
 from agent.gossip import Gossip
 from agent.gossip.records import ENDPOINT_TABLE, decode_endpoint_untrusted
+from agent.networks.announcements import Announcements
 from agent.networks.attachment import Attachment
 from agent.networks.files import CachedEntry, GossipCache, NetworkFiles
 from agent.networks.records import endpoint_records
@@ -77,7 +78,7 @@ class Lans:
         self._names = names
         self._files = files
         self._attachments: dict[str, Attachment] = {}
-        self._gossip: Gossip | None = None
+        self._announcements = Announcements()
 
     def restore(self) -> None:
         """Load what an earlier agent has saved."""
@@ -93,13 +94,7 @@ class Lans:
 
     def set_gossip(self, gossip: Gossip | None) -> None:
         """Switch to a new gossip instance, and republish all names. None means stopped."""
-        self._gossip = gossip
-        if gossip is None:
-            return
-        for network_id in self.by_id:
-            gossip.join_network(network_id)
-        for attachment in self._attachments.values():
-            self._announce(attachment)
+        self._announcements.set_gossip(gossip)
 
     def attachments(self, container_id: str | None = None) -> list[Attachment]:
         """Return this node's endpoints on LANs, or those of one container."""
@@ -119,16 +114,13 @@ class Lans:
             del self.by_id[network_id]
             self._names.remove_network(network_id)
             self._files.delete_network(network_id)
-            if self._gossip is not None:
-                self._gossip.leave_network(network_id)
+            self._announcements.leave(network_id)
         for network in networks:
             if network.id not in self.by_id:
                 self._add(network)
                 with contextlib.suppress(HostError):  # the next agent asks the engine, too
                     self._files.prepare()
                     self._files.save_network(network)
-                if self._gossip is not None:
-                    self._gossip.join_network(network.id)
         return removed
 
     def set_endpoints(self, container_id: str, attachments: Iterable[Attachment]) -> None:
@@ -150,21 +142,28 @@ class Lans:
             network, self._files.gossip_cache(network.id), self._names
         )
         self._names.set_network(network.id, network.spec.annotations.name)
+        self._publish(network.id)
         return lan
 
     def _announce(self, attachment: Attachment) -> None:
         for key, record in endpoint_records(attachment).items():
             self._names.put(attachment.network_id, _own(key), name_record(record, None))
-            if self._gossip is not None:
-                self._gossip.put(ENDPOINT_TABLE, attachment.network_id, key, record.encode())
+        self._publish(attachment.network_id)
 
     def _remove(self, attachment: Attachment) -> None:
         del self._attachments[attachment.endpoint_id]
         self._files.delete_attachment(attachment.endpoint_id)
         for key in endpoint_records(attachment):
             self._names.remove(attachment.network_id, _own(key))
-            if self._gossip is not None:
-                self._gossip.delete(ENDPOINT_TABLE, attachment.network_id, key)
+        self._publish(attachment.network_id)
+
+    def _publish(self, network_id: str) -> None:
+        entries = {}
+        for attachment in self._attachments.values():
+            if attachment.network_id == network_id:
+                for key, record in endpoint_records(attachment).items():
+                    entries[ENDPOINT_TABLE, key] = record.encode()
+        self._announcements.set_entries(network_id, entries)
 
 
 def _own(key: str) -> str:

@@ -6,6 +6,7 @@ import asyncio
 import ipaddress
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
+from functools import partial
 from operator import attrgetter
 from typing import Final
 from weakref import WeakValueDictionary
@@ -18,12 +19,14 @@ from agent.dataplane.names import outbound_name
 from agent.dns import records
 from agent.dns.names import NameTable
 from agent.gossip import Gossip, TableChange
+from agent.networks.announcements import Announcements
 from agent.networks.attachment import Attachment
 from agent.networks.exchange import EndpointExchange
 from agent.networks.files import NetworkFiles
 from agent.networks.ingress import Ingress
 from agent.networks.lans import Lans
 from agent.networks.network import LocalNetwork, overlay_network
+from agent.networks.own_entries import OwnEntries
 from agent.networks.route_updater import RouteUpdater
 from agent.networks.service_names import ServiceNames
 from agent.policy import Policies
@@ -51,6 +54,7 @@ class LocalNetworks:
         by_id: the overlay networks.
         lans: the macvlan and ipvlan networks.
         restored: set once the endpoints of an earlier agent have been taken over.
+        may_announce: set once their tasks have been reviewed. Gossip must not start earlier.
     """
 
     def __init__(
@@ -74,15 +78,19 @@ class LocalNetworks:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.by_id: dict[str, LocalNetwork] = {}
         self.restored = asyncio.Event()
+        self.may_announce = asyncio.Event()
+        self._announcements = Announcements()
+        self._own_entries: dict[str, OwnEntries] = {}
         self.updates = RetryLoop("remote endpoints", "remote.failed", REMOTE_RETRY, eager=True)
         self._unrestored: dict[str, str] = {}  # the reasons, by network id
         self.policy = Policies(session, dataplane, files.policies)
         self.service_names = ServiceNames(session, names, files.service_names)
-        self.exchange = EndpointExchange(self.by_id, vtep, dataplane, lans.by_id)
+        self.exchange = EndpointExchange(self.by_id, dataplane, lans.by_id)
         self.lans = lans
-        self.ingress = Ingress(mesh, self.exchange, self.use, node)
-        self._routes = RouteUpdater(self.by_id, self.exchange, self._update_routes)
+        self.ingress = Ingress(mesh, self._publish, self.use, node)
+        self._routes = RouteUpdater(self.by_id, self._update_routes)
         dataplane.liveness.watch(self._update_path_state)
+        dataplane.on_mtu_limit = self._publish
         throttle = Throttle()
         for part in (self, self.policy, balancer, mesh):  # all that follow other nodes' endpoints
             part.updates.throttle = throttle
@@ -118,13 +126,17 @@ class LocalNetworks:
     def set_gossip(self, gossip: Gossip | None) -> None:
         """Switch to a new gossip instance and republish all endpoints. None means stopped."""
         self.exchange.gossip = gossip
-        for network in self.by_id.values():
-            self.exchange.join(network.id)
-        for attachment in self.attachments():
-            self.exchange.publish(attachment)
-        self.ingress.publish()
-        self._routes.publish()
+        for network_id in self.by_id:
+            self._publish(network_id)
+        self._announcements.set_gossip(gossip)
         self.lans.set_gossip(gossip)
+
+    def _publish(self, network_id: str) -> None:
+        """Make this node's gossip entries on a network follow its state."""
+        own = self._own_entries.get(network_id)
+        if own is not None and self.exchange.gossip is not None:
+            entries = {**own.current(), **self.ingress.entries(network_id)}
+            self._announcements.set_entries(network_id, entries)
 
     def entry_changed(self, change: TableChange) -> None:
         """Apply a changed gossip entry."""
@@ -138,7 +150,7 @@ class LocalNetworks:
             local = existing or self._add_network(network)
             try:
                 if existing is None:
-                    self.exchange.join(network.id)  # first: entries arrive while the kernel works
+                    self._publish(network.id)  # first: entries arrive while the kernel works
                     await self._dataplane.put_network(local.overlay)
                     log.info("network.put", network=local.id, name=local.name)
                     self.balancer.add_network(network.id)
@@ -169,6 +181,7 @@ class LocalNetworks:
         overlay = overlay_network(network, self.vtep.version)
         await self._dataplane.put_network(overlay)
         local.update(network, overlay)
+        self._publish(local.id)
         self.files.save_network(network)
         await self.update_remote(local)
 
@@ -183,7 +196,9 @@ class LocalNetworks:
             vtep=self.vtep,
             cache=self.files.gossip_cache(network.id, asyncio.get_running_loop().call_soon),
             routes_changed=self._routes.updates.set,
+            own_changed=partial(self._publish, network.id),
         )
+        self._own_entries[local.id] = OwnEntries(local, self.vtep, self._dataplane)
         self._names.set_network(local.id, local.name, ingress=network.spec.ingress)
         records.follow(self._names, local.endpoints)
         self.balancer.follow(local.endpoints)
@@ -202,7 +217,8 @@ class LocalNetworks:
         await self.policy.remove_network(network.id)
         del self.by_id[network.id]
         self._unrestored.pop(network.id, None)
-        self.exchange.leave(network.id)
+        del self._own_entries[network.id]
+        self._announcements.leave(network.id)
         self.service_names.remove_network(network.id)
         self._names.remove_network(network.id)
         self.balancer.remove_network(network.id)
@@ -259,7 +275,7 @@ class LocalNetworks:
             if attachment.network_id in self.by_id:
                 local = self.by_id[attachment.network_id]
                 local.put(attachment)
-                local.announce(attachment)
+                local.announce(attachment)  # The kernel's rules already lead to it.
             else:
                 log.warning("attachment.unusable", endpoint=attachment.endpoint_id)
                 self.files.delete_attachment(attachment.endpoint_id)

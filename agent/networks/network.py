@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Final
 
@@ -19,7 +19,7 @@ from agent.gossip.records import (
     decode_endpoint_untrusted,
     decode_peer_untrusted,
 )
-from agent.networks.attachment import Attachment
+from agent.networks.attachment import Attachment, Exposure
 from agent.networks.files import CachedEntry, GossipCache
 from agent.networks.records import addresses_by_key, endpoint_records, member_of
 from agent.networks.routes import CLAIM_TABLE, Claim, Routes, decode_claim_untrusted
@@ -46,7 +46,8 @@ log = structlog.get_logger(component="networks")
 class LocalNetwork:
     """An overlay network that this node takes part in.
 
-    It writes its own endpoints and the gossip entries of other nodes into the endpoint table.
+    It writes its own endpoints and the gossip entries of other nodes into the endpoint table. It
+    calls ``own_changed`` whenever this node's gossip entries may have to change.
 
     Attributes:
         network: the network object from the managers.
@@ -66,6 +67,7 @@ class LocalNetwork:
         vtep: IPAddress,
         cache: GossipCache,
         routes_changed: Callable[[], None] = lambda: None,
+        own_changed: Callable[[], None] = lambda: None,
     ) -> None:
         self.network = network
         self.overlay = overlay_network(network, vtep.version)
@@ -76,6 +78,9 @@ class LocalNetwork:
         self.cache = cache
         self.ingress = False
         self.awaited = 0
+        self._own_changed = own_changed
+        self._exposures: dict[str, Exposure] = {}
+        self._withdrawn: set[str] = set()
 
     @property
     def id(self) -> str:
@@ -101,6 +106,24 @@ class LocalNetwork:
 
     def has_backend(self, service_id: str, *, besides: Attachment, in_slot: bool = False) -> bool:
         """Return whether a service has a serving endpoint here other than ``besides``."""
+        return any(self._other_backends(service_id, besides, in_slot=in_slot))
+
+    def has_remote_rival(self, attachment: Attachment) -> bool:
+        """Return whether another node says that it serves in the slot of a local task.
+
+        What an earlier agent has heard does not count.
+        """
+        if attachment.service is None or not attachment.service.service_id:
+            return False
+        for key in self._other_backends(attachment.service.service_id, attachment, in_slot=True):
+            is_current = (ENDPOINT_TABLE, key) not in self.cache.unconfirmed
+            if is_current and not self.endpoints.rows[key].local:
+                return True
+        return False
+
+    def _other_backends(
+        self, service_id: str, besides: Attachment, *, in_slot: bool
+    ) -> Iterator[str]:
         own = addresses_by_key(besides)
         slot = f"{besides.container_name.rpartition('.')[0]}." if in_slot else ""  # SERVICE.SLOT.ID
         for key, endpoint in self.endpoints.rows.items():
@@ -108,8 +131,7 @@ class LocalNetwork:
             if key in own or endpoint.silent or record.service_disabled:
                 continue
             if record.service_id == service_id and record.name.startswith(slot):
-                return True
-        return False
+                yield key
 
     def portless_digests(self, service_id: str, *, besides: Attachment) -> set[str]:
         """Return the ``portless`` digests of a service's other tasks; "" for a possible server.
@@ -155,24 +177,57 @@ class LocalNetwork:
     # -- endpoints on this node ----------------------------------------------------------------
 
     def put(self, attachment: Attachment) -> None:
-        """Add or replace an endpoint, without announcing it."""
+        """Add or replace an endpoint. A new one is not announced before :meth:`expose`."""
         self.attachments[attachment.endpoint_id] = attachment
         self.endpoints.put_local(attachment.ips, member_of(attachment))
+        self._derive(attachment)
 
     def remove(self, attachment: Attachment) -> None:
+        self.withdraw(attachment)
+        self._exposures.pop(attachment.endpoint_id, None)
+        self._withdrawn.discard(attachment.endpoint_id)
         self.attachments.pop(attachment.endpoint_id, None)
         self.endpoints.put_local(attachment.ips, None)
 
+    def exposure(self, endpoint_id: str) -> Exposure:
+        return self._exposures.get(endpoint_id, Exposure.NONE)
+
+    def expose(self, endpoint_id: str, exposure: Exposure) -> bool:
+        """Set how much is announced about an endpoint, and return whether that has changed."""
+        if self.is_withdrawn(endpoint_id) or exposure is self.exposure(endpoint_id):
+            return False
+        self._exposures[endpoint_id] = exposure
+        self._derive(self.attachments[endpoint_id])
+        return True
+
     def announce(self, attachment: Attachment) -> None:
-        """Add or update a local endpoint in this node's endpoint table."""
-        self.routes.put_local(attachment)
-        for key, record in endpoint_records(attachment).items():
-            self.endpoints.put(key, record, local=True)
+        """Announce everything about an endpoint."""
+        self.expose(attachment.endpoint_id, Exposure.FULL)
 
     def withdraw(self, attachment: Attachment) -> None:
+        """Stop announcing an endpoint for good, whatever is still being done with it."""
+        if not self.is_withdrawn(attachment.endpoint_id):
+            self.expose(attachment.endpoint_id, Exposure.NONE)
+            self._withdrawn.add(attachment.endpoint_id)
+
+    def is_withdrawn(self, endpoint_id: str) -> bool:
+        return endpoint_id in self._withdrawn or endpoint_id not in self.attachments
+
+    def _derive(self, attachment: Attachment) -> None:
+        """Make the endpoint table and gossip follow an endpoint's state."""
+        exposure = self.exposure(attachment.endpoint_id)
+        records = endpoint_records(attachment, exposure)
+        is_connected = exposure in {Exposure.DRAINING, Exposure.FULL}
+        if is_connected:
+            self.routes.put_local(attachment)
         for key in addresses_by_key(attachment):
-            self.endpoints.remove(key, local=True)
-        self.routes.remove_local(attachment)
+            if key in records:
+                self.endpoints.put(key, records[key], local=True)
+            else:
+                self.endpoints.remove(key, local=True)
+        if not is_connected:
+            self.routes.remove_local(attachment)
+        self._own_changed()
 
     def save_claim(self, key: str, claim: Claim | None) -> None:
         """Persist this node's claim to a floating address, or delete it if ``claim`` is None."""
@@ -180,6 +235,7 @@ class LocalNetwork:
             self.cache.remove(OWN_CLAIMS, key)
         else:
             self.cache.put(OWN_CLAIMS, key, CachedEntry(claim.encode(), ""))
+        self._own_changed()
 
     # -- gossip entries of other nodes ---------------------------------------------------------
 

@@ -5,8 +5,16 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Sequence,
+)
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from typing import Any, Concatenate, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
@@ -14,7 +22,15 @@ import structlog
 
 from agent.dataplane import Dataplane
 from agent.networks.allocation import Allocations, allocated_addresses
-from agent.networks.attachment import Attachment, AttachRequest, NetnsOwner, Stage, new_attachment
+from agent.networks.attachment import (
+    Attachment,
+    AttachRequest,
+    Exposure,
+    NetnsOwner,
+    ServiceConfig,
+    Stage,
+    new_attachment,
+)
 from agent.networks.container_dns import ContainerDns
 from agent.networks.expected import INGRESS_INTERFACE, ExpectedEndpoints
 from agent.networks.leases import Leases
@@ -35,6 +51,7 @@ from swarm.linux.netns import netns_exists
 from swarm.model import Network, NetworkAttachment, Task, TaskState
 from swarm.settings.balancing import Balancing
 from swarm.settings.policy import OUTBOUND
+from swarm.timing import DATAPLANE_TIMEOUT
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -59,6 +76,8 @@ class Networks:
     Attributes:
         local: the networks on this node.
         changes: notified whenever an endpoint on this node is saved or removed.
+        unconfirmed: the IDs of the task endpoints that an earlier agent has left, until
+            :meth:`confirm` (see :mod:`agent.networks.adopted`).
     """
 
     def __init__(
@@ -82,9 +101,9 @@ class Networks:
         self.leases = Leases(allocations)
         self.expected = ExpectedEndpoints()
         self.changes = Changes()
+        self.unconfirmed: set[str] = set()
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._lost_ports: dict[str, str] = {}  # why they were not restored, by endpoint id
-        dataplane.on_mtu_limit = self._publish_mtu_limit
         dataplane.on_new_mac = lambda id_, mac: operations.start(self.change(id_, mac=mac))
 
     # -- attach ----------------------------------------------------------------------------------
@@ -203,6 +222,7 @@ class Networks:
         self, request: AttachRequest, task_id: str, assigned: NetworkAttachment
     ) -> Attachment:
         """Create an endpoint and announce it; undo everything if that fails."""
+        await self.detach_all(self._former_holders(request.container_id, assigned))
         async with self.local.use(assigned.network) as network:
             service_id = "" if request.service is None else request.service.service_id
             limited = OUTBOUND in (request.labels or ())
@@ -222,7 +242,7 @@ class Networks:
                 if limited:
                     await self.local.policy.apply(HOST)
                 await self.local.update_remote(network)
-                self.local.exchange.publish_location(attachment)
+                network.expose(attachment.endpoint_id, Exposure.LOCATION)
                 await self._dataplane.attach(attachment.local_endpoint())
                 if request.publish and attachment.default_route:
                     attachment = await self._publish_ports(attachment, request.publish)
@@ -231,8 +251,24 @@ class Networks:
             except Exception:
                 await self._disconnect(network, attachment)
                 raise
-            self._announce(attachment)
+            network.announce(attachment)
             return attachment
+
+    def _former_holders(self, container_id: str, assigned: NetworkAttachment) -> list[Attachment]:
+        """Return the withdrawn endpoints of other containers that still have one of the addresses.
+
+        The managers learn that a task has ended before its endpoints are detached.
+        """
+        network = self.local.by_id.get(assigned.network.id)
+        if network is None:
+            return []
+        holders = []
+        for other in network.attachments.values():
+            is_leaving = network.is_withdrawn(other.endpoint_id)
+            is_other = other.container_id != container_id
+            if is_leaving and is_other and set(other.addresses) & set(assigned.addresses):
+                holders.append(other)
+        return holders
 
     async def _publish_ports(self, attachment: Attachment, ports: Iterable[str]) -> Attachment:
         addresses = await self._dataplane.outbound_addresses(attachment.endpoint_id)
@@ -244,31 +280,25 @@ class Networks:
             addresses,
             reserve=attachment.owner is not NetnsOwner.OTHER,
         )
-        attachment = dataclasses.replace(attachment, published=tuple(map(str, published)))
-        self.save(attachment)
-        return attachment
+        return self.amend(attachment, published=tuple(map(str, published)))
 
     def save(self, attachment: Attachment) -> None:
-        """Save a new or changed endpoint."""
+        """Save a new or changed endpoint. What is announced follows, even if the write fails."""
         self.local.by_id[attachment.network_id].put(attachment)
-        self.local.files.save_attachment(attachment)
         self.changes.notify()
+        self.local.files.save_attachment(attachment)
 
-    def _announce(self, attachment: Attachment) -> None:
-        """Announce a new or changed endpoint locally and through gossip."""
-        self.local.by_id[attachment.network_id].announce(attachment)
-        self.local.exchange.publish(attachment)
+    def amend(self, attachment: Attachment, /, **changes: Any) -> Attachment:
+        """Change some fields of an endpoint, and return the result.
 
-    def _publish_mtu_limit(self, network_id: str) -> None:
-        """Publish the endpoints of a network again, because their records carry the MTU limit."""
-        for attachment in self.attachments():
-            if attachment.network_id == network_id:
-                self._operations.start(self._publish_location(attachment.endpoint_id))
-
-    async def _publish_location(self, endpoint_id: str) -> None:
-        async with self.locked(endpoint_id) as attachment:
-            if attachment is not None and not attachment.waiting:
-                self.local.exchange.publish_location(attachment)
+        The other fields keep their current values. Those in ``attachment`` may be outdated, because
+        a task's stage changes without the container's lock.
+        """
+        current = self.local.attachment(attachment.endpoint_id)
+        changed = dataclasses.replace(current or attachment, **changes)
+        if current is not None:
+            self.save(changed)
+        return changed
 
     @contextmanager
     def preparing(self, networks: Iterable[Network]) -> Iterator[None]:
@@ -301,9 +331,8 @@ class Networks:
                 return
             if changed.local_endpoint() != attachment.local_endpoint():
                 await self._dataplane.settle(changed.local_endpoint())
-            self.save(changed)
+            self.amend(attachment, **changes)
             await self._dns.update(changed.container_id)
-            self._announce(changed)
 
     async def publish(self, container_id: str, ports: Sequence[str]) -> None:
         """Publish a task's ports on this host, unless they are already published.
@@ -336,6 +365,13 @@ class Networks:
         async with self.lock(container_id):
             await self._dns.update(container_id)
 
+    def confirm(self, container_id: str) -> None:
+        """Record that a task of an earlier agent runs, and that the managers want it to."""
+        for attachment in self.attachments(container_id):
+            if attachment.endpoint_id in self.unconfirmed:
+                self.unconfirmed.remove(attachment.endpoint_id)
+                self.local.by_id[attachment.network_id].announce(attachment)
+
     def set_stage(self, container_id: str, stage: Stage) -> None:
         """Set and announce a service task's lifecycle stage, such as serving or draining."""
         self._change_service(container_id, stage=stage)
@@ -367,9 +403,14 @@ class Networks:
                 continue
             service = dataclasses.replace(attachment.service, **changes)
             if service != attachment.service:
-                changed = dataclasses.replace(attachment, service=service)
-                self.save(changed)
-                self._announce(changed)
+                self._save_service(attachment, service)
+
+    def _save_service(self, attachment: Attachment, service: ServiceConfig) -> None:
+        """Change an endpoint's service settings. A full disk is no reason to disturb the task."""
+        try:
+            self.amend(attachment, service=service)
+        except HostError as error:
+            log.warning("endpoint.unsaved", endpoint=attachment.endpoint_id, reason=str(error))
 
     def announce_names(self, container_id: str) -> None:
         """Announce the DNS names of a healthy task before it is listening.
@@ -383,35 +424,69 @@ class Networks:
             return
         for attachment, service in services:
             if not service.early and not self.local.by_id[attachment.network_id].ingress:
-                early = dataclasses.replace(service, early=True)
-                changed = dataclasses.replace(attachment, service=early)
-                self.save(changed)
-                self._announce(changed)
+                self._save_service(attachment, dataclasses.replace(service, early=True))
 
     # -- detach --------------------------------------------------------------------------------
+
+    def withdraw(self, attachments: Iterable[Attachment]) -> None:
+        """Stop announcing endpoints for good, and free their host ports.
+
+        This is the first step of every detach. It waits for nothing, not even for a lock, which a
+        stalled data plane may hold.
+        """
+        for attachment in attachments:
+            network = self.local.by_id.get(attachment.network_id)
+            if network is not None:
+                network.withdraw(attachment)
+            self._ports.withdraw(attachment.endpoint_id)
+
+    async def unless_stalled(self, cleanup: Awaitable[None]) -> None:
+        """Wait for a detach, but let it continue in the background if the data plane stalls.
+
+        An engine reports a container's exit only after its network plugin has answered.
+        """
+        seconds = 0 if self._dataplane.stalled_seconds else DATAPLANE_TIMEOUT
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await cleanup
 
     @_operation
     async def hand_back(self, /, endpoint_id: str, interface: str) -> None:
         """Stop announcing an endpoint before its engine moves the interface back to the host."""
+        self._withdraw_endpoint(endpoint_id)
         async with self.locked(endpoint_id) as attachment:
-            if attachment is None:
-                return
-            self.local.exchange.withdraw(attachment)
-            self.local.by_id[attachment.network_id].withdraw(attachment)
-            leaving = dataclasses.replace(attachment, waiting=True, interface=interface)
-            self.save(leaving)
-            await self._dataplane.settle(leaving.local_endpoint())
+            if attachment is not None:
+                leaving = self.amend(attachment, waiting=True, interface=interface)
+                await self._dataplane.settle(leaving.local_endpoint())
 
     @_operation
     async def detach(self, endpoint_id: str) -> None:
         """Disconnect an endpoint and release its addresses; an unknown one is ignored.
 
         Raises:
-            HostError: the kernel refused; the endpoint stays.
+            HostError: the kernel refused; the endpoint stays, but is no longer announced.
         """
+        self._withdraw_endpoint(endpoint_id)
         async with self.locked(endpoint_id) as attachment:
             if attachment is not None:
                 await self.detach_locked(attachment)
+
+    def _withdraw_endpoint(self, endpoint_id: str) -> None:
+        if attachment := self.local.attachment(endpoint_id):
+            self.withdraw(self._with_ingress(attachment))
+
+    def _with_ingress(self, attachment: Attachment) -> list[Attachment]:
+        """Return an endpoint, and its task's ingress endpoint if that would be the last one.
+
+        The engine does not know about that one, and so never detaches it.
+        """
+        rest = []
+        for other in self.attachments(attachment.container_id):
+            is_leaving = self.local.by_id[other.network_id].is_withdrawn(other.endpoint_id)
+            if other.endpoint_id != attachment.endpoint_id and not is_leaving:
+                rest.append(other)
+        is_last = [other.interface for other in rest] == [INGRESS_INTERFACE]
+        return [attachment, *rest] if is_last else [attachment]
 
     @_operation
     async def detach_interface(self, container_id: str, interface: str) -> None:
@@ -419,6 +494,9 @@ class Networks:
 
         An attach in progress is completed first.
         """
+        for attachment in self.attachments(container_id):
+            if attachment.interface == interface:
+                self._withdraw_endpoint(attachment.endpoint_id)
         async with self.lock(container_id):
             for attachment in self.attachments(container_id):
                 if attachment.interface == interface:
@@ -441,6 +519,7 @@ class Networks:
         await self.detach_all(await asyncio.to_thread(list, gone))
 
     async def detach_all(self, attachments: list[Attachment]) -> None:
+        self.withdraw(attachments)
         for attachment in reversed(attachments):
             try:
                 await self.detach(attachment.endpoint_id)
@@ -451,6 +530,7 @@ class Networks:
 
     async def detach_locked(self, attachment: Attachment) -> None:
         """Like :meth:`detach`, for a caller that holds the container's lock."""
+        self._withdraw_endpoint(attachment.endpoint_id)
         async with self.local.use(self.local.by_id[attachment.network_id].network) as network:
             await self._disconnect(network, attachment)
         if attachment.service is None:
@@ -464,11 +544,10 @@ class Networks:
 
     async def _disconnect(self, network: LocalNetwork, attachment: Attachment) -> None:
         """Undo a complete or partial :meth:`_connect`."""
-        self.local.exchange.withdraw(attachment)  # first, so that other nodes stop sending packets
-        network.withdraw(attachment)
-        self._ports.withdraw(attachment.endpoint_id)
+        self.withdraw([attachment])
         await self._dataplane.detach(attachment.endpoint_id)
         network.remove(attachment)
+        self.unconfirmed.discard(attachment.endpoint_id)
         self.local.files.delete_attachment(attachment.endpoint_id)
         self.changes.notify()
         try:

@@ -21,7 +21,7 @@ from agent.dataplane.names import outbound_name
 from agent.dns.records import slot_names
 from agent.endpoints import NetworkMember
 from agent.gossip.records import MAX_LABELS, EndpointRecord, Owner, PeerRecord, RestrictedPorts
-from agent.networks.attachment import Attachment, ServiceConfig, Stage, port_config
+from agent.networks.attachment import Attachment, Exposure, ServiceConfig, Stage, port_config
 from agent.ports.hostports import HostPort
 from swarm.errors import InvalidArgumentError
 from swarm.model import PortConfig, PortProtocol, PublishMode
@@ -99,7 +99,9 @@ def owner_of(attachment: Attachment) -> Owner:
     )
 
 
-def endpoint_records(attachment: Attachment) -> dict[str, EndpointRecord]:
+def endpoint_records(
+    attachment: Attachment, exposure: Exposure = Exposure.FULL
+) -> dict[str, EndpointRecord]:
     """Return the gossip records with an endpoint's names, by key.
 
     The result is empty until the container is ready.
@@ -108,6 +110,9 @@ def endpoint_records(attachment: Attachment) -> dict[str, EndpointRecord]:
     starting = service.stage is Stage.STARTING
     if (starting and not service.early) or attachment.waiting:
         return {}
+    if exposure in {Exposure.NONE, Exposure.LOCATION}:
+        return {}
+    is_draining = exposure is Exposure.DRAINING
     slots = slot_names((service.service_name, *service.aliases), service.slot)
     balancing = Balancing(
         weight=service.weight, sticky=service.sticky, prefer_local=service.prefer_local
@@ -134,8 +139,8 @@ def endpoint_records(attachment: Attachment) -> dict[str, EndpointRecord]:
             named_ports=tuple(map(_named_port, service.named_ports)),
             aliases=service.aliases,
             task_aliases=(*attachment.aliases, attachment.container_id[:SHORT_ID], *slots),
-            service_disabled=service.stage is not Stage.SERVING,
-            starting=starting,
+            service_disabled=is_draining or service.stage is not Stage.SERVING,
+            starting=starting and not is_draining,
             portless=service.portless,
             balancing=None if balancing == Balancing() else balancing,
         )

@@ -11,9 +11,8 @@ import structlog
 
 from agent.linux.addresses import InterfaceWatch
 from agent.networks.attachment import Attachment
-from agent.networks.exchange import EndpointExchange
 from agent.networks.network import LocalNetwork
-from agent.networks.routes import CLAIM_TABLE, Claim
+from agent.networks.routes import Claim
 from agent.supervision import RetryLoop
 from swarm.errors import SwarmError
 
@@ -32,28 +31,19 @@ class RouteUpdater:
 
     Args:
         networks: the networks on this node, by id.
-        exchange: publishes claims.
         apply: passes a network's routes on to the data plane.
     """
 
     def __init__(
         self,
         networks: Mapping[str, LocalNetwork],
-        exchange: EndpointExchange,
         apply: Callable[[LocalNetwork], Awaitable[None]],
     ) -> None:
         self._networks = networks
-        self._exchange = exchange
         self._apply = apply
         self.updates = RetryLoop("routes via containers", "routes.update.failed", RETRY, eager=True)
         self._watches: dict[str, InterfaceWatch] = {}  # by endpoint id
         self._unread: set[str] = set()
-
-    def publish(self) -> None:
-        """Republish this node's claims to floating addresses after gossip has restarted."""
-        for network in self._networks.values():
-            for key, claim in network.routes.own.items():
-                self._exchange.put(CLAIM_TABLE, network.id, key, claim.encode())
 
     async def run(self) -> None:
         """Update routes until cancelled. They stay in the kernel on exit."""
@@ -135,9 +125,7 @@ class RouteUpdater:
         for key, claim in own.items():
             if before.get(key) != claim:
                 network.save_claim(key, claim)
-                self._exchange.put(CLAIM_TABLE, network.id, key, claim.encode())
                 log.info("address.claimed", network=network.id, address=str(claim.address))
         for key in before.keys() - own.keys():
             network.save_claim(key, None)
-            self._exchange.delete(CLAIM_TABLE, network.id, key)
             log.info("address.released", network=network.id, address=str(before[key].address))

@@ -14,6 +14,8 @@ from agent.dataplane import Dataplane
 from agent.dns.resolvconf import name_servers
 from agent.dns.service import DnsService
 from agent.keeper.keeper import SocketKeeper
+from agent.linux.empty_namespaces import empty_namespaces
+from agent.networks.adopted import AdoptedTasks, NamespaceCheck
 from agent.networks.allocation import Allocations
 from agent.networks.attachment import Attachment
 from agent.networks.container_dns import ContainerDns
@@ -55,6 +57,7 @@ class NetworkService:
         run_dir: holds the state that a restarted agent takes over.
         node: this node's object as last received from a manager.
         keeper: keeps published ports open while the daemon restarts.
+        find_empty: finds the network namespaces that have no process.
     """
 
     def __init__(
@@ -67,6 +70,7 @@ class NetworkService:
         run_dir: Path,
         node: Node | None = None,
         keeper: SocketKeeper | None = None,
+        find_empty: NamespaceCheck = empty_namespaces,
     ) -> None:
         self._session = session
         self._dns = dns
@@ -94,6 +98,7 @@ class NetworkService:
         servers = ContainerDns(dns, local)
         self.networks = Networks(local, dataplane, allocations, ports, clients, servers, operations)
         self.events = ManagerEvents(self.networks, session, allocations, operations)
+        self._adopted = AdoptedTasks(self.networks, session, find_empty)
         self._parts = (balancer, local.policy, ports, mesh, allocations, local.service_names)
 
     async def run(self) -> None:
@@ -111,6 +116,7 @@ class NetworkService:
                     await self._mesh.update()
                 self._held.restored()
                 self._clients.restored()
+                group.create_task(self._adopted.run())
                 local.restored.set()
                 self.events.check_tasks()
                 group.create_task(local.run())
@@ -128,7 +134,9 @@ class NetworkService:
         running = [saved for saved in self.networks.attachments() if saved.endpoint_id not in gone]
         for attachment in running:
             await self.networks.restore_ports(attachment)
-            if attachment.service is None:
+            if attachment.service is not None:
+                self.networks.unconfirmed.add(attachment.endpoint_id)
+            else:
                 self._allocations.report(
                     attachment.attachment_id, TaskState.RUNNING, attachment.container_id
                 )

@@ -24,6 +24,7 @@ class TableChange:
     Attributes:
         owner: name of the node that wrote the value.
         value: the new value; for a deletion, the last one.
+        has_returned: the entry is visible again because its failed owner is back.
     """
 
     kind: ChangeKind
@@ -32,6 +33,7 @@ class TableChange:
     key: str
     owner: str
     value: bytes
+    has_returned: bool = False
 
 
 class TableKey(NamedTuple):
@@ -139,7 +141,7 @@ class TableStore:
         entry.hidden = False
         entry.reap_at = None
         self._temporary.discard((network, key))
-        self._notify(ChangeKind.CREATE, network, key, entry)
+        self._notify(ChangeKind.CREATE, network, key, entry, has_returned=True)
 
     def take_changes(self) -> list[TableChange]:
         """Return the changes to visible entries since the last call."""
@@ -172,7 +174,15 @@ class TableStore:
         elif (old.value, old.owner) != (new.value, new.owner):
             self._notify(ChangeKind.UPDATE, network, key, new)
 
-    def _notify(self, kind: ChangeKind, network: str, key: TableKey, entry: TableEntry) -> None:
+    def _notify(
+        self,
+        kind: ChangeKind,
+        network: str,
+        key: TableKey,
+        entry: TableEntry,
+        *,
+        has_returned: bool = False,
+    ) -> None:
         self._changes.append(
             TableChange(
                 kind=kind,
@@ -181,6 +191,7 @@ class TableStore:
                 key=key.key,
                 owner=entry.owner,
                 value=entry.value,
+                has_returned=has_returned,
             )
         )
 

@@ -33,6 +33,7 @@ from agent.gossip.records import (
 from agent.networks import AttachRequest, Networks, NetworkService, ServiceConfig
 from agent.networks.files import NetworkFiles
 from agent.places import HOST
+from agent.watched import Changes
 from swarm import model
 from swarm.errors import (
     NotFoundError,
@@ -99,6 +100,9 @@ class FakeSession:
     assigned: Callable[[Task], None] = lambda _: None
     up: asyncio.Event = field(default_factory=asyncio.Event)
     next_host: int = 2
+    changes: Changes = field(default_factory=Changes)
+    has_all_tasks: bool = False
+    unconfirmed_services: frozenset[str] = frozenset()
 
     async def active(self, *, urgent: bool = False) -> None:
         await self.up.wait()
@@ -224,6 +228,7 @@ class FakeDataplane:
     """The nodes whose kernels answer."""
     liveness_probes: int = 0
     esp_in_udp: bool = True
+    stalled_seconds: float = 0.0
     liveness: FakeLiveness = field(default_factory=FakeLiveness)
 
     async def set_routes(self, network_id, routes) -> None:
@@ -378,6 +383,7 @@ class SampleNode:
         self.dns = FakeDns(self.log)
         self.names = self.dns.names
         self.node: model.Node | None = None
+        self.empty_namespaces: set[str] = set()
         for number in (1, 2):
             self.session.networks[f"backend{number}"] = network(number)
 
@@ -390,6 +396,7 @@ class SampleNode:
             dns=self.dns,
             run_dir=self.path,
             node=self.node,
+            find_empty=lambda _: set(self.empty_namespaces),
         )
         networks = self.service.networks
         self.balancer = networks.local.balancer

@@ -49,6 +49,7 @@ def peer(local, key, number, *, claim=None, name="", **record):
 
 def attach(local, name="web"):
     made = new_attachment(request(container_name=name), "t", ("10.0.1.2/24",), local.overlay, ())
+    local.put(made)
     local.announce(made)
     return made
 
@@ -91,6 +92,7 @@ def test_a_restarted_agent_does_not_take_an_address_back(local, tmp_path):
     local.save_claim(*next(iter(local.routes.own.items())))
     peer(local, "a", 9, claim=20)
     again = start(tmp_path)
+    again.put(web)
     again.announce(web)
     again.restore_entries()
     again.routes.update_claims(web, {FLOATING}, (), now=30)

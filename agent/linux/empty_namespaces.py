@@ -1,0 +1,38 @@
+"""Finds network namespaces whose processes have all exited, without asking a container engine."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection
+from pathlib import Path
+
+from agent.linux.sockets import listeners
+from swarm.errors import SwarmError
+from swarm.linux.netns import in_netns
+
+
+def empty_namespaces(paths: Collection[str]) -> set[str]:
+    """Return the paths of those namespaces that exist, but have no process. This call blocks.
+
+    A socket that listens on more than loopback counts as a process, which may be in a PID
+    namespace that is not visible from here.
+    """
+    if not paths:
+        return set()
+    in_use = {_identity(process / "ns/net") for process in Path("/proc").glob("[0-9]*")}
+    unused = (path for path in paths if _identity(Path(path)) not in in_use | {None})
+    return {path for path in unused if not _has_server(path)}
+
+
+def _identity(path: Path) -> tuple[int, int] | None:
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_dev, status.st_ino
+
+
+def _has_server(netns: str) -> bool:
+    with contextlib.suppress(SwarmError, OSError), in_netns(netns):
+        return any(not listener.ip.is_loopback for listener in listeners())
+    return False
