@@ -456,7 +456,8 @@ class Driver:
             waiting.cancel()
         networks = self._gate.current
         if networks is not None:
-            await networks.hand_back(endpoint_id, INTERFACE_PREFIX + endpoint_id[:SHORT_ID])
+            interface = INTERFACE_PREFIX + endpoint_id[:SHORT_ID]
+            await networks.unless_stalled(networks.hand_back(endpoint_id, interface))
             await self._edit_hosts_file(endpoint_id, remove_address)
         return {}
 
@@ -465,10 +466,11 @@ class Driver:
         waiting = self._waiting.get(endpoint_id)
         if waiting is not None:
             waiting.cancel()
-        if self._gate.current is None:
+        networks = self._gate.current
+        if networks is None:
             self._left.append(endpoint_id)
         else:
-            await self._gate.current.detach(endpoint_id)
+            await networks.unless_stalled(networks.detach(endpoint_id))
         return {}
 
     async def detach_left(self, networks: Networks) -> None:

@@ -209,14 +209,17 @@ class ServiceTask:
         if self._should_stop:
             with self._cleaning_up():
                 await self._drain(asyncio.get_running_loop().create_future())
+        self._networks.set_stage(self._id, Stage.DRAINING)
         if not await self.container.stop_directly(self._grace):
             reason += "; the container was killed and disconnected, but has not exited yet"
+        self._withdraw()
+        self._report(TaskState.SHUTDOWN, reason)
         with self._cleaning_up():
             await self._networks.detach_container(self._id)  # its addresses go to other tasks
-        self._report(TaskState.SHUTDOWN, reason)
 
     async def _stop_stray(self) -> None:
         """Stop the container of a task that was given up, as soon as its runtime responds."""
+        self._networks.set_stage(self._id, Stage.DRAINING)
         with self._cleaning_up():
             observed = await self.container.observe(patient=True)
             if observed is not None and observed.state is State.CREATED:
@@ -230,12 +233,34 @@ class ServiceTask:
     async def _abandon(self, reason: str) -> None:
         """Stop the container after an error in the agent or engine, and mark the task failed.
 
-        The report comes last, because it makes the managers start a replacement.
+        The report follows the stop, because it makes the managers start a replacement.
         """
+        self._networks.set_stage(self._id, Stage.DRAINING)
         with self._cleaning_up():
             await self.container.stop(self._grace)
+        await self._end(TaskState.FAILED, reason)
+
+    async def _end(self, state: TaskState, reason: str = "") -> None:
+        """Report the end of a task whose command no longer runs, and then disconnect it.
+
+        The report comes first, because the clean-up needs the data plane, which may be stalled.
+        """
+        self._withdraw()
+        self._report(state, reason)
+        with self._cleaning_up():
             await self._disconnect()
-        self._report(TaskState.FAILED, reason)
+
+    async def _end_unstarted(self, state: TaskState, reason: str = "") -> None:
+        """Report the end of a task whose command has never run, and then delete its container."""
+        self._withdraw()
+        self._report(state, reason, has_container=False)
+        with self._cleaning_up():
+            await self._delete_container()
+
+    def _withdraw(self) -> None:
+        """Stop announcing the task, and free its host ports for a replacement on this node."""
+        self._networks.withdraw(self._networks.attachments(self._id))
+        self._networks.clients.remove_task(self.task.id)
 
     async def delete(self) -> None:
         """Delete the task's container and endpoints, and stop reporting it."""
@@ -259,18 +284,21 @@ class ServiceTask:
         if observed is not None and observed.state is not State.CREATED:
             self._message = _MESSAGES[TaskState.RUNNING]
             if observed.state is State.RUNNING:
+                if not self._should_stop and not observed.unhealthy:
+                    self._networks.confirm(self._id)
                 await self._retry_while_serving(
                     lambda: self._networks.clients.add_task(self.task, is_running=True)
                 )
                 await self.container.resume()
             return True
+        state = self.task.status.state
+        if TaskState.STARTING <= state < TaskState.COMPLETE:
+            reason = _explain_absence(self.task.status, observed)
+            await self._end_unstarted(TaskState.FAILED, reason)
+            return False
         if observed is not None:
             await self._delete_container()  # an earlier agent may have left it half set up
-        state = self.task.status.state
         if state >= TaskState.COMPLETE:
-            return False
-        if state >= TaskState.STARTING:
-            self._report(TaskState.FAILED, _explain_absence(self.task.status, observed))
             return False
         if not self._should_stop and not await self._prepare():
             return False
@@ -279,8 +307,7 @@ class ServiceTask:
         )
         await self._unless_stopping(self._strays_stopped())
         if self._should_stop:
-            await self._delete_container()
-            self._report(TaskState.SHUTDOWN)
+            await self._end_unstarted(TaskState.SHUTDOWN)
             return False
         try:
             await self._networks.clients.add_task(self.task)
@@ -292,8 +319,7 @@ class ServiceTask:
         try:
             await self.container.start()
         except CommandError as error:
-            await self._disconnect()
-            self._report(TaskState.FAILED, str(error))
+            await self._end(TaskState.FAILED, str(error))
             return False
         self._message = _MESSAGES[TaskState.RUNNING]  # also if it ends before that is reported
         return True
@@ -342,8 +368,7 @@ class ServiceTask:
 
     async def _reject(self, error: SwarmError) -> None:
         log.warning("task.rejected", task=self.task.id, reason=str(error))
-        await self._delete_container()
-        self._report(TaskState.REJECTED, str(error))
+        await self._end_unstarted(TaskState.REJECTED, str(error))
 
     async def _unless_stopping(self, work: Awaitable[None]) -> bool:
         """Await ``work``, but cancel it and return False if the task must stop first."""
@@ -500,15 +525,8 @@ class ServiceTask:
         ended: asyncio.Future[None] = asyncio.ensure_future(self.container.wait())
         ended.add_done_callback(lambda _: self._changes.notify())
         try:
-            await self._announce(ended)
-            rechecks = Backoff(self._timing.poll, self._timing.recheck)
-            late_at = time.monotonic() + self._timing.portless
-            is_settled = False
-            while not ended.done() and not self._should_stop:
-                self._networks.set_balancing(self._id, spec.balancing_options(self.task))
-                await self._changes.changed(None if is_settled else rechecks.failed())
-                is_late = time.monotonic() > late_at
-                is_settled = is_settled or await self._check_sockets(is_late=is_late)
+            is_over = self._changes.until(lambda: ended.done() or self._should_stop)
+            await first_of(self._keep_announced(ended), is_over)
             stopping = not ended.done()
             if ended.done():
                 await ended
@@ -521,9 +539,8 @@ class ServiceTask:
                 await self.container.stop(self._grace)
         finally:
             ended.cancel()
-        await self._disconnect()
         if stopping:
-            self._report(TaskState.SHUTDOWN)
+            await self._end(TaskState.SHUTDOWN)
         elif unhealthy:
             output = observed.health_output if observed else ""
             observed = self.container.observed
@@ -531,9 +548,24 @@ class ServiceTask:
             cause = "dockerexec: unhealthy container"  # Docker's words, which monitors look for
             if code:
                 cause = f"task: non-zero exit ({code}): {cause}"
-            self._report(TaskState.FAILED, f"{cause}\n{output}".strip())
+            await self._end(TaskState.FAILED, f"{cause}\n{output}".strip())
         else:
+            self._withdraw()
             self.report_container()
+            with self._cleaning_up():
+                await self._disconnect()
+
+    async def _keep_announced(self, ended: asyncio.Future[None]) -> None:
+        """Announce the task, and then changes to its labels and sockets, until cancelled."""
+        await self._announce(ended)
+        rechecks = Backoff(self._timing.poll, self._timing.recheck)
+        late_at = time.monotonic() + self._timing.portless
+        is_settled = False
+        while True:
+            self._networks.set_balancing(self._id, spec.balancing_options(self.task))
+            await self._changes.changed(None if is_settled else rechecks.failed())
+            is_late = time.monotonic() > late_at
+            is_settled = is_settled or await self._check_sockets(is_late=is_late)
 
     async def _drain(self, ended: asyncio.Future[None]) -> None:
         """Send new connections to other backends, and wait until the existing ones have ended.
@@ -565,10 +597,12 @@ class ServiceTask:
         await asyncio.wait((ended,), timeout=timing.propagation)
         drain_seconds = timing.drain if configured_grace is None else configured_grace
         deadline = started + timing.propagation + drain_seconds
-        while not ended.done() and loop.time() < deadline and worthwhile():
-            if not await self._networks.count_connections(container_id):
-                break
-            await asyncio.wait((ended,), timeout=timing.propagation / 8)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):  # A stalled data plane cannot count them.
+                while not ended.done() and worthwhile():
+                    if not await self._networks.count_connections(container_id):
+                        break
+                    await asyncio.wait((ended,), timeout=timing.propagation / 8)
         log.info("task.drained", task=self.task.id, seconds=round(loop.time() - started, 1))
 
     @property
@@ -577,9 +611,9 @@ class ServiceTask:
 
     async def _disconnect(self) -> None:
         """Release the network resources of an exited container, but keep its log."""
+        self._withdraw()
         await self._networks.detach_container(self._id)
         await self.container.disconnect()
-        self._networks.clients.remove_task(self.task.id)
 
     # -- container and reports ------------------------------------------------------------------
 
@@ -610,8 +644,8 @@ class ServiceTask:
             reason = observed.message or f"task: non-zero exit ({code})"
             self._report(TaskState.FAILED, reason)
 
-    def _report(self, state: TaskState, err: str = "") -> None:
-        observed = self.container.observed
+    def _report(self, state: TaskState, err: str = "", *, has_container: bool = True) -> None:
+        observed = self.container.observed if has_container else None
         container = None
         if state >= TaskState.STARTING:
             container = ContainerStatus()
@@ -622,7 +656,8 @@ class ServiceTask:
                     exit_code=observed.exit_code or 0,
                 )
         ports = () if observed is None else observed.ports
-        for attachment in self._networks.attachments(self._id):
+        attachments = self._networks.attachments(self._id) if state < TaskState.COMPLETE else []
+        for attachment in attachments:
             ports += tuple(port_config(text, PublishMode.HOST) for text in attachment.published)
         self._state = state
         self._message = _MESSAGES.get(state, self._message)

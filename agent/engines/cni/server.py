@@ -129,7 +129,8 @@ class CniServer:
                 # If the networks are not running, the endpoint is released later, once its
                 # namespace is found to be gone.
                 if networks := await self._gate.wait():
-                    await networks.detach_interface(request.container_id, request.interface)
+                    detach = networks.detach_interface(request.container_id, request.interface)
+                    await networks.unless_stalled(detach)
             case "CHECK":
                 await self._check(request)
             case "GC":

@@ -106,6 +106,9 @@ class FakeNetworks:
     contested: bool = False
     portless_peers: str = ""
     balancing: Any = None
+    is_stalled: bool = False
+    withdrawn: set[str] = field(default_factory=set)
+    confirmed: list[str] = field(default_factory=list)
     clients: Any = field(default_factory=lambda: create_autospec(ClientFilter, instance=True))
 
     async def attach_task(
@@ -131,9 +134,20 @@ class FakeNetworks:
         return attachment
 
     async def detach_container(self, container_id: str) -> None:
+        await self.wait_if_stalled()
         if self.held:
             self.events.append("detach")
         self.held.clear()
+
+    async def wait_if_stalled(self) -> None:
+        if self.is_stalled:
+            await asyncio.Future()
+
+    def withdraw(self, attachments: list[Attachment]) -> None:
+        self.withdrawn |= {attachment.endpoint_id for attachment in attachments}
+
+    def confirm(self, container_id: str) -> None:
+        self.confirmed.append(container_id)
 
     def set_balancing(self, container_id: str, options: Any) -> None:
         self.balancing = options
@@ -169,6 +183,7 @@ class FakeNetworks:
         return not self.alone
 
     async def count_connections(self, container_id: str) -> int:
+        await self.wait_if_stalled()
         self.busy -= 1
         return max(self.busy, 0)
 
@@ -479,6 +494,50 @@ async def test_the_exit_code_of_a_command_is_reported(
         assert bool(status.err) is bool(code)
         assert status.message == ("started" if code else "finished")
         assert "detach" in world.events
+
+
+@pytest.mark.parametrize(
+    ("end", "state"), [("exit", "COMPLETE"), ("crash", "FAILED"), ("order", "SHUTDOWN")]
+)
+async def test_a_task_ends_although_the_data_plane_is_stalled(world, end, state):
+    async with world.start():
+        world.assign(task())
+        await world.reached("RUNNING")
+        world.networks.is_stalled = True
+        if end == "order":
+            world.assign(task(desired_state=TaskState.SHUTDOWN))
+        else:
+            world.runtime.end(ID, int(end == "crash"))
+        await world.reached(state)
+        assert world.networks.withdrawn == {"e"}
+
+
+@pytest.mark.parametrize("state", ["REJECTED", "FAILED", "SHUTDOWN"])
+async def test_a_task_that_never_ran_is_reported_before_its_removal(world, state):
+    world.networks.is_stalled = True
+    async with world.start():
+        world.assign(task(desired_state=TaskState.READY))
+        await world.reached("READY")
+        if state == "REJECTED":
+            world.networks.error = HostError("no router")
+        world.runtime.start_error = CommandError("not found", 127)
+        wanted = TaskState.SHUTDOWN if state == "SHUTDOWN" else TaskState.RUNNING
+        world.assign(task(desired_state=wanted))
+        await world.reached(state)
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "exit", "order"])
+async def test_a_restarted_agent_confirms_only_a_task_that_runs_and_is_wanted(world, meanwhile):
+    async with world.start():
+        world.assign(task())
+        await world.reached("RUNNING")
+    wanted = TaskState.SHUTDOWN if meanwhile == "order" else TaskState.RUNNING
+    world.assign(task(status=TaskStatus(state=TaskState.RUNNING), desired_state=wanted))
+    if meanwhile == "exit":
+        world.runtime.end(ID, 1)
+    async with world.start():
+        await until(lambda: world.networks.confirmed or not world.networks.held)
+    assert world.networks.confirmed == ([ID] if meanwhile == "nothing" else [])
 
 
 async def test_a_task_drains_before_it_is_stopped(world: RunnerRig) -> None:
