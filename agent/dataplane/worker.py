@@ -44,7 +44,9 @@ class Worker:
 
     @contextlib.asynccontextmanager
     async def running(self, settings: DataplaneSettings) -> AsyncIterator[None]:
-        with ThreadPoolExecutor(max_workers=1, thread_name_prefix="dataplane") as self._thread:
+        """Run the thread for the duration of the block, and until its last call has ended."""
+        self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="dataplane")
+        try:
             loop = asyncio.get_running_loop()
             self.kernel = await loop.run_in_executor(self._thread, Kernel, settings)
             self.reconciler = Reconciler(settings, self.kernel)
@@ -52,8 +54,9 @@ class Worker:
                 yield
             finally:
                 self.reconciler = None
-                # A cancelled task must not wait here. Leaving the executor's context does.
-                self._thread.submit(self.kernel.close)
+                await asyncio.shield(loop.run_in_executor(self._thread, self.kernel.close))
+        finally:
+            self._thread.shutdown(wait=False)  # A stalled thread must not block the event loop.
 
     async def call(
         self, method: Callable[Concatenate[Reconciler, P], T], *args: P.args, **kwargs: P.kwargs
