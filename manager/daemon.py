@@ -28,6 +28,7 @@ from swarm.contract import ManagerExit
 from swarm.errors import SwarmError
 from swarm.identity.keystore import LockedError
 from swarm.identity.unlock import format_unlock_key, parse_unlock_key
+from swarm.process import stderr
 from swarm.process.footprint import imported
 from swarm.process.notify import Notifier
 
@@ -54,6 +55,7 @@ def main(options: Namespace, front: Front) -> int:
     ``manager/__main__.py`` defines the options.
     """
     imported()
+    stderr.write_in_background()
     sys.setswitchinterval(SWITCH_SECONDS)
     notifier = Notifier.from_environment()
     try:
@@ -135,4 +137,5 @@ def _start_again(unlock_key: bytes | None) -> NoReturn:
         os.close(writer)
         os.dup2(reader, 0)
         arguments.append("--unlock")
+    stderr.drain()
     os.execv(sys.executable, [sys.executable, *arguments])  # noqa: S606

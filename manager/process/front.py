@@ -17,7 +17,7 @@ import signal
 import socket
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import structlog
 import uvloop
@@ -26,6 +26,7 @@ from swarm.errors import HostError
 from swarm.identity.certs import Credentials
 from swarm.net.listener import TlsListener, bind
 from swarm.net.tls import server_context
+from swarm.process import stderr
 
 MAX_COMMAND: Final = 128 * 1024
 """Maximum size of a command to the front process, in bytes. Certificates take a few KiB."""
@@ -184,17 +185,23 @@ def _run(control: socket.socket) -> None:
         with contextlib.suppress(OSError):
             Path("/proc/self/comm").write_text("swarm-front")
         control.setblocking(False)
+        stderr.write_in_background()
         uvloop.run(_serve_commands(control))
     except BaseException:  # the manager notices that this process has ended
         log.exception("front.failed")
     finally:
-        os._exit(1)
+        _exit(1)
+
+
+def _exit(status: int) -> NoReturn:
+    stderr.drain()
+    os._exit(status)
 
 
 def _end_if_failed(listener: asyncio.Task[None]) -> None:
     if not listener.cancelled():
         log.error("front.failed", exc_info=listener.exception())
-        os._exit(1)
+        _exit(1)
 
 
 async def _serve_commands(control: socket.socket) -> None:
@@ -220,7 +227,7 @@ async def _serve_commands(control: socket.socket) -> None:
         except BlockingIOError:
             continue
         if not data:  # the manager has ended
-            os._exit(0)
+            _exit(0)
         command = json.loads(data)
         if "start" in command:
             start = command["start"]

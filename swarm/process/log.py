@@ -43,7 +43,7 @@ def configure(*, level: str = "info", stream: TextIO | None = None) -> None:
             renderer,
         ],
         wrapper_class=structlog.make_filtering_bound_logger(logging.getLevelName(level.upper())),
-        logger_factory=lambda *_: _Writer(out),
+        logger_factory=lambda *_: _Writer(stream),
         cache_logger_on_first_use=True,
     )
 
@@ -51,12 +51,14 @@ def configure(*, level: str = "info", stream: TextIO | None = None) -> None:
 class _Writer:
     """A log writer that ignores I/O errors, so that a full disk does not break the caller."""
 
-    def __init__(self, out: TextIO) -> None:
-        self._logger = structlog.WriteLogger(out)
+    def __init__(self, stream: TextIO | None) -> None:
+        self._stream = stream
 
     def msg(self, message: str) -> None:
+        out = self._stream or sys.stderr  # Daemons replace it: see swarm.process.stderr.
         with contextlib.suppress(OSError):
-            self._logger.msg(message)
+            out.write(f"{message}\n")
+            out.flush()
 
     debug = info = warning = error = critical = exception = msg
 
