@@ -48,6 +48,7 @@ class LocalService:
 
     async def Info(self, _: local_pb2.InfoRequest, __: Context) -> local_pb2.InfoResponse:
         member = self._member
+        log_kind = await member.log_kind()
         containers = self._runtime.list()
         response = local_pb2.InfoResponse(
             version=version(),
@@ -73,7 +74,7 @@ class LocalService:
             response.node_id = info.node_id
             response.cluster_id = info.cluster_id
             response.manager = info.manager
-            response.log = self._member.log_kind
+            response.log = log_kind
             response.listen_addr = info.addresses.listen
             response.advertise_addr = info.addresses.advertise
             response.data_path_addr = info.addresses.data_path
@@ -144,7 +145,7 @@ class LocalService:
     async def SetMigration(
         self, request: local_pb2.SetMigrationRequest, _: Context
     ) -> local_pb2.SetMigrationResponse:
-        self._member.set_migration(request.notice, request.timeout)
+        await self._member.set_migration(request.notice, request.timeout)
         return local_pb2.SetMigrationResponse()
 
     async def PreferAddresses(

@@ -6,7 +6,6 @@ import asyncio
 import ipaddress
 import time
 from collections import Counter
-from pathlib import Path
 from typing import Final
 
 import structlog
@@ -19,7 +18,7 @@ from agent.flows.ledger import Loss
 from agent.networks import LocalNetworks
 from agent.places import HOST, RouterOrHost
 from agent.policy.rules import OUTBOUND_TABLE, TABLE
-from swarm.errors import HostError, NotFoundError, SwarmError
+from swarm.errors import NotFoundError, SwarmError
 from swarm.reports.facts import Facts
 from swarm.reports.flows import (
     CONTAINER,
@@ -60,12 +59,18 @@ class FlowRecorder:
         totals: connections since the agent started, by network id and verdict.
     """
 
-    def __init__(self, networks: LocalNetworks, dataplane: Dataplane, state_dir: Path) -> None:
+    def __init__(
+        self,
+        networks: LocalNetworks,
+        dataplane: Dataplane,
+        saved: state.State,
+        file: state.FlowsFile,
+    ) -> None:
         self.totals: Counter[tuple[str, str]] = Counter()
         self._networks = networks
         self._dataplane = dataplane
-        self._state_dir = state_dir
-        self._state = state.load(state_dir)
+        self._file = file
+        self._state = saved
         self._unsaved = False
         self._errors: dict[str, str] = {}
         self._reading = asyncio.Lock()
@@ -241,7 +246,7 @@ class FlowRecorder:
         return None
 
     def _save(self) -> None:
-        if not self._unsaved:
+        if not self._unsaved and not self._file.has_failed:
             return
         ledger = self._state.ledger
         used = {flow.key.network_id for flow in ledger} | ledger.losses.keys()
@@ -250,11 +255,8 @@ class FlowRecorder:
         self._state.tables = {
             key: table for key, table in self._state.tables.items() if key in present
         }
-        try:
-            state.save(self._state, self._state_dir)
-            self._unsaved = False
-        except HostError as error:
-            log.warning("flows.unsaved", reason=str(error))
+        self._file.save(self._state)
+        self._unsaved = False
 
 
 def _named(identity: Identity | None) -> tuple[str, str] | None:

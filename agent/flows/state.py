@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +21,7 @@ from swarm.api.overswarm.v1 import diagnostics_pb2  # noqa: F401  # registers th
 from swarm.errors import SwarmError
 from swarm.reports.facts import Facts
 from swarm.util import files
+from swarm.util.disk import DiskQueue, on_disk
 
 FILE: Final = "flows.json"
 
@@ -71,8 +73,30 @@ class _Saved:
     tables: dict[str, _SavedTable]
 
 
-def save(state: State, directory: Path) -> None:
-    """Write the state to the flows file, replacing it. Raises HostError on failure."""
+class FlowsFile:
+    """Loads and saves the recorder's state in ``directory``, and writes it through ``disk``."""
+
+    def __init__(self, directory: Path, disk: DiskQueue) -> None:
+        self._path = directory / FILE
+        self._disk = disk
+        self.has_failed = False
+        """Whether the last write has failed."""
+
+    async def load(self) -> State:
+        """Return the saved state, or an empty one if the file is missing or damaged."""
+        return await on_disk(_load, self._path)
+
+    def save(self, state: State) -> None:
+        """Replace the file in the background."""
+        self._disk.save("flows", partial(self._write, _snapshot(state)))
+
+    def _write(self, content: _Saved) -> None:
+        self.has_failed = True
+        files.write_json(self._path, content, indent=None)
+        self.has_failed = False
+
+
+def _snapshot(state: State) -> _Saved:
     flows = codec.dumps(Facts(flows=tuple(state.ledger)))
     tables = {}
     for network_id, table in state.tables.items():
@@ -80,14 +104,12 @@ def save(state: State, directory: Path) -> None:
         for verdict, cursor in table.cursors.items():
             counts = tuple(cursor.counts.items())
             saved.cursors[verdict] = cursor.total, cursor.accounted, cursor.checked, counts
-    content = _Saved(flows, state.ledger.losses, state.names, state.damaged, tables)
-    files.write_json(directory / FILE, content, indent=None)
+    return _Saved(flows, dict(state.ledger.losses), dict(state.names), state.damaged, tables)
 
 
-def load(directory: Path) -> State:
-    """Load the flow recorder's state, or return an empty one if the file is missing or damaged."""
+def _load(path: Path) -> State:
     try:
-        saved = files.load(_Saved, directory / FILE)
+        saved = files.load(_Saved, path)
         if saved is None:
             return State()
         state = State(names=saved.names, damaged=saved.damaged)

@@ -37,7 +37,7 @@ async def set_addresses(member: Member, options: AddressOptions) -> MemberInfo:
         elif member.damage:
             managers = member.other_managers()
             manager = managers[0] if managers else ""
-            info = member.state_dir.rebuild(await choose_addresses(options, manager))
+            info = await member.state_dir.rebuild(await choose_addresses(options, manager))
         else:
             raise PreconditionError(NOT_IN_SWARM)
         member.check_addresses.set()
@@ -96,7 +96,7 @@ async def move(member: Member, info: MemberInfo) -> None:
     """
     old = member.info
     if old is not None and follow.in_use(old.addresses) == follow.in_use(info.addresses):
-        member.state_dir.save(info)
+        await member.state_dir.save(info)
         member.info = info
         return
     log.info(
@@ -108,13 +108,13 @@ async def move(member: Member, info: MemberInfo) -> None:
     finally:
         await member.pause_running()
     member.run_dir.forget_gossip_name()
-    member.state_dir.save_nat_problem("")
-    member.state_dir.save(info)
+    member.state_dir.learn_nat_problem("")
+    await member.state_dir.save(info)
     member.info = info
     member.damage = ""
     member.address_problem = ""
     if member.manager is not None:
-        member.manager.reconfigure()
+        await member.manager.reconfigure()
 
 
 async def choose_addresses(options: AddressOptions, manager: str = "") -> Addresses:

@@ -71,7 +71,7 @@ async def init(member: Member, options: InitOptions) -> InitResult:
         options.cluster.check()
         addresses = await choose_addresses(options)
         async with _all_or_nothing(member):
-            member.state_dir.save_manager_config(init_config(options, addresses))
+            await member.state_dir.save_manager_config(init_config(options, addresses))
             await member.start_manager().ready(START_TIMEOUT)
             if options.spec:
                 await member.manager_client.apply_settings(options.spec)
@@ -101,8 +101,8 @@ async def restore(
             state = await asyncio.to_thread(backup.unseal, sealed, passphrase)
         addresses = await choose_addresses(options)
         async with _all_or_nothing(member):
-            member.state_dir.save_backup(state)
-            member.state_dir.save_manager_config(restore_config(options, addresses))
+            await member.state_dir.save_backup(state)
+            await member.state_dir.save_manager_config(restore_config(options, addresses))
             await member.start_manager().ready(max(START_TIMEOUT, member.min_timeout))
             # The other nodes do not know this manager. Those whose gossip keys still match
             # find it in gossip, and it sends all of them a notice.
@@ -113,10 +113,10 @@ async def restore(
 
 async def _enter_as_manager(member: Member, addresses: Addresses) -> MemberInfo:
     """Join the cluster that this node's own manager has just created or restored."""
-    config = member.state_dir.load_manager_config()
+    config = await member.state_dir.load_manager_config()
     for key in ("log", "log_cert", "host_routes"):  # the manager has them now
         config.pop(key, None)
-    member.state_dir.save_manager_config(config)
+    await member.state_dir.save_manager_config(config)
     credentials = await load_credentials(member.settings)
     return await _enter(member, credentials, addresses, addresses.manager)
 
@@ -131,20 +131,20 @@ async def _force_new_cluster(member: Member, options: AddressOptions) -> MemberI
     )
     if given != AddressOptions():
         info = await with_addresses(member, info, given)
-    config = member.state_dir.load_manager_config()
+    config = await member.state_dir.load_manager_config()
     key = b""
     await member.manager_started()
     with contextlib.suppress(SwarmError):  # a manager that is not running may not need a key
         key = await member.manager_client.unlock_key()
-    member.state_dir.save_manager_config({**config, "force_new_cluster": True})
+    await member.state_dir.save_manager_config({**config, "force_new_cluster": True})
     await member.stop()
     try:
         await move(member, info)
         await member.start_manager(key).ready(START_TIMEOUT)
     finally:
-        config = member.state_dir.load_manager_config()
-        member.state_dir.save_manager_config({**config, "force_new_cluster": False})
         member.start_running()
+        config = await member.state_dir.load_manager_config()
+        await member.state_dir.save_manager_config({**config, "force_new_cluster": False})
     return info
 
 
@@ -169,9 +169,9 @@ async def join(member: Member, options: JoinOptions) -> MemberInfo:
                     directory=member.settings.run_dir / "join",
                     availability=options.availability,
                 )
-            await member.save_credentials(credentials)
+            await member.state_dir.save_credentials(credentials)
             if is_manager(credentials):
-                member.state_dir.save_manager_config(join_config(addresses, [manager]))
+                await member.state_dir.save_manager_config(join_config(addresses, [manager]))
             return await _enter(member, credentials, addresses, manager)
 
 
@@ -188,9 +188,9 @@ async def _enter(
         manager=identity.role is Role.MANAGER,
         addresses=addresses,
     )
-    member.state_dir.save(info)
+    await member.state_dir.save(info)
     own = manager == addresses.manager
-    member.state_dir.save_managers((Peer(node_id=info.node_id if own else "", addr=manager),))
+    await member.state_dir.save_managers((Peer(node_id=info.node_id if own else "", addr=manager),))
     member.check_addresses.set()
     if info.manager and member.manager is None:
         await member.start_manager().ready(START_TIMEOUT)
@@ -233,7 +233,7 @@ async def _all_or_nothing(member: Member) -> AsyncIterator[None]:
     """Require an empty state directory, and undo the enclosed init or join if it fails."""
     if member.damage:
         raise PreconditionError(member.damage)
-    await asyncio.to_thread(member.state_dir.require_unused)
+    await member.state_dir.require_unused()
     try:
         yield
     except BaseException:

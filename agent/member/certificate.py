@@ -16,10 +16,9 @@ import grpc.aio
 
 from agent.config import Options
 from agent.member.manager_client import ManagerClient
-from agent.member.state import StateDirectory
 from agent.session.service import manager_error
 from swarm.api.docker.swarmkit import ca_pb2, ca_pb2_grpc, types_pb2
-from swarm.contract import VERSION_KEY
+from swarm.contract import CERTIFICATES, VERSION_KEY
 from swarm.errors import DeadlineError, PermissionDeniedError, PreconditionError, WireError
 from swarm.identity.authority import new_key_and_csr
 from swarm.identity.certs import Credentials, Role, certificates_untrusted, roots_untrusted
@@ -27,6 +26,7 @@ from swarm.identity.keystore import KeyStore, LockedError
 from swarm.model import IssuanceState, NodeAvailability
 from swarm.net.dialer import TlsDialer
 from swarm.release import version
+from swarm.util.disk import on_disk
 
 CALL_TIMEOUT: Final = 5.0
 """Timeout for one query of the CA, in seconds. Docker engines use the same."""
@@ -43,12 +43,12 @@ _ISSUED: Final = frozenset({IssuanceState.ISSUED, IssuanceState.ROTATE})
 
 async def load_credentials(settings: Options, unlock_key: bytes = b"") -> Credentials:
     """Read the certificate from disk; raise SwarmError if it is lost, damaged or locked."""
-    store = KeyStore(StateDirectory(settings.state_dir).certificates)
+    store = KeyStore(settings.state_dir / CERTIFICATES)
     try:
-        credentials = await asyncio.to_thread(store.load, unlock_key or None)
+        credentials = await on_disk(store.load, unlock_key or None)
     except LockedError:  # by autolock; the running manager has the key
         key = await ManagerClient(settings.run_dir).unlock_key()
-        credentials = await asyncio.to_thread(store.load, key)
+        credentials = await on_disk(store.load, key)
     if credentials is None or credentials.cert_pem is None:
         raise PreconditionError(
             f"the certificates of this node are missing from {store.directory}: "

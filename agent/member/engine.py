@@ -15,6 +15,7 @@ import structlog
 from agent.engines.host import HostEngine
 from agent.member.state import StateDirectory
 from swarm.errors import SwarmError
+from swarm.model import NodeDescription
 
 ASK_SECONDS: Final = 10.0
 """Interval for polling the engine, whose labels and plugins can change while it runs."""
@@ -28,9 +29,12 @@ class EngineWatcher:
     def __init__(self, engine: HostEngine, state_dir: StateDirectory) -> None:
         self._engine = engine
         self._state_dir = state_dir
-        self.facts = state_dir.load_engine()
         if self.facts.engine is not None and self.facts.engine.plugins:  # Podman lists none
             engine.expect_docker()
+
+    @property
+    def facts(self) -> NodeDescription:
+        return self._state_dir.engine
 
     async def run(self, changed: Callable[[], None]) -> None:
         """Call ``changed`` whenever the engine's state or description changes, until cancelled."""
@@ -53,7 +57,6 @@ class EngineWatcher:
             engine = await self._engine.require()
             facts = await engine.describe()
             if facts != self.facts:
-                self.facts = facts
-                self._state_dir.save_engine(facts)
+                self._state_dir.learn_engine(facts)
         except SwarmError as error:
             log.debug("engine.undescribed", reason=str(error))

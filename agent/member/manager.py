@@ -18,7 +18,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -36,6 +36,7 @@ from swarm.identity.keystore import KeyStore, LockedError
 from swarm.net.sockets import check_unix_path
 from swarm.settings.label_values import is_on
 from swarm.util.backoff import Backoff
+from swarm.util.disk import PATIENCE, on_disk
 
 BACKOFF_BASE: Final = 0.2
 BACKOFF_MAX: Final = 10.0
@@ -130,7 +131,7 @@ class ManagerProcess:
         run_dir: Path,
         log_level: str = "info",
         command: Sequence[str] | None = None,
-        configure: Callable[[], None] = lambda: None,
+        configure: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0),
     ) -> None:
         self._configure = configure
         self._is_outdated = False  # the process has an earlier configuration
@@ -155,6 +156,7 @@ class ManagerProcess:
         self._settled = asyncio.Event()  # the manager serves, or has ended
         self._unlock_key = ""
         self._unlocked = asyncio.Event()
+        self._has_read_key = asyncio.Event()
         self.removed = Watched(False)
         self.pid: int | None = None
         self.status = ""
@@ -191,6 +193,10 @@ class ManagerProcess:
         if self.is_starting:
             await wait_for(self._settled, within)
 
+    async def lock_checked(self) -> None:
+        """Wait until ``locked`` is known after the start of :meth:`run`, unless the disk hangs."""
+        await wait_for(self._has_read_key, PATIENCE)
+
     def unlock(self, key: str) -> None:
         """Start a locked manager with its unlock key (``SWMKEY-1-...``)."""
         self._unlock_key = key
@@ -199,12 +205,12 @@ class ManagerProcess:
         self._settled.clear()
         self._unlocked.set()
 
-    def reconfigure(self) -> None:
+    async def reconfigure(self) -> None:
         """Restart the manager with a new configuration, keeping it unlocked.
 
         Raise HostError if the configuration cannot be written.
         """
-        self._configure()
+        await self._configure()
         self._is_outdated = True
         self._restart_if_outdated()
 
@@ -226,11 +232,16 @@ class ManagerProcess:
             backoff = Backoff(BACKOFF_BASE, BACKOFF_MAX)
             while True:
                 began = loop.time()
+                lock = await self._find_lock()
                 process = await processes.adopt(self._pid_path)
                 if process is not None:
                     self._set_serving()  # it sent READY=1 to the earlier agent
-                elif not self._find_lock():
-                    process = self._start()
+                elif lock:
+                    self.status = self._failure = lock
+                    self.locked = True
+                    self._settled.set()
+                else:
+                    process = await self._start()
                 if process is not None:
                     await self._watch(process)
                 if self.removed.value:
@@ -283,30 +294,29 @@ class ManagerProcess:
         self._failure = ""
         self._settled.set()
 
-    def _find_lock(self) -> bool:
-        """Report the manager as locked if it could not read its private key; return whether it is.
+    async def _find_lock(self) -> str:
+        """Return why the manager could not read its private key, if it is locked.
 
         The process would find that out too, but until then it would seem to need no unlock key.
         """
-        if self._unlock_key:
-            return False
         try:
-            self._keystore.load()
+            if not self._unlock_key:
+                await on_disk(self._keystore.load)
         except LockedError as error:
-            self.status = self._failure = str(error)
-            self.locked = True
-            self._settled.set()
+            return str(error)
         except HostError:
             pass  # the manager reports or repairs damaged files
-        return self.locked
+        finally:
+            self._has_read_key.set()
+        return ""
 
-    def _start(self) -> processes.Process | None:
+    async def _start(self) -> processes.Process | None:
         self.status = ""
         self._settled.clear()
         key = self._unlock_key
         self._is_outdated = False
         try:
-            self._configure()
+            await self._configure()
             return processes.start(
                 [*self._command, "--unlock"] if key else self._command,
                 self._pid_path,

@@ -42,10 +42,10 @@ from swarm.errors import (
     UnavailableError,
 )
 from swarm.identity.certs import Credentials
-from swarm.identity.keystore import KeyStore
 from swarm.identity.unlock import format_unlock_key, parse_unlock_key
 from swarm.model import Peer
 from swarm.util.backoff import Backoff
+from swarm.util.disk import on_disk
 
 MANAGER_TIMEOUT: Final = 75.0
 """Timeout for an unlocked manager to become ready, in seconds. It keeps starting afterwards."""
@@ -175,7 +175,7 @@ class Member:
         self.changes = Changes()
         self._failure = ""
         self.damage = ""
-        self.migration = self.state_dir.load_migration()
+        self.migration = ""
         self.min_timeout = 0.0
         self.address_problem = ""
         self.crash_problem = ""
@@ -193,25 +193,31 @@ class Member:
         """
         self._companions = companions
         self.run_dir.prepare()
+        self.migration = await self.state_dir.load_migration()
+        await self.state_dir.load_learned()
         try:
-            self.info = self.state_dir.load()
+            self.info = await self.state_dir.load()
         except HostError as error:
             self.damage = (
                 f"{error}. To rebuild it, run 'swarm node set-address' with the address options "
                 "that this node joined with, if any; or run 'swarm leave --force' and join again"
             )
             log.warning("member.damaged", reason=self.damage)
-        async with self._group as group:
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(self.state_dir.disk.flush)
+            group = await stack.enter_async_context(self._group)
             group.create_task(self.engine.run())
             group.create_task(self._plugins.run())
             if self.info is not None:
                 log.info("member.resumed", node=self.info.node_id, cluster=self.info.cluster_id)
                 if self.info.manager:
                     self.start_manager()
-            elif self.damage and self.state_dir.has_manager:
+            elif self.damage and await self.state_dir.has_manager():
                 self.start_manager()  # the other managers may need its vote
             else:
                 await stop_orphan(self.settings.run_dir)
+            if self.manager is not None:
+                await self.manager.lock_checked()
             self.ready.set()
             await follow_host(self)
 
@@ -267,12 +273,11 @@ class Member:
         if self.manager is not None:
             await self.manager.started(STARTING_TIMEOUT)
 
-    @property
-    def log_kind(self) -> str:
-        """The manager's storage backend, ``raft`` or ``etcd``. Empty on a worker."""
+    async def log_kind(self) -> str:
+        """Return the manager's storage backend, ``raft`` or ``etcd``. Empty on a worker."""
         if self.info is None or not self.info.manager:
             return ""
-        return "etcd" if self.state_dir.has_log_in_etcd else "raft"
+        return "etcd" if await self.state_dir.has_log_in_etcd() else "raft"
 
     def _require_member(self, refusal: str = NOT_MEMBER) -> MemberInfo:
         if self.info is None:
@@ -352,11 +357,11 @@ class Member:
         state = await self.manager_client.export_state()
         return await asyncio.to_thread(backup.seal, state, passphrase)
 
-    def set_migration(self, notice: str, timeout: float = 0.0) -> None:
+    async def set_migration(self, notice: str, min_timeout: float = 0.0) -> None:
         """Record that a migration is in progress, or that it has ended if ``notice`` is empty."""
-        self.state_dir.save_migration(notice)
+        await self.state_dir.save_migration(notice)
         self.migration = notice
-        self.min_timeout = timeout
+        self.min_timeout = min_timeout
 
     async def leave(self, *, force: bool = False) -> None:
         """Leave the cluster and delete its local state.
@@ -370,13 +375,13 @@ class Member:
                 await self.reset()
                 return
             if self.migration and self.info is None and force:
-                self.set_migration("")
+                await self.set_migration("")
                 return
             info = self._require_member(NOT_IN_SWARM)
             if info.manager and not force:
                 await self.manager_started()
                 await self.manager_client.check_leave(
-                    info.node_id, majority=self.log_kind == "raft"
+                    info.node_id, majority=await self.log_kind() == "raft"
                 )
             if self.running is not None:
                 try:
@@ -424,7 +429,7 @@ class Member:
                 await self.running.leave()
             else:
                 await self._remove_stopped_dataplane()
-            await asyncio.to_thread(RuntimeFiles(self.settings.run_dir).remove)
+            await on_disk(RuntimeFiles(self.settings.run_dir).remove)
 
     async def reset(self) -> None:
         """Stop all cluster components, and delete their files and kernel objects.
@@ -461,8 +466,8 @@ class Member:
         self._failure = self.damage = self.address_problem = ""
         self._unlock_key = b""
         self._credentials = None
-        await asyncio.to_thread(RuntimeFiles(self.settings.run_dir).remove)
-        await asyncio.to_thread(self.state_dir.wipe)
+        await on_disk(RuntimeFiles(self.settings.run_dir).remove)
+        await self.state_dir.wipe()
         await asyncio.to_thread(self.run_dir.wipe)
 
     # -- finding the managers ----------------------------------------------------------------
@@ -477,10 +482,10 @@ class Member:
         async with self.changing:
             self._require_member(NOT_IN_SWARM)
             await self.pause_running()
-            known = [peer for peer in self.state_dir.load_managers() if peer.node_id]
-            self.state_dir.save_managers((*peers, *known))
+            known = [peer for peer in self.state_dir.managers if peer.node_id]
+            await self.state_dir.save_managers((*peers, *known))
             if self.manager is not None:
-                self.manager.reconfigure()
+                await self.manager.reconfigure()
         await self.wait_until_active(RECONNECT_TIMEOUT)
         if self.lifecycle is Lifecycle.LOCKED:
             raise PreconditionError(f"the addresses are saved, but {LOCKED}")
@@ -530,14 +535,14 @@ class Member:
                             stack.enter_context(self.running.session.urgently())
                         await self.changes.changed()
 
-    def _configure_manager(self) -> None:
+    async def _configure_manager(self) -> None:
         """Write this node's addresses and the other managers into ``manager.json``."""
+        config = await self.state_dir.load_manager_config()
         if self.info is not None:
-            config = self.state_dir.load_manager_config()
             current = current_config(config, self.info.addresses, self.other_managers())
             try:
                 if current != config:
-                    self.state_dir.save_manager_config(current)
+                    await self.state_dir.save_manager_config(current)
             except HostError as error:
                 # A full disk must not keep the manager from starting, unless its addresses are
                 # wrong.
@@ -546,7 +551,7 @@ class Member:
                 log.warning("manager.config.unsaved", reason=str(error))
 
     def other_managers(self) -> list[str]:
-        managers = self.state_dir.load_managers()
+        managers = self.state_dir.managers
         if self.info is not None:
             managers = self.info.others(managers)
         return [peer.addr for peer in managers]
@@ -574,17 +579,18 @@ class Member:
                 await asyncio.sleep(REJOIN_PAUSE)
                 async with self.changing:
                     if self.info and self.running and self.running.should_manage:
+                        credentials = self.running.credentials
                         # In this order, a crash in between only repeats the attempt.
-                        self._configure_join(self.info.addresses)
-                        self.state_dir.wipe_log()
+                        await self._configure_join(self.info.addresses)
+                        await self.state_dir.wipe_log()
                         # As after any promotion, the key is unlocked until the manager has joined.
-                        await self.save_credentials(self.running.credentials)
+                        await self.state_dir.save_credentials(credentials)
                         break
             log.info("manager.rejoining")
 
-    def _configure_join(self, addresses: Addresses) -> None:
-        managers = [peer.addr for peer in self.state_dir.load_managers()]
-        self.state_dir.save_manager_config(join_config(addresses, managers))
+    async def _configure_join(self, addresses: Addresses) -> None:
+        managers = [peer.addr for peer in self.state_dir.managers]
+        await self.state_dir.save_manager_config(join_config(addresses, managers))
 
     async def _stop_manager(self) -> None:
         await cancel(self._manager_task)
@@ -600,25 +606,22 @@ class Member:
         manager = is_manager(credentials)
         if info is None or manager is info.manager:
             if not manager:  # else the manager process has written the files
-                await self.save_credentials(credentials)
+                await self.state_dir.save_credentials(credentials)
             return
         async with self.changing:
             info = dataclasses.replace(info, manager=manager)
             if manager:
-                self._configure_join(info.addresses)
+                await self._configure_join(info.addresses)
             else:
                 await self._stop_manager()  # it owns the certificate files while it runs
-            await self.save_credentials(credentials)
-            self.state_dir.save(info)
+            await self.state_dir.save_credentials(credentials)
+            await self.state_dir.save(info)
             self.info = info
             if manager:
                 self.start_manager()
             else:
-                await asyncio.to_thread(self.state_dir.wipe_manager)
+                await self.state_dir.wipe_manager()
             log.info("member.role.changed", manager=manager)
-
-    async def save_credentials(self, credentials: Credentials) -> None:
-        await asyncio.to_thread(KeyStore(self.state_dir.certificates).save, credentials)
 
     # -- session, networks and gossip --------------------------------------------------------
 
@@ -669,6 +672,7 @@ class Member:
             self.settings,
             self.info,
             credentials,
+            state_dir=self.state_dir,
             dns=self._dns,
             esp_socket=self._esp_socket,
             runtime=self._runtime,

@@ -23,7 +23,7 @@ from agent.member.state import StateDirectory
 from agent.watched import wait_for
 from swarm.api.overswarm.v1 import reachability_pb2, reachability_pb2_grpc
 from swarm.contract import GOSSIP_PORT
-from swarm.errors import HostError, InvalidArgumentError, SwarmError
+from swarm.errors import InvalidArgumentError, SwarmError
 from swarm.net.dialer import TlsDialer
 from swarm.reports.problems import status_message
 
@@ -73,9 +73,6 @@ class NatCheck:
         dialer: connects to managers.
         managers: returns the other managers as ``host:port``.
         changed: is called when ``problem`` has changed.
-
-    Attributes:
-        problem: what is wrong and what to do; empty if nothing is known to be wrong.
     """
 
     def __init__(
@@ -92,7 +89,11 @@ class NatCheck:
         self._managers = managers
         self._changed = changed
         self._due = asyncio.Event()
-        self.problem = state_dir.load_nat_problem()
+
+    @property
+    def problem(self) -> str:
+        """What is wrong and what to do; empty if nothing is known to be wrong."""
+        return self._state_dir.nat_problem
 
     def session_opened(self, source: str) -> None:
         """Schedule a check if a new session suggests NAT.
@@ -161,11 +162,9 @@ class NatCheck:
         return explain(self._addresses, str(source)) if answer.error else ""
 
     def _set_problem(self, problem: str) -> None:
-        has_changed = problem != self.problem
-        self.problem = problem  # an equal message that was read from disk has no separate remedy
-        if has_changed:
+        if problem == self.problem:
+            # An equal message that was read from disk has no separate remedy.
+            self._state_dir.nat_problem = problem
+        else:
+            self._state_dir.learn_nat_problem(problem)
             self._changed()
-            try:
-                self._state_dir.save_nat_problem(problem)
-            except HostError as error:
-                log.warning("nat.unsaved", reason=str(error))

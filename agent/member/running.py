@@ -20,6 +20,7 @@ from agent.dataplane.drivers import hardened_port
 from agent.dns.service import DnsService
 from agent.engines.plugins import Plugins
 from agent.flows import FlowRecorder
+from agent.flows.state import FlowsFile
 from agent.gossip import Gossip
 from agent.images.fetcher import ImageFetcher
 from agent.keeper.keeper import SocketKeeper
@@ -92,6 +93,7 @@ class RunningMember:
         settings: the daemon's settings.
         info: identity, role and addresses of this node.
         credentials: certificate of this node.
+        state_dir: the state directory, with what the node has learned so far.
         dns: name server of the containers.
         runtime: containers of the daemon.
         plugins: connect container engines to the networks.
@@ -118,6 +120,7 @@ class RunningMember:
         info: MemberInfo,
         credentials: Credentials,
         *,
+        state_dir: StateDirectory,
         dns: DnsService,
         runtime: Runtime,
         plugins: Plugins,
@@ -134,7 +137,7 @@ class RunningMember:
         self._parts = parts
         self._settings = settings
         self._info = info
-        self._state_dir = StateDirectory(settings.state_dir)
+        self._state_dir = state_dir
         self._run_dir = RunDirectory(settings.run_dir)
         self._dns = dns
         self._keeper = keeper
@@ -160,7 +163,7 @@ class RunningMember:
         self._nat = NatCheck(
             info.addresses, self._state_dir, self._dialer, self._other_managers, changes.notify
         )
-        managers = info.others(self._state_dir.load_managers())
+        managers = info.others(state_dir.managers)
         if info.manager:
             managers += (Peer(node_id=info.node_id, addr=info.addresses.manager),)
         self.session = Session(
@@ -420,6 +423,8 @@ class RunningMember:
         # behind belong to them.
         await self._install_ipsec_keys(dataplane)
         group.create_task(self._follow_ipsec_keys(dataplane))
+        flows_file = FlowsFile(self._settings.state_dir, self._state_dir.disk)
+        recorded = await flows_file.load()
         await self._dns.ready.wait()
         service = NetworkService(
             vtep=vtep,
@@ -431,7 +436,7 @@ class RunningMember:
             keeper=self._keeper,
         )
         networks = service.networks
-        self.flows = self._parts.flows(networks.local, dataplane, self._settings.state_dir)
+        self.flows = self._parts.flows(networks.local, dataplane, recorded, flows_file)
         group.create_task(self.flows.run())
         group.create_task(service.run())
         await networks.local.restored.wait()
@@ -525,7 +530,7 @@ class RunningMember:
             case NodesRemoved() if self.networks is not None:
                 self.networks.local.exchange.nodes_removed(event.addresses)
             case ManagersChanged():
-                self._state_dir.save_managers(event.peers)
+                self._state_dir.learn_managers(event.peers)
             case RootOffered():
                 self._renewer.offer_root(event.root_pem)
             case RenewalDemanded():

@@ -29,14 +29,15 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import ipaddress
 import os
 import re
 import shutil
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 import structlog
 
@@ -55,8 +56,10 @@ from swarm.contract import (
     RAFT,
 )
 from swarm.errors import HostError, PreconditionError, SwarmError
+from swarm.identity.certs import Credentials
 from swarm.identity.keystore import KeyStore
 from swarm.model import EncryptionKey, Node, NodeDescription, Peer
+from swarm.util.disk import DiskQueue
 from swarm.util.files import (
     from_json,
     load,
@@ -77,6 +80,9 @@ NAT_FILE: Final = "unreachable"
 
 _ORIGIN: Final = ("detected", "listen_interface", "advertise_interface", "data_path_interface")
 _GOSSIP_NAME: Final = re.compile(r"(?=.*[a-f])[0-9a-f]{12}")
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 log = structlog.get_logger(component="state")
 
@@ -115,25 +121,55 @@ class _StoredSession:
     node: bytes | None
 
 
+def _queued(
+    method: Callable[Concatenate[StateDirectory, P], T],
+) -> Callable[Concatenate[StateDirectory, P], Coroutine[Any, Any, T]]:
+    """Turn a blocking method of StateDirectory into a coroutine that runs it in the disk queue."""
+
+    @functools.wraps(method)
+    async def call(directory: StateDirectory, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await directory.disk.run(method, directory, *args, **kwargs)
+
+    return call
+
+
 class StateDirectory:
-    """The state directory. Every method raises HostError if a file cannot be read or written."""
+    """The state directory. Its coroutines raise HostError if a file cannot be read or written.
+
+    What a running node learns is kept in memory and saved in the background, so that a hanging disk
+    holds up only changes of the membership. :meth:`load_learned` reads it.
+
+    Attributes:
+        disk: runs the reads and writes in order, so that none of them follows :meth:`wipe`.
+        managers: the known managers.
+        engine: the last known information about the container engine.
+        nat_problem: why NAT keeps other nodes from reaching this one, if it does.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self.disk = DiskQueue()
+        self.managers: tuple[Peer, ...] = ()
+        self.engine = NodeDescription()
+        self.nat_problem = ""
+        self._has_log_in_etcd = False
+        self._probes = DiskQueue()
 
     @property
     def certificates(self) -> Path:
         return self.path / CERTIFICATES
 
-    @property
-    def has_log_in_etcd(self) -> bool:
-        """Whether this manager's log is in etcd instead of on its disk."""
-        return (self.path / RAFT / ETCD_STATE).exists()
+    async def has_log_in_etcd(self) -> bool:
+        """Return whether this manager's log is in etcd, or the last answer if the disk hangs."""
+        exists = (self.path / RAFT / ETCD_STATE).exists
+        self._has_log_in_etcd = await self._probes.read(exists, self._has_log_in_etcd)
+        return self._has_log_in_etcd
 
-    @property
+    @_queued
     def has_manager(self) -> bool:
         return (self.path / MANAGER_CONFIG).exists()
 
+    @_queued
     def load(self) -> MemberInfo | None:
         """Load the stored membership, or return None if the node is not part of a cluster."""
         if not (self.path / NODE_FILE).exists():
@@ -153,16 +189,18 @@ class StateDirectory:
             raise HostError(f"{self.path / NODE_FILE} is damaged: {error}") from error
         return info
 
+    @_queued
     def rebuild(self, addresses: Addresses) -> MemberInfo:
         """Reconstruct a damaged membership from this node's certificate."""
         identity = KeyStore(self.certificates).identity()
         return MemberInfo(
             node_id=identity.node_id,
             cluster_id=identity.cluster_id,
-            manager=self.has_manager,
+            manager=(self.path / MANAGER_CONFIG).exists(),
             addresses=addresses,
         )
 
+    @_queued
     def save(self, info: MemberInfo) -> None:
         content = dataclasses.asdict(info)
         origin = {key: content["addresses"].pop(key) for key in _ORIGIN}
@@ -184,11 +222,16 @@ class StateDirectory:
             log.warning("state.origin.damaged", detail=str(error))
             return {"detected": False}
 
-    def load_managers(self) -> tuple[Peer, ...]:
-        """Load the known managers.
+    @_queued
+    def load_learned(self) -> None:
+        """Load ``managers``, ``engine`` and ``nat_problem``. Damaged files count as empty."""
+        self.managers = self._load_managers()
+        with contextlib.suppress(OSError, SwarmError):
+            self.engine = codec.loads(NodeDescription, (self.path / ENGINE_FILE).read_bytes())
+        with contextlib.suppress(OSError):
+            self.nat_problem = (self.path / NAT_FILE).read_text(encoding="utf-8", errors="replace")
 
-        A damaged file counts as empty, because the next session replaces it.
-        """
+    def _load_managers(self) -> tuple[Peer, ...]:
         try:
             peers = load(tuple[Peer, ...], self.path / MANAGERS_FILE) or ()
             for peer in peers:
@@ -198,29 +241,34 @@ class StateDirectory:
             return ()
         return peers
 
-    def save_managers(self, peers: tuple[Peer, ...]) -> None:
-        write_json(self.path / MANAGERS_FILE, peers, durable=True)
+    async def save_managers(self, peers: tuple[Peer, ...]) -> None:
+        """Set the known managers, and wait until they are on disk."""
+        self.managers = peers
+        await self.disk.run(self._write_managers)
 
-    def load_engine(self) -> NodeDescription:
-        """Load the cached engine information. It is empty if the file is missing or damaged."""
-        with contextlib.suppress(OSError, SwarmError):
-            return codec.loads(NodeDescription, (self.path / ENGINE_FILE).read_bytes())
-        return NodeDescription()
+    def learn_managers(self, peers: tuple[Peer, ...]) -> None:
+        self.managers = peers
+        self.disk.save("managers", self._write_managers)
 
-    def save_engine(self, facts: NodeDescription) -> None:
-        replace_file(self.path / ENGINE_FILE, codec.dumps(facts), durable=True)
+    def _write_managers(self) -> None:
+        write_json(self.path / MANAGERS_FILE, self.managers, durable=True)
 
-    def load_nat_problem(self) -> str:
-        with contextlib.suppress(OSError):
-            return (self.path / NAT_FILE).read_text(encoding="utf-8", errors="replace")
-        return ""
+    def learn_engine(self, facts: NodeDescription) -> None:
+        self.engine = facts
+        content = codec.dumps(facts)
+        self.disk.save(
+            "engine", lambda: replace_file(self.path / ENGINE_FILE, content, durable=True)
+        )
 
-    def save_nat_problem(self, problem: str) -> None:
-        if problem:
-            replace_file(self.path / NAT_FILE, problem.encode())
-        else:
-            (self.path / NAT_FILE).unlink(missing_ok=True)
+    def learn_nat_problem(self, problem: str) -> None:
+        self.nat_problem = problem
+        self.disk.save("nat", lambda: _replace_or_delete(self.path / NAT_FILE, problem))
 
+    @_queued
+    def save_credentials(self, credentials: Credentials) -> None:
+        KeyStore(self.certificates).save(credentials)
+
+    @_queued
     def load_manager_config(self) -> dict[str, Any]:
         """Load the manager's configuration.
 
@@ -233,13 +281,16 @@ class StateDirectory:
             return {}
         return content if isinstance(content, dict) else {}
 
+    @_queued
     def save_manager_config(self, config: Mapping[str, Any]) -> None:
         write_json(self.path / MANAGER_CONFIG, config, durable=True)
 
+    @_queued
     def save_backup(self, state: bytes) -> None:
         """Save the state of a cluster, which the manager restores and then deletes."""
         replace_file(self.path / BACKUP, state, durable=True)
 
+    @_queued
     def load_migration(self) -> str:
         """Return the notice of an unfinished migration, or an empty string if there is none."""
         try:
@@ -247,6 +298,7 @@ class StateDirectory:
         except OSError:
             return ""
 
+    @_queued
     def save_migration(self, notice: str) -> None:
         """Save the notice of an unfinished migration, or delete it if ``notice`` is empty.
 
@@ -254,10 +306,9 @@ class StateDirectory:
         """
         if notice:
             private_directory(self.path)
-            replace_file(self.path / MIGRATION_FILE, notice.encode(), durable=True)
-        else:
-            (self.path / MIGRATION_FILE).unlink(missing_ok=True)
+        _replace_or_delete(self.path / MIGRATION_FILE, notice)
 
+    @_queued
     def require_unused(self) -> None:
         """Create the directory, or raise PreconditionError if it contains files.
 
@@ -271,11 +322,15 @@ class StateDirectory:
                 "use another one, or remove what is left of an earlier cluster"
             )
 
+    @_queued
     def wipe(self) -> None:
         """Delete everything in the state directory except the migration notice.
 
         ``node.json`` goes first, so that a crash cannot leave an incomplete membership.
         """
+        self.managers = ()
+        self.engine = NodeDescription()
+        self.nat_problem = ""
         (self.path / NODE_FILE).unlink(missing_ok=True)
         if not self.path.exists():
             return
@@ -285,13 +340,15 @@ class StateDirectory:
             elif entry.name != MIGRATION_FILE:
                 entry.unlink(missing_ok=True)
 
+    @_queued
     def wipe_manager(self) -> None:
         """Delete the files of the manager process after a demotion."""
         with contextlib.suppress(OSError):
             os.utime(self.path / IMAGES)  # starts their retention period; see agent.images.fetcher
         (self.path / MANAGER_CONFIG).unlink(missing_ok=True)
-        self.wipe_log()
+        shutil.rmtree(self.path / RAFT, ignore_errors=True)
 
+    @_queued
     def wipe_log(self) -> None:
         """Delete the manager's copy of the log."""
         shutil.rmtree(self.path / RAFT, ignore_errors=True)
@@ -406,6 +463,16 @@ class RunDirectory:
         lan_files(self.path).wipe()
         for name in ("session.json", "former-nodes", "gossip", "members.json"):
             (self.path / name).unlink(missing_ok=True)
+
+
+def _replace_or_delete(path: Path, text: str) -> None:
+    if text:
+        replace_file(path, text.encode(), durable=True)
+        return
+    try:
+        path.unlink(missing_ok=True)
+    except OSError as error:
+        raise HostError(f"cannot delete {path}: {error.strerror}") from error
 
 
 def _address(host: str, port: int) -> tuple[str, int]:

@@ -74,7 +74,7 @@ def _run(flags: Namespace, workload: Workload, node: Subject, findings: Findings
     if findings.has_errors:
         return
     if flags.state_dir:
-        StateDirectory(flags.state_dir).require_unused()
+        asyncio.run(StateDirectory(flags.state_dir).require_unused())
     host.warn_of_overlaps(workload.networks.values(), findings)
     host.leave_host(settings, flags.scratch)
     options = replace(

@@ -147,7 +147,7 @@ async def test_a_manager_with_an_encrypted_key_is_locked_from_the_start(tmp_path
     KeyStore(tmp_path / CERTIFICATES).save(credentials(), bytes(32))
     manager = _make(tmp_path, "if '--unlock' in sys.argv:\n    say('READY=1')\ntime.sleep(60)\n")
     async with _running(manager):
-        await asyncio.sleep(0)
+        await manager.lock_checked()
         assert (manager.locked, manager.is_starting, manager.pid) == (True, False, None)
         assert "swarm unlock" in manager.problem
         manager.unlock("SWMKEY-1-x")

@@ -30,6 +30,7 @@ from agent.diagnostics.answers import Answers
 from agent.dns.names import NameTable
 from agent.dns.service import DnsService
 from agent.flows import FlowRecorder
+from agent.flows.state import FlowsFile
 from agent.gossip import ChangeKind, TableChange
 from agent.networks import AttachRequest, NetworkService, ServiceConfig
 from agent.networks.attachment import Stage
@@ -45,6 +46,7 @@ from swarm.linux import nftables
 from swarm.linux.netns import NetnsDirectory, in_netns, in_new_netns, own_netns
 from swarm.reports.facts import Question
 from swarm.settings.policy import ALLOW, MODE, OUTBOUND
+from swarm.util.disk import DiskQueue
 
 PATIENCE = 60.0
 
@@ -158,7 +160,8 @@ class Host:
                     node=model.Node(id=self.node_name, attachments=(ingress,)),
                 )
                 self.networks = service.networks
-                flows = FlowRecorder(self.networks.local, self.plane, run_dir)
+                file = FlowsFile(run_dir, DiskQueue())
+                flows = FlowRecorder(self.networks.local, self.plane, await file.load(), file)
                 group.create_task(service.run())
                 await self.networks.local.restored.wait()
                 self.networks.local.set_gossip(self)

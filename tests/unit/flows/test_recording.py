@@ -8,6 +8,7 @@ from support.samples.flows import flow
 from agent.flows import ledger, state
 from agent.flows.cursor import Count, Cursor, Element
 from agent.flows.ledger import Ledger, Loss
+from swarm.util.disk import DiskQueue
 
 A, B = Element("10.0.1.2", "10.0.1.3", "tcp", 80), Element("10.0.1.2", "10.0.1.4", "tcp", 80)
 
@@ -71,23 +72,30 @@ def test_the_flow_that_was_idle_longest_makes_room():
     assert flows.losses["blue"].connections == 1
 
 
-def test_flows_and_cursors_survive_a_restart(tmp_path):
+async def restarted(saved: state.State, directory) -> state.State:
+    """Save the state, and return it as the next daemon loads it."""
+    disk = DiskQueue()
+    file = state.FlowsFile(directory, disk)
+    file.save(saved)
+    await disk.run(int)  # follows the write
+    return await file.load()
+
+
+async def test_flows_and_cursors_survive_a_restart(tmp_path):
     saved = state.State(
         names={"blue": "b"}, tables={"blue": state.TableCursors("reader-1", {"allowed": Cursor()})}
     )
     saved.ledger.add(flow("api db 5432/tcp allowed", 3, last=7))
     saved.ledger.lose("blue", 4, 5)
     advance(saved.tables["blue"].cursors["allowed"], 3, {A: 3}, 10)
-    state.save(saved, tmp_path)
-    loaded = state.load(tmp_path)
+    loaded = await restarted(saved, tmp_path)
     assert (list(loaded.ledger), loaded.ledger.losses) == (list(saved.ledger), saved.ledger.losses)
     assert (loaded.names, loaded.tables) == (saved.names, saved.tables)
 
 
 @pytest.mark.parametrize("content", ["", "[]", '{"flows": "?"}', '{"flows": "", "losses": 1}'])
-def test_a_damaged_file_is_reported_as_a_loss(tmp_path, content):
+async def test_a_damaged_file_is_reported_as_a_loss(tmp_path, content):
     (tmp_path / state.FILE).write_text(content)
-    loaded = state.load(tmp_path)
+    loaded = await state.FlowsFile(tmp_path, DiskQueue()).load()
     assert (len(loaded.ledger), loaded.damaged > 0) == (0, True)
-    state.save(loaded, tmp_path)
-    assert state.load(tmp_path).damaged == loaded.damaged
+    assert (await restarted(loaded, tmp_path)).damaged == loaded.damaged

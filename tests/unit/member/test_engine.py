@@ -58,8 +58,11 @@ def test_malformed_answer(info):
 
 
 async def test_labels_are_kept_while_the_engine_is_away(tmp_path):
+    earlier = StateDirectory(tmp_path)
+    earlier.learn_engine(engine_facts(INFO, []))
+    await earlier.load()  # follows the write
     state = StateDirectory(tmp_path)
-    state.save_engine(engine_facts(INFO, []))
+    await state.load_learned()
     engine = HostEngine(tmp_path / "no.sock")
     watcher = EngineWatcher(engine, state)
     await first_of(engine.run(), watcher.refresh())

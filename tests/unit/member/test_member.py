@@ -70,6 +70,9 @@ class FakeManagerProcess:
     async def started(self, _: float) -> None:
         pass
 
+    async def lock_checked(self) -> None:
+        pass
+
     async def run(self) -> None:
         await asyncio.get_running_loop().create_future()
 
@@ -108,9 +111,9 @@ def _fakes(monkeypatch: pytest.MonkeyPatch) -> None:
 async def restarted(tmp_path: Path, *, manager: bool, role: Role | None) -> AsyncIterator[Member]:
     """Run a member that finds this state and certificate on disk, and wait until it is active."""
     state = StateDirectory(tmp_path / "state")
-    state.require_unused()
-    state.save(dataclasses.replace(INFO, manager=manager))
-    state.save_managers((Peer(node_id="m", addr="192.0.2.9:2377"),))
+    await state.require_unused()
+    await state.save(dataclasses.replace(INFO, manager=manager))
+    await state.save_managers((Peer(node_id="m", addr="192.0.2.9:2377"),))
     if manager:
         (state.path / "raft").mkdir()
     if role is not None:
@@ -229,7 +232,7 @@ async def test_a_caller_that_gives_up_leaves_no_half_member(tmp_path, monkeypatc
         may_end.set()
         await asyncio.wait({leaving})
         assert member.lifecycle is Lifecycle.INACTIVE
-        assert StateDirectory(tmp_path / "state").load() is None
+        assert await StateDirectory(tmp_path / "state").load() is None
 
 
 @pytest.mark.parametrize("is_removed", [True, False])
@@ -264,6 +267,7 @@ async def test_only_the_member_reports_a_lost_address(tmp_path: Path) -> None:
         Options(state_dir=tmp_path / "state", run_dir=tmp_path / "run", hostname="h1"),
         INFO,
         credentials(Role.WORKER),
+        state_dir=StateDirectory(tmp_path / "state"),
         dns=None,
         runtime=None,
         plugins=SimpleNamespace(engine=None),

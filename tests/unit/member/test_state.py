@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import os
 import stat
+import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,6 +16,7 @@ from agent.member.address import Addresses
 from agent.member.state import MemberInfo, RunDirectory, SavedSession, StateDirectory
 from swarm.errors import HostError, PreconditionError
 from swarm.model import EncryptionKey, Node, Peer
+from swarm.util.disk import on_disk
 
 STATE = MemberInfo(
     node_id="n1",
@@ -24,48 +28,69 @@ STATE = MemberInfo(
 )
 
 
-def test_saved_membership_is_loaded(tmp_path: Path) -> None:
+async def test_saved_membership_is_loaded(tmp_path: Path) -> None:
     state = StateDirectory(tmp_path)
-    assert state.load() is None
-    state.save(STATE)
-    state.save_managers((Peer(node_id="m", addr="192.0.2.1:2377"),))
-    assert state.load() == STATE
-    assert state.load_managers() == (Peer(node_id="m", addr="192.0.2.1:2377"),)
+    assert await state.load() is None
+    await state.save(STATE)
+    await state.save_managers((Peer(node_id="m", addr="192.0.2.1:2377"),))
+    assert await state.load() == STATE
+    restarted = StateDirectory(tmp_path)
+    await restarted.load_learned()
+    assert restarted.managers == (Peer(node_id="m", addr="192.0.2.1:2377"),)
     assert '"node_id": "m"' in (tmp_path / "state.json").read_text()
 
 
-def test_membership_stays_readable_for_the_previous_release(tmp_path: Path) -> None:
+async def test_membership_stays_readable_for_the_previous_release(tmp_path: Path) -> None:
     """It rejects unknown keys, and users go back to it if an upgrade fails."""
     state = StateDirectory(tmp_path)
     info = replace(STATE, addresses=replace(STATE.addresses, advertise_interface="eth0"))
-    state.save(info)
-    assert state.load() == info
+    await state.save(info)
+    assert await state.load() == info
     saved = json.loads((tmp_path / "node.json").read_text())
     assert saved["addresses"].keys() == {"listen", "advertise", "advertise_port", "data_path"}
     (tmp_path / "origin.json").write_text("")
-    assert state.load() == replace(STATE, addresses=replace(STATE.addresses, detected=False))
+    assert await state.load() == replace(STATE, addresses=replace(STATE.addresses, detected=False))
 
 
-def test_error_for_a_damaged_membership_has_the_file_name(tmp_path: Path) -> None:
+async def test_error_for_a_damaged_membership_has_the_file_name(tmp_path: Path) -> None:
     (tmp_path / "node.json").write_text("{")
     with pytest.raises(HostError, match=r"node\.json"):
-        StateDirectory(tmp_path).load()
+        await StateDirectory(tmp_path).load()
 
 
-def test_directory_with_other_files_is_rejected(tmp_path: Path) -> None:
+async def test_directory_with_other_files_is_rejected(tmp_path: Path) -> None:
     """Leaving the cluster would delete them."""
     (tmp_path / "precious").write_text("x")
     with pytest.raises(PreconditionError, match="precious"):
-        StateDirectory(tmp_path).require_unused()
+        await StateDirectory(tmp_path).require_unused()
 
 
-def test_wipe_leaves_an_empty_directory(tmp_path: Path) -> None:
+async def test_wipe_leaves_an_empty_directory(tmp_path: Path) -> None:
     state = StateDirectory(tmp_path)
-    state.save(STATE)
+    await state.save(STATE)
     (tmp_path / "raft").mkdir()
     (tmp_path / "raft" / "log").write_text("x")
-    state.wipe()
-    assert list(tmp_path.iterdir()) == []
+    await state.wipe()
+    assert not await on_disk(os.listdir, tmp_path)
+
+
+async def test_a_hanging_disk_neither_delays_what_the_node_learns_nor_undoes_a_wipe(
+    tmp_path: Path,
+) -> None:
+    state = StateDirectory(tmp_path)
+    recovery = threading.Event()
+    state.disk.save("other", recovery.wait)
+    managers = (Peer(node_id="m", addr="192.0.2.1:2377"),)
+    state.learn_managers(managers)
+    state.learn_nat_problem("behind NAT")
+    assert (state.managers, state.nat_problem) == (managers, "behind NAT")
+    assert not await state.has_log_in_etcd()
+    wiping = asyncio.create_task(state.wipe())
+    await asyncio.sleep(0)
+    recovery.set()
+    await wiping
+    await state.require_unused()
+    assert (state.managers, state.nat_problem) == ((), "")
 
 
 def test_session_with_its_keys_is_readable_only_by_root(tmp_path: Path) -> None:
