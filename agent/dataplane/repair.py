@@ -33,7 +33,6 @@ from agent.processes import readable
 from agent.watched import next_poll
 from swarm.errors import NotFoundError, SwarmError
 from swarm.linux.libc import malloc_trim
-from swarm.linux.nftables import Nftables
 
 CONTAINERS_PER_STEP: Final = 32
 """Maximum number of container interfaces checked in one call to the worker thread.
@@ -142,14 +141,6 @@ class Repairs:
         elif not isinstance(place, ContainerNetns):
             own = await self._check(partial(Reconciler.check_router, may_skip=may_skip), place)
 
-        def check_tables(reconciler: Reconciler) -> tuple[int, list[str]]:
-            result = reconciler.tables.check(place, force=force or own.drift > 0)
-            if not force:
-                # After an error the network is gone, or ``own`` has the same error.
-                with contextlib.suppress(SwarmError):
-                    reconciler.run_in(place, Nftables.drop_cache)
-            return result
-
         def correct_half_closed(reconciler: Reconciler) -> None:
             if reconciler.tables.has_companion(place):  # the timeouts table
                 with contextlib.suppress(NotFoundError):  # the network is gone
@@ -157,7 +148,9 @@ class Repairs:
 
         if not force:
             own += await self._check(correct_half_closed)
-        restored, failures = await self._worker.call(check_tables)
+        restored, failures = await self._worker.call(
+            lambda node: node.tables.check(place, force=force or own.drift > 0)
+        )
         if force or own.drift or restored:
             for callback in self.watchers:
                 callback(place)
@@ -207,7 +200,7 @@ class Repairs:
         while True:
             await asyncio.sleep(self._settings.check_interval)
             await self.check(may_skip=True)
-            await self._check(lambda _: malloc_trim())  # libnftables has freed several MiB
+            await self._check(lambda _: malloc_trim())  # Large listings have been freed.
 
     async def _poll(self, kernel: Kernel) -> None:
         """Periodically restore sysctls and namespace files, and expire reset connections."""

@@ -7,14 +7,24 @@ and the file at ``Held.path`` contains the commands that create it.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import socket
 from pathlib import Path
+from typing import Final
+
+import structlog
 
 from agent.keeper.protocol import Held
 from agent.linux.subscription import receive
 from agent.processes import readable
-from swarm.linux.nftables import Nftables, NftablesError
+from swarm.errors import HostError
+from swarm.linux.nftables import LibraryCrashError, Nftables, NftablesError
+
+RETRY_DELAY: Final = 2.0
+"""Seconds between attempts while libnftables is unusable."""
+
+log = structlog.get_logger(component="keeper")
 
 
 async def table_changed(subscription: socket.socket, table: str) -> None:
@@ -36,9 +46,19 @@ async def restore_table(held: Held) -> None:
             listing = nft.list_table(*held.key.split()) or ()
             return [item["rule"]["expr"] for item in listing if "rule" in item]
 
+        def restore() -> None:
+            with contextlib.suppress(LibraryCrashError):  # A newer nft has added a rule.
+                if written and rules() == written:
+                    return
+            nft.run(Path(held.path).read_text(encoding="ascii"))
+            written[:] = rules()
+
         while True:
-            with contextlib.suppress(NftablesError):  # A concurrent transaction interfered.
-                if not written or rules() != written:
-                    nft.run(Path(held.path).read_text(encoding="ascii"))  # noqa: ASYNC240  # tmpfs
-                    written = rules()
-            await table_changed(held.sockets[0], held.key)
+            try:
+                with contextlib.suppress(NftablesError):  # A concurrent transaction interfered.
+                    await asyncio.to_thread(restore)
+            except HostError as error:
+                log.warning("allowlists.unrestored", reason=str(error))
+                await asyncio.sleep(RETRY_DELAY)
+            else:
+                await table_changed(held.sockets[0], held.key)

@@ -33,11 +33,11 @@ def read(nft: Nftables, table: Table) -> Listing | None:
     family, name = table.name.split()
     if table.sets or not table.logs:
         return nft.list_table(family, name)
-    chains = [item["chain"] for item in nft.query(f"list chains {family}") if "chain" in item]
+    if not nft.has_table(family, name):
+        return None
     listing: Listing = []
-    for chain in chains:
-        if chain["table"] == name:
-            listing += nft.query(f"list chain {table.name} {chain['name']}")
+    for chain in sorted(nft.chains(family, name)):
+        listing += nft.query(f"list chain {table.name} {chain}")
     return listing or None
 
 

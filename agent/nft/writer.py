@@ -185,7 +185,7 @@ class TableWriter:
         """Delete a table if it exists, even if this writer did not write it."""
 
         def delete(nft: Nftables) -> None:
-            if nft.list_table(*name.split()) is not None:
+            if nft.has_table(*name.split()):
                 nft.run(f"delete table {name}")
 
         self._run(place, delete)

@@ -1,8 +1,7 @@
 """Linux interfaces that the standard library lacks, shared by the agent and the clients.
 
-- ``nftables`` runs transactions and listings through libnftables, and ``iptables`` runs iptables.
-  ``nftables_filter`` hides other programs' tables from the library, by means of ``interpose``.
-  ``nftables_foreign`` lists those tables safely.
+- ``nftables`` runs transactions and listings, for which ``libnftables`` keeps that library in a
+  helper process. ``iptables`` runs iptables.
 - ``firewall`` predicts the verdicts of other programs' rules. ``firewall_reader`` reads the rules,
   using the parsers ``firewall_nftables`` and ``firewall_iptables``.
 - ``netns`` enters, creates and persists network namespaces.

@@ -13,7 +13,6 @@ from swarm.linux.firewall import ACCEPT, DROP, UNKNOWN, Condition, Filter, Rule
 from swarm.linux.firewall_iptables import IptablesListing
 from swarm.linux.iptables import FAMILIES, HOOKS, legacy_state, run_iptables
 from swarm.linux.nftables import Nftables
-from swarm.linux.nftables_foreign import list_foreign
 
 _IPTABLES_PRIORITIES: Final = {"raw": -300, "mangle": -150, "filter": 0, "security": 50}
 _DORMANT: Final = re.compile(r"^\tflags .*\bdormant\b", re.MULTILINE)
@@ -89,7 +88,9 @@ def _read_table(version: int, table: str, bases: list[Any]) -> Iterator[Filter]:
 
 
 def _read_native_table(version: int, table: str, bases: list[Any]) -> Iterator[Filter]:
-    text, listing = list_foreign(f"table {table}")
+    with Nftables() as nft:
+        text = nft.text(f"list table {table}")
+        listing = nft.query(f"list table {table}")
     if _DORMANT.search(text):
         return
     chains = firewall_nftables.parse_table(listing, text, version)

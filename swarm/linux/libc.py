@@ -121,12 +121,6 @@ def unmount(target: str, *, flags: int = 0) -> None:
     _check(_libc.umount2(os.fsencode(target), flags), f"unmount {target}")
 
 
-def mprotect(addresses: range, protection: int) -> None:
-    """Change the access permissions of whole pages of this process's memory."""
-    start = ctypes.c_void_p(addresses.start)
-    _check(_libc.mprotect(start, ctypes.c_size_t(len(addresses)), protection), "mprotect")
-
-
 def malloc_trim() -> None:
     """Release the C heap's free pages to the kernel. This does nothing without glibc."""
     if hasattr(_libc, "malloc_trim"):

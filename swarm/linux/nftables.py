@@ -1,38 +1,30 @@
-"""A ctypes binding for libnftables, which avoids starting an nft process for each change.
+"""Runs nftables transactions and listings, without starting an nft process for each.
 
 Commands use nft's syntax, and each call is one transaction. Listings follow libnftables-json(5).
+libnftables runs in a helper process (:mod:`swarm.linux.libnftables`), and sees only the tables that
+a command names. Which tables and chains exist is asked over netlink, without the library.
 """
 
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
-import functools
 import json
 import os
+import re
 import socket
+import sys
 import threading
+import weakref
 from typing import Any, Final, Self
 
 from swarm.errors import HostError
 from swarm.linux import userns
-from swarm.linux.distribution import how_to_install
-from swarm.linux.nftables_filter import Filter, View
+from swarm.linux.libnftables import messages, owner
+from swarm.linux.libnftables.owner import LibraryCrashError
 
-LIBRARY: Final = "libnftables.so.1"
+__all__ = ["LibraryCrashError", "Listing", "Nftables", "NftablesError"]
 
-LAST_DESCRIPTOR: Final = 1023
-"""The highest file descriptor number that libnftables can use.
-
-The library calls select(2), which aborts the process for higher numbers. Code that opens thousands
-of descriptors must renumber them with :mod:`agent.linux.descriptors`.
-"""
-
-_MARGIN: Final = 24
-"""Number of descriptors reserved for other threads while libnftables is opening its socket."""
-
-_NETLINK_NETFILTER: Final = 12
 _MAX_SEND_BUFFER: Final = 1 << 29
 
 # NFT_CTX_OUTPUT_*, nftables/libnftables.h
@@ -40,9 +32,27 @@ _OUTPUT_STATELESS = 1 << 2
 _OUTPUT_HANDLES = 1 << 3
 _OUTPUT_JSON = 1 << 4
 
-Listing = list[dict[str, Any]]
+# linux/netlink.h and linux/netfilter/nf_tables.h
+_GET: Final = 0x5  # NLM_F_REQUEST, NLM_F_ACK
+_DUMP: Final = 0x301  # NLM_F_REQUEST, NLM_F_DUMP
+_DUMP_INTERRUPTED: Final = 0x10
+_GETTABLE: Final = messages.NFTABLES | 1
+_GETCHAIN: Final = messages.NFTABLES | 4
+_TABLE: Final = 1
+_CHAIN_NAME: Final = 3
 
-_loading = threading.Lock()
+_DUMP_ATTEMPTS: Final = 100
+"""Maximum number of attempts at a netlink dump that transactions keep interrupting."""
+
+_FAMILY: Final = "|".join(messages.FAMILIES)
+_VERB: Final = "add|create|insert|replace|delete|flush|list"
+_NAMED_TABLE: Final = re.compile(
+    rf"[\n;]\s*(?:table|(?:{_VERB}) (?:ct )?\w+(?: table)?) (?:({_FAMILY}) )?([\w./-]+)"
+)
+"""The beginning of a command, up to the family and the name of its table."""
+_WHOLE_RULESET: Final = re.compile(rf"\s*(?:flush ruleset\b|list \w+(?: (?:{_FAMILY}))?\s*$)")
+
+Listing = list[dict[str, Any]]
 
 
 class NftablesError(HostError):
@@ -50,33 +60,29 @@ class NftablesError(HostError):
 
 
 class Nftables:
-    """A libnftables context, bound to the network namespace in which it was created.
+    """A connection to nftables, bound to the network namespace in which it was created.
 
-    Creating one takes 0.15 ms. Not thread-safe.
+    One thread may use it at a time. Its methods block, and raise a HostError other than
+    NftablesError if libnftables is missing, hangs or crashes (LibraryCrashError).
 
     Attributes:
-        resources: closed together with the context.
+        resources: closed together with the connection.
 
     Raises:
-        HostError: the library is missing, or the process has too many open files.
+        HostError: the kernel lacks nftables, or the process has too many open files.
     """
 
     def __init__(self) -> None:
-        with _loading:
-            self._library = _load()
-        self._view = View()
+        kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+        try:
+            sock = socket.socket(socket.AF_NETLINK, kind, messages.NETLINK_NETFILTER)
+        except OSError as error:
+            raise HostError(f"cannot open a socket for nftables: {error.strerror}") from error
         self.resources = contextlib.ExitStack()
-        lowest = _lowest_free_descriptor()
-        if lowest > LAST_DESCRIPTOR - _MARGIN:
-            raise HostError(
-                f"too many open files for nftables: the next one would be number {lowest}"
-            )
-        self._context: int | None = self._library.nft_ctx_new(0)
-        if not self._context:
-            raise HostError("libnftables cannot open its netlink socket")
-        self._library.nft_ctx_output_set_flags(self._context, _OUTPUT_JSON)
-        self._library.nft_ctx_buffer_output(self._context)
-        self._library.nft_ctx_buffer_error(self._context)
+        self._socket: socket.socket | None = self.resources.enter_context(sock)
+        self._close_when_unused = weakref.finalize(self, self.resources.close)
+        # A transaction must fit the buffer, which the library cannot enlarge in a user namespace.
+        userns.set_buffer(sock, socket.SO_SNDBUF, _MAX_SEND_BUFFER)
 
     def __enter__(self) -> Self:
         return self
@@ -85,15 +91,14 @@ class Nftables:
         self.close()
 
     def close(self) -> None:
-        """Free the context in a background thread.
+        """Close the connection in a background thread.
 
         After a deletion, this takes the kernel 5 to 40 ms, because ``nft_rcv_nl_event`` waits for
         an RCU grace period. Other changes in the same namespace are delayed until then.
         """
-        context = self._context
-        self._context = None
-        if context is not None:
-            self.resources.callback(self._library.nft_ctx_free, context)
+        if self._socket is not None:
+            self._socket = None
+            self._close_when_unused.detach()
             threading.Thread(target=self.resources.close, name="nft-close", daemon=True).start()
 
     def run(self, commands: str) -> None:
@@ -102,24 +107,15 @@ class Nftables:
         Raises:
             NftablesError: the transaction was rejected, and nothing changed.
         """
-        if self._run_if_it_fits(commands):
-            return
-        _enlarge_send_buffers()
-        if not self._run_if_it_fits(commands):
-            raise NftablesError(
-                f"the nftables change is too large for a socket {userns.IN_USER_NAMESPACE}: "
-                f"raise the sysctl net.core.wmem_max {userns.ON_OUTER_HOST}"
-            )
-
-    def _run_if_it_fits(self, commands: str) -> bool:
-        """Run a transaction. Return False if it exceeds the send buffer in a user namespace."""
         try:
-            self._run(commands)
+            self._run(commands, 0)
         except NftablesError as error:
             if os.strerror(errno.EMSGSIZE) in str(error) and userns.in_user_namespace():
-                return False
+                raise NftablesError(
+                    f"the nftables change is too large for a socket {userns.IN_USER_NAMESPACE}: "
+                    f"raise the sysctl net.core.wmem_max {userns.ON_OUTER_HOST}"
+                ) from error
             raise
-        return True
 
     def query(self, command: str) -> Listing:
         """Run a ``list`` command and return its JSON objects.
@@ -129,108 +125,119 @@ class Nftables:
                 or the library returned invalid JSON.
         """
         try:
-            listed: Listing = json.loads(self._run(command))["nftables"]
-        except json.JSONDecodeError as error:
+            listed: Listing = json.loads(self._run(command, _OUTPUT_JSON))["nftables"]
+        except (json.JSONDecodeError, UnicodeDecodeError) as error:
             raise NftablesError(f"libnftables gave invalid JSON for '{command}'") from error
         return [item for item in listed if "metainfo" not in item]
 
     def text(self, command: str) -> str:
         """Run a ``list`` command and return its text, with handles. Raises NftablesError."""
-        return self._text(command, _OUTPUT_HANDLES)
+        return self._run(command, _OUTPUT_HANDLES).decode(errors="replace")
 
     def script(self, table: str) -> str:
         """Return an nft script that recreates a table ("FAMILY NAME"), or "" if it is missing."""
         try:
-            return self._text(f"list table {table}", _OUTPUT_STATELESS)
+            return self._run(f"list table {table}", _OUTPUT_STATELESS).decode(errors="replace")
         except NftablesError as error:
-            if "No such file or directory" in str(error):
+            if os.strerror(errno.ENOENT) in str(error):
                 return ""
             raise
 
-    def _text(self, command: str, flags: int) -> str:
-        self._library.nft_ctx_output_set_flags(self._context, flags)
-        try:
-            return self._run(command).decode(errors="replace")
-        finally:
-            self._library.nft_ctx_output_set_flags(self._context, _OUTPUT_JSON)
-
     def list_table(self, family: str, name: str) -> Listing | None:
         """Return the JSON objects of a table, or None if it does not exist."""
+        if not self.has_table(family, name):
+            return None
         try:
             return self.query(f"list table {family} {name}")
         except NftablesError as error:
-            if "No such file or directory" in str(error):
+            if os.strerror(errno.ENOENT) in str(error):
                 return None
             raise
 
+    def _run(self, commands: str, flags: int) -> bytes:
+        sock = self._open_socket()
+        tables = None
+        subject = "the ruleset"
+        if not _WHOLE_RULESET.match(commands):
+            named = {
+                (family or "ip", name)
+                for family, name in set(_NAMED_TABLE.findall(f"\n{commands}"))
+            }
+            tables = frozenset((messages.FAMILIES[family], name.encode()) for family, name in named)
+            subject = " and ".join(f"the table {family} {name}" for family, name in sorted(named))
+        succeeded = False
+        try:
+            succeeded, output = owner.call(sock, commands, flags, tables, subject or "a command")
+        finally:
+            if not succeeded:
+                _discard_replies(sock)
+        if not succeeded:
+            first = output.decode(errors="replace").strip().partition("\n")[0]
+            raise NftablesError(f"nftables rejected the change: {first or 'no reason given'}")
+        return output
+
+    def _open_socket(self) -> socket.socket:
+        if self._socket is None:
+            raise ValueError("the nftables connection is closed")
+        return self._socket
+
+    # --- questions that do not need the library ----------------------------------------------
+
+    def has_table(self, family: str, name: str) -> bool:
+        """Return whether a table exists."""
+        return bool(self._ask(_GETTABLE, _GET, family, _name(_TABLE, name)))
+
+    def has_chain(self, family: str, table: str, chain: str) -> bool:
+        """Return whether a chain exists."""
+        key = _name(_TABLE, table) + _name(_CHAIN_NAME, chain)
+        return bool(self._ask(_GETCHAIN, _GET, family, key))
+
+    def tables(self) -> list[tuple[str, str]]:
+        """Return the family and name of each table."""
+        families = {number: family for family, number in messages.FAMILIES.items()}
+        keys = map(messages.table_of, self._ask(_GETTABLE, _DUMP))
+        return [(families[family], name.decode(errors="replace")) for family, name in keys]
+
     def chains(self, family: str, name: str) -> set[str]:
         """Return the names of a table's chains, or an empty set if it does not exist."""
-        listing = self.list_table(family, name) or ()
-        return {item["chain"]["name"] for item in listing if "chain" in item}
+        names = set()
+        for message in self._ask(_GETCHAIN, _DUMP, family):
+            if messages.table_of(message)[1] == name.encode():
+                fields = dict(messages.attributes(message, messages.ATTRIBUTES_OFFSET))
+                names.add(fields[_CHAIN_NAME].rstrip(b"\0").decode(errors="replace"))
+        return names
 
-    def drop_cache(self) -> None:
-        """Free the library's cache of the last command's tables, about 0.5 MiB per table.
-
-        libnftables has no function for this, but it clears the cache whenever a command fails.
-        """
-        self._view.hidden.clear()
-        self.list_table("inet", "overswarm-no-such-table")
-
-    def _run(self, commands: str) -> bytes:
-        if self._context is None:
-            raise ValueError("the nftables context is closed")
-        encoded = commands.encode()
-        if self._view.lacks_tables_of(encoded):
-            self.drop_cache()
-        with self._view.limited_to(encoded):
-            failed = self._library.nft_run_cmd_from_buffer(self._context, encoded)
-        output = self._library.nft_ctx_get_output_buffer(self._context) or b""
-        errors = self._library.nft_ctx_get_error_buffer(self._context) or b""
-        if failed:
-            first = errors.decode(errors="replace").strip().partition("\n")[0]
-            raise NftablesError(f"nftables rejected the change: {first or 'no reason given'}")
-        return bytes(output)
-
-
-@functools.cache
-def _load() -> ctypes.CDLL:
-    try:
-        library = ctypes.CDLL(LIBRARY)
-    except OSError as error:
-        raise HostError(f"{LIBRARY} is missing: {how_to_install(LIBRARY)}") from error
-    library.nft_ctx_new.argtypes = (ctypes.c_uint32,)
-    library.nft_ctx_new.restype = ctypes.c_void_p
-    library.nft_ctx_free.argtypes = (ctypes.c_void_p,)
-    library.nft_ctx_free.restype = None
-    library.nft_ctx_output_set_flags.argtypes = (ctypes.c_void_p, ctypes.c_uint)
-    library.nft_ctx_output_set_flags.restype = None
-    for name in ("nft_ctx_buffer_output", "nft_ctx_buffer_error"):
-        getattr(library, name).argtypes = (ctypes.c_void_p,)
-    for name in ("nft_ctx_get_output_buffer", "nft_ctx_get_error_buffer"):
-        keeping_gil = ctypes.PYFUNCTYPE(ctypes.c_char_p, ctypes.c_void_p)
-        setattr(library, name, keeping_gil((name, library)))
-    library.nft_run_cmd_from_buffer.argtypes = (ctypes.c_void_p, ctypes.c_char_p)
-    Filter(LIBRARY)
-    return library
-
-
-def _enlarge_send_buffers() -> None:
-    """Give this process's netfilter sockets the largest send buffer that the kernel allows.
-
-    A transaction must fit the buffer. libnftables 1.0.6 enlarges it only in a way that fails in a
-    user namespace, and it does not reveal which socket is its own.
-    """
-    for descriptor in range(LAST_DESCRIPTOR + 1):
-        with contextlib.suppress(OSError):  # It is closed, or not a socket.
-            sock = socket.socket(fileno=descriptor)
+    def _ask(self, kind: int, flags: int, family: str = "", key: bytes = b"") -> list[bytes]:
+        """Send a netlink request, and return the objects found. Raises NftablesError."""
+        body = bytes([messages.FAMILIES[family] if family else 0, 0, 0, 0]) + key
+        request = messages.HEADER.pack(messages.HEADER.size + len(body), kind, flags, 0, 0) + body
+        for _ in range(_DUMP_ATTEMPTS):
             try:
-                if sock.family == socket.AF_NETLINK and sock.proto == _NETLINK_NETFILTER:
-                    userns.set_buffer(sock, socket.SO_SNDBUF, _MAX_SEND_BUFFER)
-            finally:
-                sock.detach()
+                datagrams, end = messages.exchange(self._open_socket(), request)
+            except OSError as error:
+                raise NftablesError(f"cannot read nftables: {error.strerror}") from error
+            number = -int.from_bytes(end[messages.HEADER.size :][:4], sys.byteorder, signed=True)
+            if number not in {0, errno.ENOENT}:
+                raise NftablesError(f"cannot read nftables: {os.strerror(number)}")
+            found = [message for datagram in datagrams for message in datagram]
+            if not any(map(_is_interrupted, filter(None, (*found, end)))):
+                return found
+        raise NftablesError("the nftables ruleset kept changing while it was being read: try again")
 
 
-def _lowest_free_descriptor() -> int:
-    descriptor = os.open("/", os.O_PATH | os.O_CLOEXEC)
-    os.close(descriptor)
-    return descriptor
+def _name(attribute: int, name: str) -> bytes:
+    return messages.attribute(attribute, name.encode() + b"\0")
+
+
+def _is_interrupted(message: bytes) -> bool:
+    return bool(messages.HEADER.unpack_from(message)[2] & _DUMP_INTERRUPTED)
+
+
+def _discard_replies(sock: socket.socket) -> None:
+    """Read the replies that a failed call has left in a netlink socket."""
+    while True:
+        try:
+            sock.recv(messages.DATAGRAM)
+        except OSError as error:
+            if error.errno != errno.ENOBUFS:
+                return

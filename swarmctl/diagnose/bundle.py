@@ -26,7 +26,6 @@ from swarm.contract import DAEMON_CONFIG, SWARM_CONFIG
 from swarm.errors import SwarmError
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
-from swarm.linux.nftables_foreign import list_foreign
 from swarm.util.files import replace_file
 from swarmctl.diagnose import netstate
 from swarmctl.diagnose.check import Check
@@ -132,20 +131,16 @@ def _rules(netns: Path) -> str:
     """Return the nftables rules of a network namespace, without needing the nft program."""
     try:
         with in_netns(netns), Nftables() as nft:
-            tables = [item["table"] for item in nft.query("list tables")]
-            return "".join(_table(nft, table["family"], table["name"]) for table in tables)
+            return "".join(_table(nft, family, name) for family, name in nft.tables())
     except SwarmError as error:
         return str(error)
 
 
 def _table(nft: Nftables, family: str, name: str) -> str:
     try:
-        if name.startswith("overswarm"):
-            return nft.text(f"list table {family} {name}")
-        text, _ = list_foreign(f"table {family} {name}", with_objects=False)
+        return nft.text(f"list table {family} {name}")
     except SwarmError as error:
         return f"# {family} {name}: {error}\n"
-    return text
 
 
 def _log(run_dir: Path) -> str:

@@ -18,7 +18,8 @@ from typing import Final
 from agent.linux import subscription
 from agent.linux.netlink import NETLINK_NETFILTER, attributes, split, to_text
 from agent.nft.table import delete_commands
-from swarm.linux.nftables import Nftables, NftablesError
+from swarm.errors import HostError
+from swarm.linux.nftables import Nftables
 from swarm.util.ip import IPAddress
 
 TABLE: Final = "inet overswarm-trace"
@@ -137,7 +138,7 @@ def _describe(nft: Nftables, event: dict[int, bytes]) -> str:
     handle = int.from_bytes(event.get(_HANDLE, b""), "big")
     try:
         lines = nft.text(f"list chain {family} {table} {chain}").splitlines()
-    except NftablesError:
+    except HostError:  # The chain is gone, or the library cannot list it.
         lines = []
     rule = next((line for line in lines if line.endswith(f"# handle {handle}")), "")
     text = rule.rpartition(" # handle")[0].strip() or f"number {handle}"

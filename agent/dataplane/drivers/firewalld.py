@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Final
 
 from agent.dataplane.names import MESH_DEVICE, OUTBOUND_PREFIX
 from agent.dataplane.plan.objects import TrustedInterface
 from swarm.errors import HostError
-from swarm.linux.nftables import Listing, Nftables, NftablesError
+from swarm.linux.nftables import LibraryCrashError, Nftables, NftablesError
 
 INTERFACES: Final = (f"{OUTBOUND_PREFIX}+", MESH_DEVICE)
 """The agent's interfaces in firewalld's notation, where a trailing plus sign is a wildcard."""
@@ -28,19 +27,26 @@ _TIMEOUT: Final = 20.0
 
 def is_used(nft: Nftables) -> bool:
     """Return whether firewalld filters the packets that this host forwards."""
-    return bool(_zone_chain(nft))
+    return _zone_chain(nft) is not None
 
 
 def observe(nft: Nftables) -> Iterator[TrustedInterface]:
-    """Yield those of the agent's interfaces that are in firewalld's trusted zone."""
-    trusted = set()
-    for item in _zone_chain(nft):
-        match item.get("rule", {}).get("expr"):
-            case [{"match": {"left": {"meta": {"key": "iifname"}}, "right": str(name)}}, verdict]:
-                if {"target": _TRUSTED} in verdict.values():
-                    trusted.add(name)
+    """Yield those of the agent's interfaces that are in firewalld's trusted zone.
+
+    Raises:
+        HostError: neither libnftables nor firewalld can tell.
+    """
+    chain = _zone_chain(nft)
+    if chain is None:
+        return
+    try:
+        trusted = _trusted_in_chain(nft, chain)
+    except NftablesError:  # firewalld has just stopped
+        return
+    except LibraryCrashError:  # Asking firewalld is the last resort, because it is slow.
+        trusted = set(_firewall_cmd("--list-interfaces").split())
     for interface in INTERFACES:
-        if interface.replace("+", "*") in trusted:
+        if interface in trusted:
             yield TrustedInterface(interface=interface)
 
 
@@ -51,7 +57,12 @@ def change(item: TrustedInterface, *, put: bool) -> None:
         HostError: firewalld refused.
     """
     verb = "add" if put else "remove"
-    command = ["firewall-cmd", "--zone=trusted", f"--{verb}-interface={item.interface}"]
+    _firewall_cmd(f"--{verb}-interface={item.interface}")
+
+
+def _firewall_cmd(option: str) -> str:
+    """Run firewall-cmd for the trusted zone, and return its output. Raises HostError."""
+    command = ["firewall-cmd", "--zone=trusted", option]
     try:
         result = subprocess.run(
             command, capture_output=True, text=True, check=False, timeout=_TIMEOUT
@@ -60,11 +71,20 @@ def change(item: TrustedInterface, *, put: bool) -> None:
         raise HostError(f"firewall-cmd cannot be run: {error}") from error
     if result.returncode:
         raise HostError(f"'{' '.join(command)}' failed: {result.stderr.strip()}")
+    return result.stdout
 
 
-def _zone_chain(nft: Nftables) -> Listing:
-    """List firewalld's zone dispatch chain. The result is empty if firewalld is not running."""
-    for chain in ZONE_CHAINS:
-        with suppress(NftablesError):
-            return nft.query(f"list chain inet firewalld {chain}")
-    return []
+def _zone_chain(nft: Nftables) -> str | None:
+    """Return the name of firewalld's zone dispatch chain, or None if firewalld is not running."""
+    return next((chain for chain in ZONE_CHAINS if nft.has_chain("inet", "firewalld", chain)), None)
+
+
+def _trusted_in_chain(nft: Nftables, chain: str) -> set[str]:
+    """Return the interfaces that a chain sends to the trusted zone, in firewalld's notation."""
+    trusted = set()
+    for item in nft.query(f"list chain inet firewalld {chain}"):
+        match item.get("rule", {}).get("expr"):
+            case [{"match": {"left": {"meta": {"key": "iifname"}}, "right": str(name)}}, verdict]:
+                if {"target": _TRUSTED} in verdict.values():
+                    trusted.add(name.replace("*", "+"))
+    return trusted

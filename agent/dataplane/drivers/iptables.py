@@ -21,7 +21,7 @@ from swarm.errors import HostError
 from swarm.linux.firewall import Rule, acts_as_policy
 from swarm.linux.firewall_reader import read_iptables_chain
 from swarm.linux.iptables import FAMILIES, legacy_state, run_iptables
-from swarm.linux.nftables import Nftables, NftablesError
+from swarm.linux.nftables import Nftables
 
 MATCHES: Final = tuple(
     f"{direction} {device}"
@@ -50,9 +50,8 @@ def programs(version: int, nft: Nftables) -> Iterator[str]:
     with more rules.
     """
     family = FAMILIES[version]
-    with suppress(NftablesError):
-        if nft.query(f"list chain {family} filter {_CHAIN}"):
-            yield f"{family}tables-nft"
+    if nft.has_chain(family, "filter", _CHAIN):
+        yield f"{family}tables-nft"
     if legacy_state(version, "filter", "forward"):
         yield f"{family}tables-legacy"
 

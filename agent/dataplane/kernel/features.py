@@ -78,7 +78,7 @@ def try_features(*, ipv6: bool = False) -> list[Feature]:
     every = "all networks"
     try:
         privileges.require_namespaces()
-        Nftables().close()
+        _run("")  # This loads the library.
     except HostError as error:  # The other probes would fail for the same reason.
         forbidden = privileges.is_denial(error)
         return [

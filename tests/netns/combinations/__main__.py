@@ -25,7 +25,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from netns.combinations import model
-from netns.combinations.hosts import CombinedCluster, serialize_nftables
+from netns.combinations.hosts import CombinedCluster
 from netns.combinations.model import PROBES, TRACED, Cluster, Flow, Model, Policy
 from netns.combinations.traffic import Result, Traffic
 
@@ -226,7 +226,6 @@ def main() -> int:
     parser.add_argument("--step", type=int, default=1, help="above 1, fewer seeds share a cluster")
     options = parser.parse_args()
     configure(level="error")
-    serialize_nftables()
     # Every packet of a trace is answered here, however busy the machine is.
     connections.TIMEOUT = path_probe.FIRST_TIMEOUT = PATIENCE
     path_probe.MIN_TIMEOUT = 1.0

@@ -1,4 +1,4 @@
-"""Low descriptors stay free with thousands of open files, since libnftables aborts otherwise."""
+"""File descriptors in a process with thousands of open files."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from collections.abc import Iterator
 import pytest
 
 from agent.linux.descriptors import FIRST_HIGH, MOST_FILES, allow_many, lifted
-from swarm.errors import HostError
-from swarm.linux.nftables import LAST_DESCRIPTOR, Nftables
+from swarm.linux.netns import in_netns
+from swarm.linux.nftables import Nftables
 
 
 @pytest.fixture(autouse=True)
@@ -58,15 +58,14 @@ def test_where_no_high_number_is_allowed_a_socket_stays_as_it_is() -> None:
         assert low.fileno() >= 0
 
 
-def test_without_a_low_number_nftables_is_refused_and_the_process_lives() -> None:
+def test_nftables_needs_no_low_number(netns: str) -> None:
     taken = []
     try:
-        while not taken or taken[-1] <= LAST_DESCRIPTOR:
+        while not taken or taken[-1] < FIRST_HIGH:
             taken.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
-        with pytest.raises(HostError, match="too many open files for nftables"):
-            Nftables()
+        with in_netns(netns), Nftables() as nft:
+            nft.run("add table ip t")
+            assert nft.tables() == [("ip", "t")]
     finally:
         for number in taken:
             os.close(number)
-    with Nftables() as nft:
-        assert nft.query("list tables") is not None

@@ -19,7 +19,6 @@ import pytest
 
 from swarm.linux.firewall import ACCEPT, DROP, UNKNOWN
 from swarm.linux.firewall_reader import read_filters
-from swarm.linux.nftables_foreign import list_unprotected
 from swarmctl.diagnose.firewall_changes import MESH
 from swarmctl.diagnose.firewall_connections import (
     InboundConnection,
@@ -242,9 +241,7 @@ def compare(kernel, filters, connection, ports, ruleset):
     ],
     ids=["nftables", "iptables-nft", "iptables-legacy"],
 )
-def test_predictions_agree_with_the_kernel(kernel, loader, generate, count, seed, monkeypatch):
-    # A child process for each of hundreds of listings would take most of the time.
-    monkeypatch.setattr("swarm.linux.firewall_reader.list_foreign", list_unprotected)
+def test_predictions_agree_with_the_kernel(kernel, loader, generate, count, seed):
     rng = random.Random(f"{loader} {seed}")
     predictions = collections.Counter()
     errors = []
