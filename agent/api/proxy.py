@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import grpc
 import grpc.aio
@@ -68,6 +68,9 @@ The timeout also stops a replaced channel, which keeps reconnecting for as long 
 refers to one of its calls.
 """
 
+_CREATE_NETWORK: Final = "/docker.swarmkit.v1.Control/CreateNetwork"
+_Forward: TypeAlias = Callable[[], Awaitable[bytes]]
+
 
 class ManagerProxy(grpc.GenericRpcHandler):
     """Forwards RPCs to the local manager process without decoding the messages.
@@ -77,6 +80,7 @@ class ManagerProxy(grpc.GenericRpcHandler):
         require_manager: raises unless this node is a manager.
         problem: returns why the manager is not serving, if it has reported a reason.
         is_starting: returns whether the manager process is about to open its socket.
+        create_network: runs a ``CreateNetwork`` call, given the function that forwards it.
     """
 
     def __init__(
@@ -85,11 +89,13 @@ class ManagerProxy(grpc.GenericRpcHandler):
         require_manager: Callable[[], object],
         problem: Callable[[], str],
         is_starting: Callable[[], bool] = lambda: False,
+        create_network: Callable[[_Forward], Awaitable[bytes]] = lambda forward: forward(),
     ) -> None:
         self._target = f"unix:{run_dir / MANAGER_SOCKET}"
         self._require_manager = require_manager
         self._problem = problem
         self._is_starting = is_starting
+        self._create_network = create_network
         self._channel: grpc.aio.Channel | None = None
 
     def service(self, handler_call_details: Any) -> Any:
@@ -119,6 +125,10 @@ class ManagerProxy(grpc.GenericRpcHandler):
             call.cancel()
 
     async def _call(self, method: str, request: bytes, context: Context) -> bytes:
+        forward = partial(self._forward, method, request, context)
+        return await (self._create_network(forward) if method == _CREATE_NETWORK else forward())
+
+    async def _forward(self, method: str, request: bytes, context: Context) -> bytes:
         call: Any = (await self._connect()).unary_unary(method)
         try:
             response: bytes = await call(

@@ -15,6 +15,8 @@ Start reading at ``plugins``.
   ``userns`` its user ID mappings.
 - ``docker_plugin``: runs the Docker integration and handles engine restarts.
 - ``networks``: creates and removes Docker's copies of the swarm's networks.
+- ``subnets``: keeps the engines' own networks and the swarm's out of each other's subnets.
+  ``local_networks`` compares the two.
 - ``lan_containers``: follows the containers on macvlan and ipvlan networks, for their names.
   ``sandboxes`` notices them before their command runs.
 - ``restarts``: starts containers that Docker gave up on while no manager was reachable.

@@ -24,6 +24,7 @@ from agent.engines.userns import IdMap, id_maps
 from agent.networks.attachment import MAX_ALIASES, MAX_LINKS, MAX_NAME
 from agent.networks.network import is_overlay, overlay_network
 from swarm.docker import process
+from swarm.docker.address_pools import Pool, docker_pools
 from swarm.docker.client import Engine, EngineError
 from swarm.docker.network_copies import original_name
 from swarm.errors import SwarmError, UnavailableError
@@ -128,6 +129,7 @@ class Docker(Adapter):
         self._warnings: frozenset[str] = frozenset()
         self._changes = 0  # restarts and events that may have changed the description
         self._described: _Described | None = None
+        self._pools: tuple[Pool, ...] = ()
 
     async def close(self) -> None:
         await self.api.close()
@@ -136,6 +138,7 @@ class Docker(Adapter):
     async def identify(self) -> Adapter:
         """Query the engine's version and return the matching adapter, for Docker or Podman."""
         self._changes += 1
+        self._pools = ()
         self.version = await self._get("/version", _read_version, client=self.plain)
         return Podman(self.api, self.plain, self.version) if self.version.podman else self
 
@@ -355,6 +358,11 @@ class Docker(Adapter):
         return await self._get(
             "/info", lambda info: bool(info["Swarm"]["LocalNodeState"] != "inactive")
         )
+
+    async def address_pools(self) -> tuple[Pool, ...]:
+        """Return the pools of the engine's own networks, which change only when it restarts."""
+        self._pools = self._pools or await self._get("/info", docker_pools)
+        return self._pools
 
     async def networks(self) -> list[EngineNetwork]:
         return await self._get(

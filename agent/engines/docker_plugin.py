@@ -19,6 +19,7 @@ from agent.engines.host import CONNECTED, HostEngine
 from agent.engines.lan_containers import LanContainers
 from agent.engines.networks import EngineNetworks
 from agent.engines.restarts import after_outages, restart_failed
+from agent.engines.subnets import SharedSubnets
 from agent.networks import NetnsOwner, Networks, NetworksGate
 from agent.session.service import Session
 from swarm.docker.client import EngineError
@@ -43,6 +44,7 @@ class DockerPlugin:
         gate: provides this node's networks while they are running.
         state_dir: the daemon's state directory.
         inherited: the driver's socket, if systemd holds it.
+        subnets: keeps the engine's own networks and the swarm's apart.
     """
 
     def __init__(
@@ -52,12 +54,13 @@ class DockerPlugin:
         gate: NetworksGate,
         state_dir: Path,
         inherited: socket.socket | None,
+        subnets: SharedSubnets,
     ) -> None:
         self._engine = engine
         self._gate = gate
         self._inherited = inherited
         self._docker = docker
-        self.networks = EngineNetworks(self._docker, state_dir / "tasks" / "networks")
+        self.networks = EngineNetworks(self._docker, state_dir / "tasks" / "networks", subnets)
         self._group = asyncio.TaskGroup()
         self._driver = Driver(
             gate,

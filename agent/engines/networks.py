@@ -13,6 +13,7 @@ import structlog
 
 from agent.engines.docker import Docker, EngineNetwork
 from agent.engines.plugin import NAME
+from agent.engines.subnets import SharedSubnets
 from agent.networks.network import is_overlay, overlay_network
 from agent.watched import Watched, wait_for
 from swarm.contract import PREDEFINED_LABEL
@@ -38,6 +39,7 @@ class EngineNetworks:
         docker: the engine.
         records: a directory with one file for each node-local network that we created. The engine
             allows no label on a network that takes its configuration from another.
+        subnets: is shown the engine's networks before any of them is created or used.
 
     Attributes:
         changed: set this event to trigger a reconciliation.
@@ -45,10 +47,11 @@ class EngineNetworks:
         applied: the value of ``attachable`` in the last reconciliation, even if that failed.
     """
 
-    def __init__(self, docker: Docker, records: Path) -> None:
+    def __init__(self, docker: Docker, records: Path, subnets: SharedSubnets) -> None:
         self.changed = asyncio.Event()
         self._docker = docker
         self._records = records
+        self._subnets = subnets
         self.attachable: Sequence[Network] | None = None
         self.applied: Watched[Sequence[Network] | None] = Watched(None)
         self._withdrawn = False
@@ -98,7 +101,7 @@ class EngineNetworks:
             if self._listed is None or self._listings == earlier:
                 self._listings += 1
                 self._listed = None
-                self._listed = await self._docker.networks()
+                self._listed = await self._list()
             known = self._listed
             copies = [existing for existing in known if self._swarm_id(existing) == network.id]
             for copy in sorted(copies, key=lambda copy: copy.name != name):
@@ -115,6 +118,17 @@ class EngineNetworks:
                 name = f"{name}.{secrets.token_hex(3)}"
             await self._create(network, name)
         return name
+
+    async def refresh(self) -> None:
+        """Read the engine's networks now, without waiting for its next event."""
+        if self._docker.version.api and not self._docker.version.podman:
+            await self._list()
+
+    async def _list(self) -> Sequence[EngineNetwork]:
+        known = await self._docker.networks()
+        if not self._withdrawn:
+            await self._subnets.follow_docker(self._docker, known)
+        return known
 
     async def lans(self) -> dict[str, Network]:
         """Return the swarm's macvlan and ipvlan networks in the engine, by the IDs of their copies.
@@ -149,7 +163,7 @@ class EngineNetworks:
             if self._withdrawn:
                 return True
             attachable: Mapping[str, Network] = {network.id: network for network in self.attachable}
-            known = await self._docker.networks()
+            known = await self._list()
             needed = in_use()
             kept = {"", *attachable, *needed}
             accepted = [

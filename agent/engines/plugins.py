@@ -23,10 +23,11 @@ from agent.engines.cni.server import CniServer
 from agent.engines.cni.service import CniService
 from agent.engines.detect import DOCKER, PODMAN, find_engine
 from agent.engines.host import HostEngine
+from agent.engines.subnets import SharedSubnets
 from agent.networks import Networks, NetworksGate
 from agent.session.events import SessionPhase
 from agent.session.service import Session
-from agent.session.wire import networks_untrusted
+from agent.session.wire import SwarmSubnets, networks_untrusted, subnets_untrusted
 from agent.supervision import first_of
 from agent.watched import Watched, next_poll
 from swarm.api.overswarm.v1.networks_pb2 import ConfirmNetworksRequest, WatchNetworksRequest
@@ -54,6 +55,9 @@ class Plugins:
         no_traffic: returns why running networks cannot carry traffic, or an empty string.
         cni_server: creates the server that the CNI plugin calls.
         cni_service: creates the writer of the runtimes' network files.
+
+    Attributes:
+        subnets: the subnets of the swarm and of the engines' own networks.
     """
 
     def __init__(
@@ -70,6 +74,7 @@ class Plugins:
         self._run_dir = run_dir
         self._state_dir = state_dir
         self.engine = engine
+        self.subnets = SharedSubnets()
         self._gate = NetworksGate(problem)
         self._docker: Watched[DockerPlugin | None] = Watched(None)
         self._attachable: Watched[tuple[Network, ...] | None] = Watched(None)
@@ -107,13 +112,15 @@ class Plugins:
             await next_poll(ENGINE_PAUSE)
         service = await asyncio.to_thread(importlib.import_module, "agent.engines.docker_plugin")
         docker = await self.engine.docker(path or self.engine.chosen or DOCKER)
-        driver = service.DockerPlugin(self.engine, docker, self._gate, self._state_dir, inherited)
+        driver = service.DockerPlugin(
+            self.engine, docker, self._gate, self._state_dir, inherited, self.subnets
+        )
         self._docker.set(driver)
         await driver.run()
 
     async def connect(self, networks: Networks, session: Session) -> None:
         """Offer a node's networks to the engines until cancelled."""
-        self._cni = self._create_cni(self._run_dir, self._attachable)
+        self._cni = self._create_cni(self._run_dir, self._attachable, self.subnets)
         self._session = session
         try:
             with self._gate.open(networks):
@@ -124,6 +131,7 @@ class Plugins:
                     docker = await self._wait_for_docker()
                     docker.networks.attachable = self._attachable.value
                     group.create_task(docker.connect(networks, session))
+                    group.create_task(self._follow_subnets(docker))
                     async for attachable in self._attachable:
                         docker.networks.attachable = attachable
                         docker.networks.changed.set()
@@ -131,12 +139,32 @@ class Plugins:
             self._cni = self._session = None
             self._attachable.set(None)
 
+    async def _follow_subnets(self, docker: DockerPlugin) -> None:
+        async for _ in self.subnets.swarm:
+            docker.networks.changed.set()
+
+    async def read_subnets(self) -> None:
+        """Read the subnets of the engines' own networks now."""
+        if self._cni is not None:
+            await self._cni.read()
+        if self._docker.value is not None and self.engine.is_up:
+            await self._docker.value.networks.refresh()
+
+    async def reserve_subnets(self, network: Network) -> None:
+        """Wait until this host's engines avoid the subnets of a new network."""
+        await self.subnets.swarm.until(lambda: self.subnets.is_listed(network))
+        await self.subnets.reserve()
+        if self._cni is not None:
+            await self._cni.update()
+
     async def _read_networks(self, channel: grpc.aio.Channel) -> None:
         stub = AttachableNetworksStub(channel)
 
         async def read() -> None:
-            async for message in stub.WatchNetworks(WatchNetworksRequest(confirms=True)):
+            request = WatchNetworksRequest(confirms=True, wants_subnets=True)
+            async for message in stub.WatchNetworks(request):
                 self._attachable.set(networks_untrusted(message))
+                self.subnets.set_swarm(subnets_untrusted(message))
 
         await first_of(read(), self._confirm_networks(channel))
 
@@ -163,6 +191,7 @@ class Plugins:
     def _networks_ended(self, reason: SwarmError) -> None:
         if isinstance(reason, UnimplementedError):  # Docker's managers do not list networks
             self._attachable.set(())
+            self.subnets.set_swarm(SwarmSubnets())
 
     async def _wait_for_docker(self, seconds: float | None = None) -> DockerPlugin:
         await self._docker.until(lambda: self._docker.value, seconds)

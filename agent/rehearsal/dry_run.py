@@ -70,7 +70,7 @@ class DryPlugins(Plugins):
 
     def __init__(self, directory: Path, docker: DryDocker) -> None:
         super().__init__(directory, directory, DryEngine(docker), str)
-        self._copies = EngineNetworks(docker, directory / "networks")
+        self._copies = EngineNetworks(docker, directory / "networks", self.subnets)
 
     async def provide_docker(self, assigned: NetworkAttachment) -> str:
         return await self._copies.provide(assigned)

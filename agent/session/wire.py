@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import Final
+from ipaddress import ip_network
+from typing import Final, NamedTuple
 
 from agent.session.events import AssignmentsUpdate, File, FileKey, SessionUpdate
 from swarm.api import codec
@@ -18,6 +19,7 @@ from swarm.contract import RETRY_AFTER_KEY
 from swarm.errors import WireError
 from swarm.identity.certs import MAX_PEM
 from swarm.model import Driver, EncryptionKey, Network, Node, Task, WeightedPeer
+from swarm.util.ip import IPNetwork
 
 MAX_MANAGERS: Final = 64
 MAX_KEYS: Final = 32
@@ -120,6 +122,27 @@ def networks_untrusted(message: networks_pb2.WatchNetworksResponse) -> tuple[Net
     """
     _check_count("networks", len(message.networks), MAX_NETWORKS)
     return tuple(codec.decode(Network, network) for network in message.networks)
+
+
+class SwarmSubnets(NamedTuple):
+    """The subnets of all overlay networks, and the address pools. Managers before 0.8 send none."""
+
+    used: tuple[IPNetwork, ...] = ()
+    pools: tuple[IPNetwork, ...] = ()
+
+
+def subnets_untrusted(message: networks_pb2.WatchNetworksResponse) -> SwarmSubnets:
+    """Convert the subnets that accompany a list of networks.
+
+    Raises:
+        WireError: there are too many, or one is malformed.
+    """
+    _check_count("subnets", len(message.subnets) + len(message.pools), MAX_NETWORKS)
+    try:
+        used = tuple(map(ip_network, message.subnets))
+        return SwarmSubnets(used, tuple(map(ip_network, message.pools)))
+    except ValueError as error:
+        raise WireError("the manager sent a malformed subnet") from error
 
 
 def _check_count(what: str, count: int, limit: int) -> None:

@@ -337,7 +337,8 @@ class ImageContainer:
         except EngineError as error:
             with contextlib.suppress(SwarmError):
                 await self.observe()  # for its exit code
-            raise CommandError(f"starting container failed: {error}", 127) from error
+            reason = self._wiring.explain(error)
+            raise CommandError(f"starting container failed: {reason}", 127) from error
         except SwarmError as error:
             if isinstance(error, UnavailableError) and await self._has_failed_since(before):
                 raise ContainerLostError("the container engine failed during the start") from error

@@ -25,6 +25,7 @@ from agent.tasks.host import ImageHost
 from agent.tasks.image_spec import NetworkSettings
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import DERIVED_MAC_OPTION, PREDEFINED_LABEL
+from swarm.docker.client import EngineError
 from swarm.errors import DeadlineError
 from swarm.linux.netns import NetnsDirectory
 from swarm.model import NetworkAttachment, PublishMode, Task
@@ -33,6 +34,9 @@ from swarm.util.ip import parse_interface
 
 SETTLE_SECONDS: Final = 120.0
 """Timeout for configuring all interfaces of a container after it has started."""
+
+_ROUTE_CONFLICT: Final = "conflicts with existing route"
+"""Part of Docker's error for a container whose networks overlap."""
 
 
 class Wiring:
@@ -176,6 +180,17 @@ class Wiring:
         wanted = self._endpoints(container_id, container)
         adapted = [self._for_engine(endpoint, gateway) for endpoint in wanted]
         return self._networks.expected.expecting(container_id, adapted)
+
+    def explain(self, error: EngineError) -> str:
+        """Return the reason for a failed start. If two networks overlap, it names them."""
+        if _ROUTE_CONFLICT not in str(error):
+            return str(error)
+        joined = {assigned.network.spec.annotations.name for assigned in self._task.networks}
+        networks = [assigned.network for assigned in self._task.networks]
+        for overlap in self._host.plugins.subnets.overlaps(networks):
+            if overlap.is_gateway_bridge or overlap.local_network in joined:
+                return f"{overlap.problem} ({error})"
+        return str(error)
 
     async def complete(self, container_id: str) -> None:
         """Give a started container the interfaces and ports that the engine does not set up."""

@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator
+import functools
+from collections.abc import AsyncGenerator, Sequence
 from typing import Final
 
-from manager.cluster.network_spec import canonical_subnet
+from manager.cluster.network_spec import canonical_subnet, is_local
 from manager.cluster.policy import set_policy
 from manager.cluster.requirements import use_features
-from manager.cluster.subnets import add_subnets
+from manager.cluster.subnets import add_subnets, address_pools
 from manager.rpc.access import Caller
 from manager.rpc.network_confirmations import NetworkConfirmations
 from manager.rpc.requests import StoreClient, required
-from manager.store import Commit, TableId, Transaction, View, name_of
+from manager.store import Commit, TableId, Transaction, View, name_of, parse_subnet
 from swarm.api import codec
 from swarm.api.overswarm.v1 import networks_pb2 as pb
+from swarm.docker.address_pools import merged
 from swarm.errors import StaleError
-from swarm.model import IPAMConfig, Network
+from swarm.model import IPAMConfig, IPAMFamily, Network
 
 _MAX_COUNT: Final = (1 << 64) - 1
 
@@ -93,16 +95,21 @@ class AttachableNetworks:
             if request.confirms:
                 stack.enter_context(self._confirmations.expect(caller.node_id))
             view = await self._client.read()
-            sent: list[Network] | None = None
+            sent: tuple[list[Network], Sequence[str]] | None = None
             while True:
                 watch = self._client.store.watch(TableId.NETWORK)
                 networks = attachable(view)
-                if networks != sent:
-                    yield pb.WatchNetworksResponse(networks=map(codec.encode, networks))
-                    sent = networks
+                subnets = _subnets(view) if request.wants_subnets else ()
+                if (networks, subnets) != sent:
+                    yield pb.WatchNetworksResponse(
+                        networks=map(codec.encode, networks),
+                        subnets=subnets,
+                        pools=_pools(view) if request.wants_subnets else (),
+                    )
+                    sent = networks, subnets
                 try:
                     async for commit in watch:
-                        if _changes_attachable(commit):
+                        if request.wants_subnets or _changes_attachable(commit):
                             break
                 except StaleError:
                     pass  # The watch fell behind. The comparison above detects any change.
@@ -118,6 +125,23 @@ class AttachableNetworks:
 def attachable(view: View) -> list[Network]:
     """Return the networks that standalone containers may attach to, sorted by ID."""
     return [network for network in view.networks.attachable() if network.ipam is not None]
+
+
+def _subnets(view: View) -> Sequence[str]:
+    """Return the subnets of all overlay networks, with adjacent ones merged."""
+    allocated = (network.ipam for network in view.networks if not is_local(network.spec))
+    return _merge(frozenset(config.subnet for ipam in allocated if ipam for config in ipam.configs))
+
+
+@functools.lru_cache(maxsize=1)
+def _merge(subnets: frozenset[str]) -> Sequence[str]:
+    """Merge adjacent subnets. The result is cached, because each node's stream needs it."""
+    return tuple(map(str, merged([parse_subnet(subnet) for subnet in subnets if subnet])))
+
+
+def _pools(view: View) -> list[str]:
+    families = (IPAMFamily.IPV4, IPAMFamily.IPV6)
+    return [str(pool) for family in families for pool in address_pools(view, family)[0]]
 
 
 def _changes_attachable(commit: Commit) -> bool:

@@ -12,5 +12,6 @@ Start reading at ``client`` or ``convert``.
 - ``process`` reads dockerd's command line and configuration file.
 - ``jobs`` interprets zero values in job specs.
 - ``predefined`` defines the networks ``host`` and ``bridge``.
+- ``address_pools`` finds free subnets in the pools of an engine.
 - ``network_options`` lists the driver options of overlay networks.
 """

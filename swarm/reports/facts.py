@@ -12,6 +12,7 @@ from enum import StrEnum
 from typing import Final
 
 from swarm.reports.flows import FlowFacts, FlowsQuestion, RecordingFacts
+from swarm.reports.overlaps import SubnetOverlap
 from swarm.reports.problems import Problem
 from swarm.reports.stalls import Stall
 
@@ -297,6 +298,7 @@ class NodeFacts:
     engine_problem: Problem | None = None
     data_path_port: int = 0
     unconfined: Mapping[str, str] = field(default_factory=dict, hash=False)
+    overlaps: tuple[SubnetOverlap, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,7 +14,6 @@ from swarm.contract import GOSSIP_PORT, MANAGER_PORT
 from swarm.model import NodeState
 from swarm.reports.facts import DiskFacts
 from swarm.reports.problems import Problem
-from swarm.settings.routes import node_routes, overlap_warning
 from swarmctl.diagnose.avoidance import judge_avoidance
 from swarmctl.diagnose.check import (
     Check,
@@ -34,6 +33,7 @@ from swarmctl.diagnose.members import judge_managers, judge_nodes, judge_stalls
 from swarmctl.diagnose.path import judge_probe
 from swarmctl.diagnose.policy_findings import judge_specs
 from swarmctl.diagnose.services import all_is_well, judge_services
+from swarmctl.diagnose.subnets import judge_subnets
 
 SECOND: Final = 1_000_000_000
 DAY: Final = 24 * 3600 * SECOND
@@ -96,7 +96,7 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
     yield from judge_confinement(facts.answers)
     yield from _judge_clients(facts)
     yield from _judge_exposure(facts)
-    yield from _judge_overlaps(facts)
+    yield from judge_subnets(facts)
     if facts.autolock is False:
         text = "anyone who can read a manager's disk, or a copy of it, can read the swarm's keys"
         command = "swarm update --autolock=true"
@@ -104,16 +104,6 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
     if facts.services:
         yield from _or_passed(judge_services(facts), "services", all_is_well(facts))
     yield from judge_specs(facts)
-
-
-def _judge_overlaps(facts: ClusterFacts) -> Iterator[Check]:
-    """Yield one note about the networks that hide addresses of the site from their containers."""
-    routes = node_routes(facts.nodes.values())
-    texts = sorted(filter(None, (overlap_warning(network, routes) for network in facts.networks)))
-    if texts:
-        others = f"; other networks that overlap: {len(texts) - 1}" if texts[1:] else ""
-        fix = "if containers need those addresses, create the network again with another --subnet"
-        yield replace(note("subnets", texts[0] + others, fix), title="networks hide addresses")
 
 
 def _without_cut_off_nodes(facts: ClusterFacts) -> ClusterFacts:

@@ -19,11 +19,13 @@ from swarm.api.overswarm.v1 import local_pb2, networks_pb2
 from swarm.docker.convert import Json, fields
 from swarm.docker.network_copies import ENGINE_DRIVER
 from swarm.docker.predefined import PREDEFINED
+from swarm.reports.overlaps import GATEWAY_BRIDGE
 from swarm.settings.policy import STACK_LABEL, is_policy_label
 from swarmctl.engineapi import network_filters
 from swarmctl.engineapi.added_subnets import copy_for, copy_with
 from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.known_networks import KnownNetworks, find_network, known_networks
+from swarmctl.engineapi.local_subnets import CHOOSING, choose_ipv6_subnet, has_automatic_ipv6
 from swarmctl.engineapi.new_networks import (
     encryption_warnings,
     engine_has,
@@ -38,9 +40,6 @@ from swarmctl.engineapi.responses import Response, answer
 from swarmctl.engineapi.versions import check_connect, translate_network
 from swarmctl.spec_warnings import network_warnings
 
-"""Name of the network driver that represents overlay networks inside the engine."""
-
-_GATEWAY_BRIDGE: Final = "docker_gwbridge"
 _STATUS_SINCE: Final = (1, 52)
 _SWARM_ID: Final = re.compile(r"[0-9a-z]{25}")
 _PREDEFINED_NAMES: Final = [network.spec.annotations.name for network in PREDEFINED]
@@ -195,7 +194,11 @@ async def create(call: Call) -> Response:
         translate_network(await call.gap(), body)
         if isinstance(name := values.get("name"), str) and await _is_swarm_name(call, name):
             raise _name_is_taken(name)
-        return await _ask_engine(call, body)
+        if not has_automatic_ipv6(body):
+            return await _ask_engine(call, body)
+        async with CHOOSING:
+            await choose_ipv6_subnet(call, body)
+            return await _ask_engine(call, body)
     if values.get("scope") == "local":
         raise RefusedError(403, "cannot downgrade network scope for overlay networks")
     info = await call.daemon.info()
@@ -267,7 +270,7 @@ async def prune(call: Call) -> Response:
     unused = await _engine_networks(call, {"dangling": ["true"]})
     if known.outage is not None or (await call.daemon.info()).node_id:
         # On Docker, the ingress network keeps this one in use.
-        unused = [network for network in unused if network["Name"] != _GATEWAY_BRIDGE]
+        unused = [network for network in unused if network["Name"] != GATEWAY_BRIDGE]
     for other in _without_copies(unused, known.networks):
         if not other.get("ConfigOnly") and is_selected(other):
             status, _, _ = await call.engine.forward("DELETE", f"/networks/{other['Id']}", None)

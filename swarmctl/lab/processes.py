@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from swarm.contract import DOCKER_SOCKET, SWARM_CONFIG, SWARM_HOST, SWARM_LAB
+from swarm.docker.address_pools import PODMAN_DROP_IN
 from swarm.errors import DeadlineError, HostError
 from swarmctl.lab.state import LabState, with_port
 
@@ -43,6 +44,9 @@ def environment(lab: LabState, host: str) -> dict[str, str]:
         "CONTAINERS_CONF": str(podman / "containers.conf"),
         "CONTAINERS_STORAGE_CONF": str(podman / "storage.conf"),
     }
+    narrowed_pools = lab.run_dir(host) / "runtimes" / PODMAN_DROP_IN
+    if narrowed_pools.exists():  # CONTAINERS_CONF makes Podman skip all drop-in files
+        podman_files["CONTAINERS_CONF_OVERRIDE"] = str(narrowed_pools)
     podman_variables = podman_files if podman.is_dir() else {}
     return {
         **os.environ,

@@ -26,11 +26,11 @@ def reserve(subnets: AbstractSet[IPNetwork], *, keep_others: bool = False) -> in
     with RouteSocket() as netlink:
         routes = netlink.routes(4, RTN_THROW)
         present = {route.target for route in routes if route.protocol == RESERVATION_PROTOCOL}
-        changes = [(put_route, subnet) for subnet in subnets if subnet not in present]
-        if not keep_others:
-            changes += [(delete_route, subnet) for subnet in present - subnets]
-        for build, subnet in changes:
-            netlink.request(
-                build(subnet, protocol=RESERVATION_PROTOCOL, kind=RTN_THROW, tos=UNMATCHED_TOS)
-            )
-    return len(changes)
+        missing = subnets - present
+        surplus = set() if keep_others else present - subnets
+        for change, targets in ((put_route, missing), (delete_route, surplus)):
+            for target in targets:
+                netlink.request(
+                    change(target, protocol=RESERVATION_PROTOCOL, kind=RTN_THROW, tos=UNMATCHED_TOS)
+                )
+    return len(missing) + len(surplus)

@@ -11,6 +11,7 @@ Start reading at ``server``.
 - ``server``: handles the requests.
 - ``restarts``: starts Podman containers whose requests failed temporarily.
 - ``files``: installs the plugin and writes a configuration file for each network.
+- ``subnets``: reads the subnets of the runtimes' own networks, and keeps Podman out of ours.
 - ``service``: keeps those files up to date.
 
 Networks go into ``/etc/cni/net.d`` and ``/etc/containers/networks``, or into ``runtimes`` below a

@@ -13,18 +13,21 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
 import structlog
 
-from agent.engines.cni import plugin
+from agent.engines.cni import plugin, subnets
 from agent.engines.cni.requests import CAPABILITIES, VERSIONS
+from agent.engines.local_networks import LocalSubnet
 from swarm.contract import RUN_DIR
+from swarm.docker.address_pools import PODMAN_DROP_IN
 from swarm.model import Network
 from swarm.util.files import public_directory, replace_file
+from swarm.util.ip import IPNetwork
 
 ROOT: Final = Path("/")
 SOCKET: Final = "cni.sock"
@@ -49,6 +52,9 @@ _PREFIX: Final = "zz-overswarm-"
 
 CRI-O, containerd and ctr use the first file in the directory as the default network.
 """
+
+_SUFFIXES: Final = frozenset({".conf", ".conflist", ".json"})
+"""File name extensions of the network configurations that runtimes read."""
 
 _NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,127}")
 """Pattern of the network names that Podman accepts.
@@ -125,11 +131,32 @@ class RuntimeFiles:
             }
             _replace_all(directory, wanted, ours if prune else ())
 
+    def local_subnets(self) -> list[LocalSubnet]:
+        """Return the subnets of the runtimes' own networks. Our files contain none."""
+        directories = self._existing(*CNI_NETWORKS, NETAVARK_NETWORKS)
+        paths = (path for directory in directories for path in sorted(directory.iterdir()))
+        return list(subnets.local_subnets(path for path in paths if path.suffix in _SUFFIXES))
+
+    def reserve(self, overlays: Collection[IPNetwork]) -> None:
+        """Keep Podman, if it is installed, from choosing these subnets for its own networks.
+
+        Raises:
+            HostError: a file cannot be written.
+        """
+        path = self._root / PODMAN_DROP_IN
+        content = subnets.drop_in(self._root, overlays) if shutil.which("podman") else None
+        if content is None:
+            _remove(path)
+        else:
+            public_directory(path.parent)
+            _replace(path, content, mode=0o644)
+
     def remove(self) -> None:
         """Remove the installed plugin and all of our network configuration files."""
         if not self._shared:
             shutil.rmtree(self._root, ignore_errors=True)
             return
+        _remove(self._root / PODMAN_DROP_IN)
         for directory in self._existing(*CNI_NETWORKS):
             _replace_all(directory, {}, _our_cni_files(directory))
         for directory in self._existing(NETAVARK_NETWORKS):

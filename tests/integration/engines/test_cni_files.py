@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import tomllib
+from ipaddress import ip_network
 from pathlib import Path
 
 import pytest
@@ -13,7 +15,9 @@ from support.samples.networks import network
 from agent.engines.cni import files
 from agent.engines.cni.files import CNI_NETWORKS, CNI_PLUGINS, RuntimeFiles
 from agent.engines.cni.service import CniService
+from agent.engines.subnets import SharedSubnets
 from agent.watched import Watched
+from swarm.docker.address_pools import PODMAN_DROP_IN
 from swarm.model import Annotations, Network, NetworkSpec
 
 NET_D, BIN = CNI_NETWORKS[0], CNI_PLUGINS[0]
@@ -162,6 +166,45 @@ async def test_networks_of_tasks_are_added_before_the_managers_list_the_others(
     host: Path, runtime_files: RuntimeFiles
 ) -> None:
     runtime_files.write([named("attachable")])
-    await CniService(Path(files.RUN_DIR), Watched(None)).provide([named("private")])
+    await CniService(Path(files.RUN_DIR), Watched(None), SharedSubnets()).provide(
+        [named("private")]
+    )
     found = {path.name for path in (host / NET_D).iterdir()}
     assert found == {"zz-overswarm-attachable.conflist", "zz-overswarm-private.conflist"}
+
+
+def test_the_subnets_of_other_networks_are_read(host: Path, runtime_files: RuntimeFiles) -> None:
+    (host / NETAVARK).mkdir(parents=True)
+    runtime_files.write([network(1)])
+    netavark = {"name": "new", "driver": "bridge", "subnets": [{"subnet": "fd00:7::/64"}]}
+    cni = {"name": "old", "plugins": [{"ipam": {"ranges": [[{"subnet": "10.4.0.0/24"}]]}}]}
+    (host / NETAVARK / "new.json").write_text(json.dumps(netavark))
+    (host / NET_D / "old.conflist").write_text(json.dumps(cni))
+    (host / NET_D / "broken.conf").write_text('{"name": "broken", "subnet": "none"}')
+    assert runtime_files.local_subnets() == [
+        ("CNI", "old", ip_network("10.4.0.0/24")),
+        ("Podman", "new", ip_network("fd00:7::/64")),
+    ]
+
+
+def test_podmans_pools_are_narrowed_only_while_necessary(host, runtime_files) -> None:
+    (host / "podman").touch(mode=0o755)
+    (host / "etc/containers").mkdir()
+    own = '[network]\ndefault_subnet_pools = [{base = "10.0.0.0/22", size = 24}]'
+    (host / "etc/containers/containers.conf").write_text(own)
+    drop_in = host / PODMAN_DROP_IN
+
+    def pools(overlay: str) -> list[str] | None:
+        runtime_files.reserve([ip_network(overlay)])
+        if not drop_in.exists():
+            return None
+        entries = tomllib.loads(drop_in.read_text())["network"]["default_subnet_pools"]
+        return [entry["base"] for entry in entries]
+
+    assert pools("10.0.1.0/24") == ["10.0.0.0/24", "10.0.2.0/23"]
+    assert pools("10.0.0.0/23") == ["10.0.2.0/23"]
+    assert pools("10.89.0.0/24") is None
+    assert pools("10.0.0.0/8") is None
+    assert pools("10.0.2.0/23")
+    runtime_files.remove()
+    assert not drop_in.exists()

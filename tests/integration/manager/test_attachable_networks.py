@@ -33,6 +33,25 @@ async def test_a_worker_follows_the_attachable_networks(swarm: Any) -> None:
     stream.cancel()
 
 
+async def test_a_worker_follows_the_subnets_of_all_networks(swarm: Any) -> None:
+    engine = await swarm.worker()
+    await engine.register()
+    stub = networks_pb2_grpc.AttachableNetworksStub(engine.conn)
+    stream = stub.WatchNetworks(networks_pb2.WatchNetworksRequest(wants_subnets=True))
+    first = await stream.read()
+    assert first.pools[0] == "10.0.0.0/8"
+    request = control_pb2.CreateNetworkRequest()
+    request.spec.annotations.name = "private"
+    for subnet in ("172.18.0.0/16", "172.19.0.0/16"):
+        request.spec.ipam.configs.add(subnet=subnet)
+    network = (await swarm.control.CreateNetwork(request)).network
+    second = await stream.read()
+    assert (list(second.subnets), list(second.networks)) == ([*first.subnets, "172.18.0.0/15"], [])
+    await swarm.control.RemoveNetwork(control_pb2.RemoveNetworkRequest(network_id=network.id))
+    assert await stream.read() == first
+    stream.cancel()
+
+
 async def test_a_worker_learns_the_services_on_its_own_networks(swarm: Any) -> None:
     blue, secret = await swarm.network("blue"), await swarm.network("secret")
     engine = await swarm.worker()
