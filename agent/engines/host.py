@@ -45,6 +45,12 @@ The timeout grows to ``SLOW_FACTOR`` times the recent latency. Otherwise every c
 slow engine as down.
 """
 
+START_SECONDS: Final = 60.0
+"""Seconds after the daemon's start during which an engine that has not answered may be starting.
+
+At boot, systemd starts Docker only after the daemon.
+"""
+
 NO_ENGINE: Final = (
     "this node cannot run images: it has no container engine. Install Docker or Podman"
 )
@@ -113,6 +119,19 @@ class HostEngine:
         This stays true during a reconnect, unless the reconnect fails.
         """
         return self.state.value.phase in {Phase.UP, Phase.CONNECTING}
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether the engine is installed, and the daemon still awaits its first answer."""
+        if self.last is not None or self.state.value.phase is Phase.ABSENT:
+            return False
+        return asyncio.get_running_loop().time() - self._alive_at < START_SECONDS
+
+    async def started(self) -> None:
+        """Wait for as long as the engine :attr:`is_starting`."""
+        await self.state.until(lambda: self.state.value.phase is not Phase.CONNECTING)
+        while self.is_starting:
+            await self.state.changed(RETRY)
 
     def expect_docker(self) -> None:
         """Treat a missing Docker socket as an engine outage, if Docker is still installed.

@@ -239,6 +239,7 @@ class ImageContainer:
         """
         for attempt in range(MAX_OUTAGES):
             if attempt == 0:
+                await self._engine.started()
                 await self._engine.require()
             else:
                 await self._engine.up()

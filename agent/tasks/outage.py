@@ -18,7 +18,7 @@ from agent.session.events import SessionPhase
 from agent.session.service import Session
 from agent.tasks.container import ContainerLostError
 from agent.tasks.host import ImageHost
-from swarm.model import Task
+from swarm.model import Task, TaskState
 from swarm.specs import restart_policy_of
 
 MISSED_HEARTBEATS: Final = 3
@@ -99,7 +99,8 @@ class OutageGuard:
             if is_long_outage(engine, session):
                 is_running = self._process is not None and not self._has_ended()
                 has_managers = session.phase is SessionPhase.ACTIVE  # only they can replace it
-                if should_stop() or (has_managers and not is_running):
+                may_wait = engine.is_starting and self._task.status.state < TaskState.STARTING
+                if should_stop() or (has_managers and not is_running and not may_wait):
                     seconds = asyncio.get_running_loop().time() - engine.state.value.since
                     raise ContainerLostError(
                         f"the container engine did not answer for {seconds:.0f} s"

@@ -433,6 +433,38 @@ async def test_a_task_is_drained_during_an_outage(engine, images, monkeypatch, i
         assert [(each.state, not each.err) for each in reports] == [(TaskState.SHUTDOWN, is_short)]
 
 
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_a_task_waits_for_an_engine_that_starts_after_the_daemon(
+    engine: FakeEngine, images: ImageHost, monkeypatch: pytest.MonkeyPatch, is_late: bool
+) -> None:
+    monkeypatch.setattr("agent.engines.host.START_SECONDS", float("inf"))
+    monkeypatch.setattr("agent.tasks.outage.MIN_OUTAGE", 0)
+    images.session.heartbeat_period = 0
+    engine.is_stopped = True
+    host = replace(images, engine=HostEngine(images.engine.chosen))
+    states: list[TaskState] = []
+    service_task = ServiceTask(
+        replace(task(), desired_state=TaskState.RUNNING),
+        session=SimpleNamespace(report=lambda _, status: states.append(status.state)),
+        networks=host.networks,
+        container=ImageContainer(host, task()),
+        timing=TaskTiming(),
+    )
+    async with asyncio.TaskGroup() as group:
+        runs = [group.create_task(host.engine.run()), group.create_task(service_task.run())]
+        await until(lambda: TaskState.PREPARING in states)
+        with pytest.raises(TimeoutError):
+            await until(lambda: states[-1] > TaskState.PREPARING, seconds=0.1)
+        if is_late:
+            monkeypatch.setattr("agent.engines.host.START_SECONDS", 0)
+        else:
+            engine.is_stopped = False
+        await until(lambda: states[-1] >= TaskState.RUNNING)
+        assert (states[-1] is not TaskState.RUNNING) is is_late
+        for run in runs:
+            run.cancel()
+
+
 async def test_a_short_outage_changes_nothing(engine: FakeEngine, images: ImageHost) -> None:
     async with running(images) as (_, reports):
         engine.is_stopped = True
