@@ -71,7 +71,13 @@ def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> It
     update = service.update_status
     running, wanted = facts.count_tasks(service)
     if running + explained < wanted:
-        yield _judge_missing(facts, service, f"{name} has {running} of {wanted} tasks running")
+        text = f"{name} has {running} of {wanted} tasks running"
+        if hosts := _unknown_hosts(facts, service):
+            text = (
+                f"{name} has {running} of {wanted} tasks that are known to run,"
+                f" and may still be running on {listed(hosts)}"
+            )
+        yield _judge_missing(facts, service, text)
         if not running and wanted > 1:
             yield from _judge_discovery(facts, service)
     report = facts.rollouts.get(service.id)
@@ -88,6 +94,18 @@ def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> It
     elif update and update.state in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}:
         text = f"the rollback of {name} is paused: {update.message}"
         yield warning("services", text, "deploy a version that works", "update-paused")
+
+
+def _unknown_hosts(facts: ClusterFacts, service: Service) -> list[str]:
+    """Return the nodes that went down while they ran a task whose slot runs nowhere else."""
+    tasks = facts.tasks_of(service)
+    served = {task.slot or task.node_id for task in tasks if facts.is_running(task)}
+    node_ids = {
+        task.node_id
+        for task in tasks
+        if task.status.state is TaskState.RUNNING and (task.slot or task.node_id) not in served
+    }
+    return [name for name, node in facts.nodes.items() if node.id in node_ids]
 
 
 def _judge_missing(facts: ClusterFacts, service: Service, text: str) -> Check:

@@ -151,6 +151,8 @@ def test_a_task_on_a_node_that_is_down_is_not_given_up(world):
     world.cut_off(node_id)
     world.run(10)
     assert summary(world) == (RolloutPhase.CONVERGING, WaitCause.NODE, [SlotPhase.BLOCKED])
+    text = findings(world)["incomplete"].text
+    assert f"0 of 1 tasks that are known to run, and may still be running on {node_id}" in text
     world.reconnect(node_id)
     world.run(1)
     assert summary(world) == (RolloutPhase.COMPLETE, None, [SlotPhase.RUNNING])
