@@ -7,6 +7,9 @@ import os
 from swarm.contract import DAEMON_SOCKET, RUN_DIR, SWARM_HOST
 from swarm.errors import InvalidArgumentError, UnavailableError
 
+SYSTEMD_MARKER = "/run/systemd/system"
+"""A directory that exists only on hosts that have booted with systemd."""
+
 
 class DaemonUnreachableError(UnavailableError):
     """The client cannot connect to the daemon's socket."""
@@ -19,9 +22,10 @@ class DaemonUnreachableError(UnavailableError):
                 f"permission denied on the daemon's socket {path}: "
                 "run as root, or as a member of the group that owns it"
             )
-        return cls(
-            f"cannot connect to the Swarm daemon at unix://{path}. Is 'swarm daemon' running?"
-        )
+        text = f"cannot connect to the Swarm daemon at unix://{path}. Is 'swarm daemon' running?"
+        if path == f"{RUN_DIR}/{DAEMON_SOCKET}" and os.access(SYSTEMD_MARKER, os.F_OK):
+            text += " Start it with 'systemctl start swarm'"
+        return cls(text)
 
 
 def socket_path(host: str | None = None) -> str:
