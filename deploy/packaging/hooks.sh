@@ -54,7 +54,8 @@ restore_sysctls() { # RUN_DIR
 remove_leftovers() {
   # What the daemon wrote for Podman and other runtimes (agent/engines/cni/files.py), if it could not do this itself.
   rm -f /usr/lib/cni/overswarm /usr/libexec/cni/overswarm /opt/cni/bin/overswarm /usr/lib/netavark/overswarm \
-    /etc/cni/net.d/zz-overswarm-*.conflist /opt/cni/config/zz-overswarm-*.conflist
+    /etc/cni/net.d/zz-overswarm-*.conflist /opt/cni/config/zz-overswarm-*.conflist \
+    /etc/containers/containers.conf.d/zz-overswarm.conf
   for file in /etc/containers/networks/*.json; do
     ! grep -qs '"overswarm.network"' "$file" || rm -f "$file"
   done
