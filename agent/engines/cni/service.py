@@ -15,6 +15,7 @@ from agent.engines.subnets import SharedSubnets
 from agent.watched import Watched
 from swarm.errors import HostError
 from swarm.model import Network
+from swarm.util.disk import on_disk
 
 CHECK_INTERVAL: Final = 60.0
 """Polling interval for newly installed container runtimes, in seconds."""
@@ -57,7 +58,7 @@ class CniService:
     async def read(self) -> None:
         """Read the subnets of the runtimes' own networks."""
         with contextlib.suppress(OSError):  # a directory has just been removed
-            self._subnets.set_runtimes(await asyncio.to_thread(self._files.local_subnets))
+            self._subnets.set_runtimes(await on_disk(self._files.local_subnets))
 
     async def update(self) -> None:
         """Write the files now, if the managers have listed the networks. Errors are logged."""
@@ -82,8 +83,8 @@ class CniService:
             # Until the managers have listed the attachable networks, their files must stay.
             prune = self._attachable.value is not None
             try:
-                await asyncio.to_thread(self._files.write, networks, prune=prune)
+                await on_disk(self._files.write, networks, prune=prune)
                 if prune:
-                    await asyncio.to_thread(self._files.reserve, self._subnets.overlays)
+                    await on_disk(self._files.reserve, self._subnets.overlays)
             except OSError as error:  # such as a read-only file system
                 raise HostError(f"cannot write the runtimes' network files: {error}") from error
