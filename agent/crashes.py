@@ -1,19 +1,25 @@
 """Detects that the daemon keeps dying, from a record of its starts in the run directory.
 
-A clean stop deletes the record. Times are those of the monotonic clock, which lasts as long as
-that directory.
+A clean stop deletes the record, and so does a start by the operator. Times are those of the
+monotonic clock, which lasts as long as that directory.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import os
+import subprocess
 import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 STARTS_FILE: Final = "daemon.starts"
+RESTARTS_FILE: Final = "daemon.restarts"
+"""Holds systemd's count of automatic restarts at the previous start that followed a crash."""
+
+SYSTEMD_TIMEOUT: Final = 10.0
 
 SHORT_RUN: Final = 60.0
 """Seconds from one start to the next below which a run counts as failed."""
@@ -66,4 +72,38 @@ def record_start(run_dir: Path) -> Crashes:
 
 
 def forget_crashes(run_dir: Path) -> None:
-    (run_dir / STARTS_FILE).unlink(missing_ok=True)
+    for name in (STARTS_FILE, RESTARTS_FILE):
+        (run_dir / name).unlink(missing_ok=True)
+
+
+def forget_crashes_if_started_by_hand(run_dir: Path) -> None:
+    """Delete the record unless this start is one of systemd's automatic restarts.
+
+    In a crash loop, 'systemctl restart' rarely finds a running daemon that could stop cleanly.
+    """
+    if not (run_dir / STARTS_FILE).exists() or (count := _count_restarts()) is None:
+        return
+    previous = 0
+    with contextlib.suppress(OSError, ValueError):
+        previous = int((run_dir / RESTARTS_FILE).read_bytes())
+    # systemd resets its count at some manual starts, and leaves it unchanged at others.
+    if count in {0, previous}:
+        forget_crashes(run_dir)
+    with contextlib.suppress(OSError):
+        (run_dir / RESTARTS_FILE).write_text(str(count))
+
+
+def _count_restarts() -> int | None:
+    """Return systemd's count of automatic restarts, or None if it has not started this daemon."""
+    invocation = os.environ.get("INVOCATION_ID")
+    if not invocation:
+        return None
+    command = ["systemctl", "show", "--property=InvocationID,NRestarts", "swarm.service"]
+    with contextlib.suppress(OSError, subprocess.SubprocessError, LookupError, ValueError):
+        output = subprocess.check_output(
+            command, text=True, stderr=subprocess.DEVNULL, timeout=SYSTEMD_TIMEOUT
+        )
+        unit = dict(line.split("=", 1) for line in output.splitlines())
+        if unit["InvocationID"] == invocation:
+            return int(unit["NRestarts"])
+    return None
