@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from swarm.util.disk import on_disk
+
 RESOLV_CONF: Final = Path("/etc/resolv.conf")
 SYSTEMD: Final = Path("/run/systemd/resolve/resolv.conf")
 """The file that lists systemd-resolved's upstream servers.
@@ -35,3 +37,25 @@ def copied_name_servers(paths: Iterable[Path] = (RESOLV_CONF, SYSTEMD)) -> tuple
     for path in paths:
         servers += [server for server in name_servers(path) if ":" not in server]
     return tuple(dict.fromkeys(servers))
+
+
+class HostNameServers:
+    """The host's name servers as last read, so that connecting a container needs no disk.
+
+    Attributes:
+        own: see :func:`name_servers`.
+        copied: see :func:`copied_name_servers`.
+    """
+
+    def __init__(self) -> None:
+        self.own: tuple[str, ...] = ()
+        self.copied: tuple[str, ...] = ()
+
+    async def read_own(self) -> bool:
+        """Update ``own``, and return whether it has changed."""
+        known = self.own
+        self.own = await on_disk(name_servers) or known  # empty while the file is being rewritten
+        return self.own != known
+
+    async def read_copied(self) -> None:
+        self.copied = await on_disk(copied_name_servers)

@@ -7,7 +7,7 @@ import ipaddress
 from collections.abc import Sequence
 
 from agent.dns.redirect import ON_OVERLAY
-from agent.dns.resolvconf import copied_name_servers, name_servers
+from agent.dns.resolvconf import HostNameServers
 from agent.dns.service import DnsService
 from agent.networks.attachment import Attachment, AttachRequest, NetnsOwner, links_of
 from agent.networks.local import LocalNetworks
@@ -20,12 +20,15 @@ class ContainerDns:
 
     def __init__(self, dns: DnsService, local: LocalNetworks) -> None:
         self.service = dns
+        self.host_servers = HostNameServers()
         self._local = local
 
     async def start(self, request: AttachRequest) -> None:
         """Start the DNS server of a container that is not on any network yet."""
         if not self._local.attachments(request.container_id):
-            replaces = _replaced_servers(request.owner)
+            if request.owner is NetnsOwner.OTHER:
+                await self.host_servers.read_copied()
+            replaces = self._replaced_servers(request.owner)
             await self.service.serve(
                 request.container_id, request.netns, networks=(), upstreams=(), replaces=replaces
             )
@@ -54,7 +57,7 @@ class ContainerDns:
             first.netns,
             networks=self._search_order(attachments),
             upstreams=self._upstreams(overlays) if overlays else first.upstreams,
-            replaces=_replaced_servers(first.owner),
+            replaces=self._replaced_servers(first.owner),
             admit=functools.partial(gate.admit, interface) if interface else None,
             links=links_of(attachments),
             awaits_links=any(own.links is None for own in attachments),
@@ -103,7 +106,7 @@ class ContainerDns:
                 upstreams.append(ON_OVERLAY + server)
             elif has_route:
                 upstreams.append(server)
-        return tuple(upstreams) or (name_servers() if has_route else ())
+        return tuple(upstreams) or (self.host_servers.own if has_route else ())
 
     def _leads_to(self, attachment: Attachment, server: str) -> bool:
         """Return whether a DNS server is on an endpoint's network or behind its gateways."""
@@ -117,12 +120,11 @@ class ContainerDns:
         is_inside = is_routed or network.overlay.subnet_of(ip) is not None
         return is_inside and not (network.ingress or ip.is_loopback)
 
+    def _replaced_servers(self, owner: NetnsOwner) -> tuple[str, ...]:
+        """Return the other name servers in a container's resolv.conf, which we intercept.
 
-def _replaced_servers(owner: NetnsOwner) -> tuple[str, ...]:
-    """Return the other name servers in a container's resolv.conf, which we intercept.
+        They must give the same answers as the agent's server.
 
-    They must give the same answers as the agent's server.
-
-    Docker lists none: its own server queries them, from the container's namespace.
-    """
-    return copied_name_servers() if owner is NetnsOwner.OTHER else ()
+        Docker lists none: its own server queries them, from the container's namespace.
+        """
+        return self.host_servers.copied if owner is NetnsOwner.OTHER else ()

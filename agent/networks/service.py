@@ -11,7 +11,6 @@ import structlog
 
 from agent.balancer import Balancer
 from agent.dataplane import Dataplane
-from agent.dns.resolvconf import name_servers
 from agent.dns.service import DnsService
 from agent.keeper.keeper import SocketKeeper
 from agent.linux.empty_namespaces import empty_namespaces
@@ -96,6 +95,7 @@ class NetworkService:
             vtep, session, dataplane, dns.names, balancer, mesh, files, lans, node
         )
         servers = ContainerDns(dns, local)
+        self._host_servers = servers.host_servers
         self.networks = Networks(local, dataplane, allocations, ports, clients, servers, operations)
         self.events = ManagerEvents(self.networks, session, allocations, operations)
         self._adopted = AdoptedTasks(self.networks, session, find_empty)
@@ -104,6 +104,8 @@ class NetworkService:
     async def run(self) -> None:
         """Run the networks until cancelled. Endpoints stay connected on exit."""
         local = self.networks.local
+        await self._host_servers.read_own()
+        await self._host_servers.read_copied()
         async with asyncio.TaskGroup() as group:
             for part in self._parts:
                 group.create_task(part.run())
@@ -150,14 +152,12 @@ class NetworkService:
 
     async def _follow_name_servers(self) -> None:
         """Propagate changes to the host's name servers (by DHCP or a VPN) to containers."""
-        known = name_servers()
         await self.networks.local.restored.wait()
         while True:
             await next_poll(RESOLV_CONF_POLL)
-            servers = name_servers()  # empty while the file is being rewritten
-            if servers and servers != known:
-                known = servers
-                log.info("name_servers.changed", servers=servers)
+            if await self._host_servers.read_own():
+                await self._host_servers.read_copied()
+                log.info("name_servers.changed", servers=self._host_servers.own)
                 await self._refresh_dns(self.networks.attachments())
 
     async def _refresh_dns(self, attachments: list[Attachment]) -> None:

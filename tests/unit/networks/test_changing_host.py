@@ -21,8 +21,7 @@ async def test_leaving_does_not_wait_for_managers_that_are_gone(tmp_path, monkey
 
 async def test_running_containers_follow_the_hosts_name_servers(tmp_path, monkeypatch):
     servers = ["192.0.2.1"]
-    for module in ("agent.networks.service", "agent.networks.container_dns"):
-        monkeypatch.setattr(f"{module}.name_servers", lambda: tuple(servers))
+    monkeypatch.setattr("agent.dns.resolvconf.name_servers", lambda *_: tuple(servers))
     monkeypatch.setattr("agent.networks.service.RESOLV_CONF_POLL", 0.001)
     world = SampleNode(tmp_path)
     async with world.start() as networks:
