@@ -203,7 +203,9 @@ class DockerPlugin:
                 elif (netns := self._driver.relocate(attachment.netns)) != attachment.netns:
                     for sibling in networks.attachments(attachment.container_id):
                         await networks.change(sibling.endpoint_id, netns=netns)
-        for endpoint_id in before.keys() - containers.keys():
+        vanished = before.keys() - containers.keys()
+        networks.withdraw(before[endpoint_id] for endpoint_id in vanished)
+        for endpoint_id in vanished:
             log.info("endpoint.vanished", endpoint=endpoint_id)
             await networks.detach(endpoint_id)
         remaining = before.keys() & containers.keys()
