@@ -43,6 +43,7 @@ from agent.member.addressing import follow_host
 from agent.member.member import Member
 from agent.member.state import RunDirectory
 from agent.runtime.runtime import Runtime
+from agent.stop_limit import limit_stop
 from agent.supervision import cancel, first_of
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
 from swarm.errors import HostError, PreconditionError, SwarmError, first_error
@@ -92,7 +93,7 @@ def main(arguments: list[str] | None = None) -> int:
         allow_many()
         os.umask(0o077)  # what other users or containers need gets its mode explicitly
         with _locked(options.run_dir):
-            uvloop.run(_until_signalled(options))
+            uvloop.run(_until_signalled(options, on_stop=limit_stop))
             forget_crashes(options.run_dir)
     except (SwarmError, BaseExceptionGroup) as failure:
         error = first_error(failure)
@@ -231,7 +232,9 @@ async def _withdraw(
 
 
 async def _until_signalled(
-    options: config.Options, serve: Callable[..., Coroutine[Any, Any, None]] = serve
+    options: config.Options,
+    serve: Callable[..., Coroutine[Any, Any, None]] = serve,
+    on_stop: Callable[[], None] = lambda: None,
 ) -> None:
     loop = asyncio.get_running_loop()
     task = asyncio.current_task()
@@ -242,6 +245,7 @@ async def _until_signalled(
         nonlocal stopping
         if not stopping:
             stopping = True
+            on_stop()
             log.info("daemon.stopping")
             Notifier.from_environment().stopping()
             task.cancel()
