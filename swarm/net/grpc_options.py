@@ -16,7 +16,7 @@ OWN_CONNECTIONS: Final[Options] = (("grpc.use_local_subchannel_pool", 1),)
 
 ACCEPT_PINGS: Final[Options] = (
     ("grpc.keepalive_permit_without_calls", 1),
-    ("grpc.http2.min_recv_ping_interval_without_data_ms", 1_000),
+    ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
     ("grpc.http2.max_ping_strikes", 0),
 )
 """gRPC server options that allow keepalive pings on idle connections.
@@ -49,10 +49,15 @@ def reconnect(first: float = 0.1, longest: float = 0.5, connect_timeout: float =
 
 
 def keepalive(interval: float, timeout: float) -> Options:
-    """Return gRPC options that set the interval and timeout of keepalive pings, in seconds."""
+    """Return gRPC options that set the interval and timeout of keepalive pings, in seconds.
+
+    gRPC's defaults would send only one ping a minute on a quiet stream, and wait a minute for it.
+    """
     return (
         ("grpc.keepalive_time_ms", round(interval * 1000)),
         ("grpc.keepalive_timeout_ms", round(timeout * 1000)),
+        ("grpc.http2.ping_timeout_ms", round(timeout * 1000)),
+        ("grpc.http2.max_pings_without_data", 0),
     )
 
 

@@ -87,11 +87,7 @@ _RETRYABLE: Final = frozenset(
     }
 )
 _CHANNEL_OPTIONS: Final = grpc_options.client()
-_KEEPALIVE: Final = (
-    *grpc_options.keepalive(interval=5, timeout=ATTEMPT_TIMEOUT),
-    ("grpc.http2.ping_timeout_ms", round(ATTEMPT_TIMEOUT * 1000)),
-    ("grpc.http2.max_pings_without_data", 0),
-)
+_KEEPALIVE: Final = grpc_options.keepalive(interval=5, timeout=ATTEMPT_TIMEOUT)
 """Channel options that end a watch whose manager hangs or is cut off."""
 
 log = logging.getLogger("swarm.scheduler")

@@ -15,10 +15,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.lab.stalls import suspended
 from support.store.etcd import Etcd, running_etcd
 from support.store.etcd_logs import Group, Manager
 from support.waiting import until
 
+from manager.etcd.access import EtcdAccess
+from manager.etcd.client import EtcdClient
 from manager.etcd.group import LEASE_SECONDS
 from manager.replication import DroppedError, NotLeaderError, QuorumLostError
 from swarm.errors import PreconditionError, SwarmError
@@ -59,6 +62,24 @@ def check(outcomes: dict[bytes, str], managers: list[Manager]) -> None:
         assert times[command] in allowed, (
             f"{command!r} was {outcome}, but is there {times[command]}x"
         )
+
+
+@pytest.mark.release
+async def test_a_quiet_watch_ends_when_its_member_falls_silent() -> None:
+    """By default, gRPC stops pinging a quiet stream after two pings, and would take a minute."""
+    with running_etcd() as etcd:
+        client = EtcdClient(EtcdAccess.create(etcd.url))
+
+        async def watch() -> None:
+            async for _ in client.watch(b"quiet/", 1):
+                pass
+
+        watching = asyncio.create_task(watch())
+        await asyncio.sleep(20)
+        assert not watching.done(), "etcd must accept the pings"
+        with suspended([etcd.members[0].process.pid]):
+            await asyncio.wait_for(watching, 40)
+        await client.close()
 
 
 @pytest.mark.release
