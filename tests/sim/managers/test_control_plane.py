@@ -3,6 +3,7 @@
 The seeds here are fixed, because elections are random and their bounds hold only almost always.
 """
 
+import json
 import os
 import subprocess
 import sys
@@ -10,7 +11,7 @@ from functools import partial
 from unittest.mock import AsyncMock, patch
 
 import pytest
-from support.control_plane import rules, scenario
+from support.control_plane import daemon_faults, rules, scenario
 from support.harness import seeds
 from support.lab.releases import PROJECT, Release
 
@@ -51,8 +52,7 @@ def test_it_finds_a_bug_in_the_handling_of_stopped_daemons(owner, name, bug, rul
 
 
 def run_script(python, script, *arguments, **variables):
-    prelude = f"import sys; sys.path.append({str(PROJECT / 'tests')!r})\n"
-    prelude += "from support.control_plane import scenario\n"
+    prelude = f"import json, re, sys; sys.path.append({str(PROJECT / 'tests')!r})\n"
     command = [*python, "-c", prelude + script, *arguments]
     env = os.environ | variables
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, env=env).stdout
@@ -60,39 +60,46 @@ def run_script(python, script, *arguments, **variables):
 
 @pytest.mark.long
 def test_a_seed_gives_the_same_run_in_every_process():
-    script = "world = scenario.simulate(1, scenario.several_faults)\n"
-    script += "print(world.clock.steps, world.checker.committed, world.gossip.traffic)"
+    script = """
+from support.control_plane import daemon_faults, scenario
+for course in scenario.several_faults, daemon_faults.troubled_daemons:
+    world = scenario.simulate(1, course)
+    print(world.clock.steps, world.checker.committed, world.gossip.traffic)
+"""
     first, second = (run_script([sys.executable], script, PYTHONHASHSEED=each) for each in "12")
     assert first == second
 
 
 @pytest.fixture(scope="module")
-def release_0_6(tmp_path_factory):
-    return Release.extract("e59a49f5", tmp_path_factory.mktemp("release") / "source")
+def release_0_7(tmp_path_factory):
+    return Release.extract("3d811896", tmp_path_factory.mktemp("release") / "source")
 
 
-_FIND_SEED = """
-course, rule = sys.argv[1:]
-for seed in range(50):
-    try:
-        scenario.simulate(seed, getattr(scenario, course))
-    except AssertionError as error:
-        if rule in str(error):
-            print(seed)
-            break
+_FIND_SEEDS = """
+from support.control_plane import compat, daemon_faults, scenario
+
+def first_failure(course, rule):
+    for seed in range(30):
+        try:
+            scenario.simulate(seed, getattr(daemon_faults, course))
+        except AssertionError as error:
+            if re.search(rule, str(error)):
+                return seed
+
+print(json.dumps({course: first_failure(course, rule) for course, rule in json.loads(sys.argv[1])}))
 """
+
+_FAULTS_OF_0_7 = {
+    "task_ends_while_daemon_is_away": f"{rules.UNREACHABLE}.* has backends",
+    "task_is_replaced_while_daemon_is_away": f"{rules.RETURNS}.* to the backends",
+    "task_exits_while_kernel_hangs": rules.HIDDEN_EXIT,
+}
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("course", "rule"),
-    [
-        (scenario.stuck_disk_of_leader, rules.NO_TAKEOVER),
-        (scenario.stall_while_scheduling, rules.SCHEDULER_SLEEPS),
-        (scenario.stuttering_follower, rules.HEALTHY_DOWN),
-    ],
-)
-def test_it_finds_the_stalls_of_release_0_6(release_0_6, course, rule):
-    seed = run_script(release_0_6.python, _FIND_SEED, course.__name__, rule)
-    assert seed, "no seed breaks the rule"
-    scenario.simulate(int(seed), course)
+def test_it_finds_the_false_announcements_of_release_0_7(release_0_7):
+    wanted = json.dumps(list(_FAULTS_OF_0_7.items()))
+    found = json.loads(run_script(release_0_7.python, _FIND_SEEDS, wanted))
+    for course, seed in found.items():
+        assert seed is not None, f"no seed of {course} breaks its rule"
+        scenario.simulate(seed, getattr(daemon_faults, course))

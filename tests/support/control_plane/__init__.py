@@ -1,9 +1,12 @@
-"""The joint simulation: managers, agents and gossip together, on one virtual clock.
+"""The joint simulation: managers, daemons and gossip together, on one virtual clock.
 
-See ``docs/internals/testing.md``. It must also run with the source of 0.6.0.
+See ``docs/internals/testing.md``. With ``compat``, it also runs the source of 0.7.0.
 
 - ``hosts``: machines, their processes, and TCP between them. ``rpc``: gRPC on those connections.
-- ``managers``, ``agents``, ``gossip``: the product's parts on a host.
+- ``managers``, ``agents``: the product's processes on a host. ``daemon_parts`` gives the daemon
+  the models below.
+- ``kernel``, ``engine``, ``engine_client``, ``containers``, ``keeper``, ``gossip``: the models.
 - ``world``: a swarm of such hosts, and its user.
-- ``faults``: what can stall. ``rules``: what must hold. ``scenario``: the course of a seed.
+- ``faults``: what can stall. ``rules``: what must hold. ``scenario``: the course of a seed, and
+  ``daemon_faults`` the courses that hit daemons, kernels and engines.
 """

@@ -138,7 +138,7 @@ class SuspendedHost(StuckLink):
         self.hold(seconds, *self.host.threads)
         if self.rng.random() < 0.5:
             self.host.lost_time += round(seconds * 1000)
-            self.host.agent.member.clock -= seconds
+            self.host.agent.gossip.member.clock -= seconds
 
 
 class OneWayPartition(Fault):

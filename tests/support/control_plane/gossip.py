@@ -1,9 +1,12 @@
 """The gossip simulation's network, on the joint simulation's clock, hosts and threads."""
 
+import asyncio
 import math
 from functools import partial
 
 from agent.gossip import LAN, Gossip
+from support.control_plane.hosts import this_host
+from support.gossip.engines import behave_like_an_engine
 from support.gossip.simulation import Simulation
 
 
@@ -23,7 +26,7 @@ class GossipNetwork(Simulation):
         super().__init__(world.seed, timing=LAN)
         self._world = world
         self.blocked = _Blocked(world)
-        self.on_change = lambda member, change: self._agent(member).exchange.entry_changed(change)
+        self.on_change = lambda member, change: self._agent(member).gossip.changed(change)
 
     @property
     def now(self):
@@ -36,12 +39,16 @@ class GossipNetwork(Simulation):
     def _agent(self, member):
         return self._world.host_at(member.address).agent
 
+    def process(self, host):
+        super().process(host)
+        self._agent(host).gossip.note_members(host.node)
+
     def _at(self, when, action):
         self._world.clock.after(max(1, math.ceil((when - self.now) * 1000)), action)
 
     def _run_on(self, member, action, received=None):
         if member.up:
-            self._agent(member).thread.run(action)
+            self._agent(member).thread.run(lambda: member.up and action())
 
     def _send_packet(self, sender, packet):
         self._cross(sender, packet, super()._send_packet, links=1)
@@ -55,14 +62,54 @@ class GossipNetwork(Simulation):
 
 
 class GossipService(Gossip):
-    """The agent's interface to gossip, for a member that the simulation drives."""
+    """The agent's interface to gossip, for a member that the simulation drives.
 
-    def __init__(self, network, member):
-        self._network = network
-        self._member = member
-        self._node = member.node
+    Attributes:
+        member: the simulation's record of the member, or None before it runs.
+    """
+
+    def __init__(self, config, *, on_change, **_):
+        self._agent = this_host().agent
+        self._network = self._agent.world.gossip
+        self._config = config
+        self.changed = on_change
+        self.members_changed, self._ready = asyncio.Event(), asyncio.Event()
+        self.member = None
+        self._member_changes = 0
+        self._is_due = False
+
+    async def run(self):
+        config = self._config
+        self._agent.gossip = self
+        self.member = self._network.start(
+            config.advertise_host,
+            name=config.node_name,
+            incarnation=config.incarnation,
+            prepare=behave_like_an_engine if self._agent.gossips_like_docker else None,
+        )
+        self._node = self.member.node
+        self._ready.set()
+        try:
+            await asyncio.Future()
+        finally:
+            self.member.up = False
+
+    def set_keys(self, _):
+        """All members have the simulation's keys."""
+
+    def note_members(self, node):
+        if node.swim.changes != self._member_changes:
+            self._member_changes = node.swim.changes
+            self.members_changed.set()
 
     def _act(self, action):
-        self._node.timers.advance(self._network.now + self._member.clock)
+        self._node.timers.advance(self._network.now + self.member.clock)
         action()
-        self._network.process(self._member)
+        if not self._is_due:
+            self._is_due = True
+            asyncio.get_running_loop().call_soon(self._step)
+
+    def _step(self):
+        self._is_due = False
+        if self.member.up:
+            self._network.process(self.member)

@@ -6,12 +6,12 @@ from collections import deque
 from functools import partial
 
 from support.managers.loop import VirtualLoop
-from swarm.net import dialer
+from swarm import timing
 
 FIRST_RETRANSMISSION = 200
 ACK_TIMEOUT = 60_000
 """A connection ends if its data is unacknowledged for this long (``swarm.net.sockets.tune``)."""
-MANAGER_ACK_TIMEOUT = round(1000 * getattr(dialer, "MANAGER_ACK_TIMEOUT", 60))  # 0.6.0 has none
+MANAGER_ACK_TIMEOUT = round(1000 * timing.MANAGER_ACK_TIMEOUT)
 
 
 class _Task(asyncio.Task):
@@ -29,17 +29,29 @@ class Thread(VirtualLoop):
     """The event loop of one thread. It runs unless it is held for some reason."""
 
     def __init__(self, host, name, work=None):
-        super().__init__(host.clock, work=work or self._compute)
+        super().__init__(host.clock, work=work)
         self.host = host
         self.name = f"{host.name} {name}"
         self.is_dead = False
         self._holds = set()
         self._numbers = itertools.count()
         self._tasks = {}
+        self._signal_handlers = {}
+        self._has_own_work = work is not None
         host.threads.append(self)
 
-    def _compute(self, call, args, done):
-        self._clock.after(0, lambda: done(call(*args)))
+    def run_in_executor(self, executor, func, *args):
+        if self._has_own_work:
+            return super().run_in_executor(executor, func, *args)
+        result = self.create_future()
+        self._clock.after(0, partial(self.run, _compute, result, partial(func, *args)))
+        return result
+
+    def add_signal_handler(self, number, handler):
+        self._signal_handlers[number] = handler
+
+    def send_signal(self, number):
+        self.run(self._signal_handlers[number])
 
     def time(self):
         return (self._clock.now - self.host.lost_time) / 1000
@@ -75,6 +87,55 @@ class Thread(VirtualLoop):
             super().call_exception_handler(context)
 
 
+def _compute(result, work):
+    if not result.cancelled():
+        try:
+            result.set_result(work())
+        except Exception as error:  # noqa: BLE001  # the caller gets it
+            result.set_exception(error)
+
+
+def this_host():
+    return asyncio.get_running_loop().host
+
+
+def call_in(thread, function, *args):
+    """Run a coroutine function in another thread of this host, and return a future of its result.
+
+    Cancelling that future does not cancel the call.
+    """
+    caller = asyncio.get_running_loop()
+    result = caller.create_future()
+
+    def answer(task):
+        if result.done():
+            return
+        if task.cancelled():
+            result.set_exception(ConnectionError())
+        elif task.exception():
+            result.set_exception(task.exception())
+        else:
+            result.set_result(task.result())
+
+    def finished(task):
+        task.cancelled() or task.exception()  # the caller may never retrieve it
+        thread.host.clock.after(0, partial(caller.run, answer, task))
+
+    def start():
+        thread.create_task(function(*args)).add_done_callback(finished)
+
+    thread.host.clock.after(0, partial(thread.run, start))
+    return result
+
+
+def crash(thread):
+    """End a thread like SIGKILL does. Its tasks only unwind when the world is closed."""
+    thread.is_dead = True
+    thread.hold("dead")
+    for connection in tuple(thread.host.connections):
+        connection.close(thread)
+
+
 def kill(*threads):
     """End the threads of a process. Their tasks unwind, but nothing leaves the process."""
     for thread in threads:
@@ -92,6 +153,75 @@ def kill(*threads):
         thread.hold("dead")
 
 
+class Absent:
+    """A part that is not simulated. Whatever is done with it succeeds and has no effect."""
+
+    def __init__(self, *_, **__):
+        pass
+
+    def __getattr__(self, _):
+        return self
+
+    def __call__(self, *_, **__):
+        return self
+
+    def __await__(self):
+        yield from ()
+        return self
+
+    async def run(*_, **__):
+        pass
+
+    follow = search = run
+
+
+class Responsiveness:
+    """How the calls to a kernel or an engine go.
+
+    Attributes:
+        longest_ms: the longest time that a call takes, unless it hangs.
+        failure_rate: the share of calls that fail.
+    """
+
+    USUAL_MS = 3
+
+    def __init__(self, clock, rng):
+        self._clock = clock
+        self._rng = rng
+        self._hung = None
+        self.heal()
+
+    @property
+    def is_healthy(self):
+        return self._hung is None and not self.failure_rate and self.longest_ms == self.USUAL_MS
+
+    def hang(self):
+        self._hung = self._hung or []
+
+    def heal(self):
+        self.longest_ms, self.failure_rate = self.USUAL_MS, 0
+        hung, self._hung = self._hung, None
+        for finish in hung or ():
+            self.later(finish)
+
+    def fails(self):
+        return self.failure_rate and self._rng.random() < self.failure_rate
+
+    def later(self, finish):
+        """Call a function when a call that begins now is complete."""
+
+        def unless_hung():
+            finish() if self._hung is None else self._hung.append(finish)
+
+        self._clock.after(int(self._rng.random() * self.longest_ms), unless_hung)
+
+    async def wait(self):
+        thread = asyncio.get_running_loop()
+        done = thread.create_future()
+        self.later(partial(thread.run, lambda: done.done() or done.set_result(None)))
+        await done
+
+
 class Host:
     """A machine.
 
@@ -99,21 +229,23 @@ class Host:
         unreachable: the hosts to which its packets are lost.
         filtered: the hosts whose port 2377 it cannot reach, although they reach its own.
         delay: what its link adds to the time of each packet.
+        directory: holds its files.
         lost_time: how long its monotonic clock has stood still.
     """
 
-    def __init__(self, clock, number, delay):
+    def __init__(self, clock, number, delay, directory):
         self.clock = clock
         self.number = number
         self.name = f"n{number}"
         self.address = f"192.0.2.{number}"
         self.delay = delay
+        self.directory = directory / self.name
         self.unreachable = set()
         self.filtered = set()
         self.lost_time = 0
         self.threads = []
         self.connections = {}
-        self.manager = self.agent = None
+        self.manager = self.agent = self.kernel = self.engine = None
 
     def __repr__(self):
         return self.name

@@ -9,16 +9,19 @@ from pathlib import Path
 from manager.clock import Clock
 from manager.config import ManagerConfig, Mode
 from manager.dispatcher.dispatcher import Dispatcher
+from manager.process.components import Components
 from manager.process.learners import promote_learners
 from manager.process.log import OpenedLog
+from manager.process.manager import Manager
 from manager.raft import thread as thread_module
+from manager.raft.node import RaftNode
+from manager.raft.thread import RaftThread
 from manager.replication import LogIdentity
 from manager.rpc.diagnostics import Diagnostics
 from manager.rpc.services import manager_services
 from manager.scheduler import Scheduler
 from manager.store import Store
-from support.control_plane.compat_managers import Components, Manager, RaftNode, RaftThread
-from support.control_plane.hosts import Thread, kill
+from support.control_plane.hosts import Absent, Thread, kill
 from support.control_plane.rpc import Dialer, Server
 from support.managers.cluster import Replica, SimulatedStorage, WatchedConfig, WatchedCore
 from support.managers.invariants import SimulatedProcess
@@ -68,7 +71,7 @@ class ManagerProcess(SimulatedProcess):
         clock = Clock(wall=self.world.now, monotonic=lambda: round(self.main.time() * 1e9))
         config = ManagerConfig(mode=Mode.JOIN, advertise_addr=self.addr, join_addrs=(self.addr,))
         self.product = Manager(
-            NOWHERE, NOWHERE, clock=clock, listener=_Absent, config=config, components=_COMPONENTS
+            NOWHERE, NOWHERE, clock=clock, listener=Absent, config=config, components=_COMPONENTS
         )
         await self.product.run()
 
@@ -169,28 +172,6 @@ class _ThreadEvent:
         self._manager.raft.hold(self)
 
 
-class _Absent:
-    """A part that is not simulated. Whatever is done with it succeeds and has no effect."""
-
-    def __init__(self, *_, **__):
-        pass
-
-    def __getattr__(self, _):
-        return self
-
-    def __call__(self, *_, **__):
-        return self
-
-    def __await__(self):
-        yield from ()
-        return self
-
-    async def run(*_, **__):
-        pass
-
-    follow = search = run
-
-
 def _current():
     return asyncio.get_running_loop().host.manager
 
@@ -203,7 +184,7 @@ def _dialer(**_):
     return Dialer(_current().world, _current().host.agent.identity)
 
 
-class _Sockets(_Absent):
+class _Sockets(Absent):
     """Calls arrive in memory, together with their client's identity."""
 
     control = directory = NOWHERE
@@ -243,14 +224,14 @@ _COMPONENTS = Components(
     services=_services,
     dialer=_dialer,
     sockets=_Sockets,
-    report_address=_Absent.run,
+    report_address=Absent.run,
     log_opener=lambda *_: _current(),
-    log_follower=_Absent,
-    image_replicator=_Absent,
-    autolock=_Absent,
-    certificate=_Absent,
-    reconcile_root_ca=_Absent.run,
-    record_key_age=_Absent.run,
-    rotate_keys=_Absent.run,
+    log_follower=Absent,
+    image_replicator=Absent,
+    autolock=Absent,
+    certificate=Absent,
+    reconcile_root_ca=Absent.run,
+    record_key_age=Absent.run,
+    rotate_keys=Absent.run,
 )
 """What a simulated manager uses in place of the product's files, keys and sockets."""

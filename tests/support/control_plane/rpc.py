@@ -40,7 +40,7 @@ class Server:
 
     def handler(self, path):
         details = SimpleNamespace(method=path)
-        return next(filter(None, (service.service(details) for service in self._services)))
+        return next(filter(None, (service.service(details) for service in self._services)), None)
 
 
 class Dialer:
@@ -263,6 +263,9 @@ class _Context:
 
     async def serve(self, server):
         handler = server.handler(self._path)
+        if handler is None:
+            self._reply(partial(self._call.finish, StatusCode.UNIMPLEMENTED, "Method not found!"))
+            return
         self._serialize = handler.response_serializer
         try:
             response = await (handler.unary_unary or handler.unary_stream)(self._request, self)

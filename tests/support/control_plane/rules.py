@@ -3,7 +3,13 @@
 They are promises to users, and so do not derive from the product's own timeouts.
 """
 
+import math
+from collections import defaultdict
+
+from support.control_plane.kernel import Router
 from swarm.model import Node, NodeState, Task, TaskState
+
+NETWORK = "blue"
 
 TAKEOVER = 15
 """From when one of several managers is stuck until a change succeeds through another."""
@@ -19,6 +25,12 @@ STOPPED_ENDPOINTS = 10
 """From the end of a short outage until the tasks of a stopped daemon are reachable again."""
 LEASE = 65
 """From a daemon's stop until its tasks run elsewhere: the lease and their grace period, plus 10."""
+EXIT = 30
+"""From the exit of a task until the managers know of it, while the kernel hangs."""
+STOP = 20
+"""From SIGTERM until the daemon has exited, whatever hangs."""
+QUIET = 7
+"""How long the endpoints are watched once they are right. No announcement is delayed so long."""
 MAX_ELECTIONS = 6
 """While disks are merely slow."""
 
@@ -31,6 +43,9 @@ ENDLESS_ELECTIONS = "slow disks cause endless elections"
 ENDLESS_WAIT = "a wait for a node does not end"
 SERVES_TWICE = "a replica serves twice"
 UNREACHABLE = "a running task is unreachable, or an ended one is still in use"
+RETURNS = "a withdrawn task returns"
+HIDDEN_EXIT = "the exit of a task is not reported"
+ENDLESS_STOP = "a daemon does not stop"
 
 
 class Rules:
@@ -39,13 +54,22 @@ class Rules:
     Attributes:
         excused: the nodes that may go down, because a fault has hit them or too many managers.
         leased: the nodes whose stop was confirmed, and whose hosts stay reachable.
+        returns: describes each withdrawn task that has returned.
+        tasks: the last version of every task that has existed, by ID.
     """
 
     def __init__(self, world):
         self._world = world
         self.excused = set()
         self.leased = set()
+        self.forbids_returns = False
+        self.returns = []
+        self.tasks = {}
         self._given_up = set()
+        self._containers = {}
+        self._by_address = {}
+        self._unwanted_at = {}
+        self._known, self._dropped = defaultdict(set), defaultdict(set)
 
     def _require(self, condition, rule):
         """Fail outside the product's code, which could catch the error."""
@@ -58,6 +82,10 @@ class Rules:
 
     def changed(self, change):
         old, new = change.old, change.new
+        if isinstance(new, Task):
+            self.tasks[new.id] = new
+            if new.desired_state > TaskState.RUNNING:
+                self._unwanted_at.setdefault(new.id, self._world.clock.now)
         if isinstance(new, Node) and new.status.state is NodeState.DOWN:
             self._require(new.id in self.excused, f"{HEALTHY_DOWN}: {new.id}")
             self._given_up.add(new.id)
@@ -70,7 +98,13 @@ class Rules:
             self._require(new.node_id in self.excused, f"{HEALTHY_STOPPED}: {new.node_id}")
             self._world.checker.counts["tasks replaced"] += 1
 
-    def started(self, task):
+    def started(self, container):
+        task = container.task
+        self._containers[task.id] = container
+        if task.networks:
+            self._by_address[_address_of(task)] = task
+            for dropped in self._dropped.values():
+                dropped.discard(_address_of(task))
         for agent in self._world.agents:
             for other in agent.serving():
                 is_twin = other.id != task.id and _slot_of(other) == _slot_of(task)
@@ -89,6 +123,9 @@ class Rules:
         counted = {task.id for task in view.tasks if task.status.state is TaskState.RUNNING}
         replicated = (service.spec.replicated for service in view.services)
         wanted = sum(mode.replicas for mode in replicated if mode)
+        wanted += len(self._world.hosts) * sum(
+            each.spec.global_ is not None for each in view.services
+        )
         has_all = wanted == len(serving) == len(set(map(_slot_of, serving)))
         return has_all and not self._unfinished_jobs() and counted == {task.id for task in serving}
 
@@ -99,21 +136,106 @@ class Rules:
     def are_reachable(self, node_id):
         """Return whether all other nodes can reach the tasks that count as running on a node."""
         tasks = self._world.view.tasks.by_node(node_id)
-        counted = {
-            task.id
+        counted = [
+            task
             for task in tasks
             if task.networks and task.status.state is task.desired_state is TaskState.RUNNING
-        }
-        others = (agent for agent in self._world.agents if agent.host.name != node_id)
-        return all(counted <= agent.endpoints() for agent in others)
+        ]
+        others = (host for host in self._users() if host.name != node_id)
+        return all(_reaches(host, task) for host in others for task in counted)
 
     def endpoints_settled(self):
+        return not self.wrong_endpoints()
+
+    def wrong_endpoints(self):
+        """Describe the backends, names and routes that differ from the running tasks."""
         agents = self._world.agents
-        serving = [task for agent in agents for task in agent.serving() if task.networks]
-        return all(
-            agent.endpoints() == {task.id for task in serving if task.node_id != agent.host.name}
-            for agent in agents
+        serving = {_address_of(task) for each in agents for task in each.serving() if task.networks}
+        return [
+            f"{host} has {what} {sorted(found)}, not {sorted(serving)}"
+            for host in self._users()
+            for what, found in (
+                ("backends", _router(host).backends()),
+                ("names", _names(host)),
+                ("routes", _router(host).routes(serving)),
+            )
+            if found != serving
+        ]
+
+    def _users(self):
+        """Return the hosts that have a router for the network, or need one."""
+        return [
+            host
+            for host in self._world.hosts.values()
+            if host.kernel.routers or any(task.networks for task in host.agent.serving())
+        ]
+
+    def forbid_returns(self):
+        """Record withdrawn tasks that return from now on. This rule holds while no link fails."""
+        self.forbids_returns = True
+        for host in self._world.hosts.values():
+            self.backends_written(host)
+            self.names_changed(host)
+
+    def backends_written(self, host):
+        if self.forbids_returns:
+            self._compare(host, "backends", _router(host).backends())
+
+    def names_changed(self, host):
+        if self.forbids_returns:
+            self._compare(host, "names", _names(host))
+
+    def _compare(self, host, what, addresses):
+        """Require that no task returns to a node that has dropped it.
+
+        While its own daemon is away, it may return as a last resort.
+        """
+        known, dropped = self._known[host, what], self._dropped[host, what]
+        for address in sorted((addresses - known) & dropped):
+            task = self._by_address[address]
+            if self._is_withdrawn(task) and not host.agent.is_silent(address):
+                self._world.journal.info("RETURNS", task=task.id, to=what, of=host)
+                self.returns.append(f"{task.id} to the {what} of {host}")
+        dropped |= known - addresses
+        self._known[host, what] = addresses
+
+    def _is_withdrawn(self, task):
+        """Return whether a task had ended or been replaced before its daemon last started.
+
+        That daemon has then never had a reason to announce it.
+        """
+        host = self._world.hosts[task.node_id]
+        container = self._containers[task.id]
+        return (
+            min(container.ended_at, self._unwanted_at.get(task.id, math.inf))
+            < host.agent.started_at
         )
+
+
+def _address_of(task):
+    return task.networks[0].addresses[0].partition("/")[0]
+
+
+def _router(host):
+    return host.kernel.routers.get(NETWORK) or Router()
+
+
+def _reaches(host, task):
+    name = f"{task.service_annotations.name}.{task.slot}.{task.id}"
+    has_name = host.agent.names.lookup([NETWORK], name, "A")
+    return has_name and _address_of(task) in _router(host).routes({_address_of(task)})
+
+
+def _names(host):
+    """Return the addresses that ``tasks.SERVICE`` resolves to on a host, for all services."""
+    table, services = host.agent.names, host.agent.world.view.services
+    names = (
+        f"tasks.{service.spec.annotations.name}"
+        for service in services
+        if service.spec.task.networks
+    )
+    answers = (table.lookup([NETWORK], name, "A") for name in names if table)
+    return {str(address) for answer in answers for address in answer or ()}
 
 
 def _slot_of(task):

@@ -3,10 +3,11 @@
 import random
 from functools import partial
 
-from support.control_plane import faults, rules
-from support.control_plane.agents import NETWORK
+from support.control_plane import daemon_faults, faults, rules
+from support.control_plane.rules import NETWORK
 from support.control_plane.world import simulated_world
 from swarm.model import TaskState
+from swarm.presence import Presence, presence_of
 
 
 def one_fault(world, fault=None):
@@ -95,11 +96,14 @@ def stopped_daemon(world):
     host = rng.choice(list(world.hosts.values()))
     users = [each.host for each in world.managers if each.host is not host]
     world.require_within(rules.ENDPOINTS, world.rules.endpoints_settled, rules.UNREACHABLE)
-    world.journal.info("STOP", host=host)
+    host.engine.shutdown_ms = 60_000  # its containers need their whole grace period
     world.checker.counts["fault stopped daemon"] += 1
     since_stop = world.stopwatch()
     host.agent.shut_down()
-    world.require_within(5, lambda: host.agent.lease, "a stop is not confirmed")
+    world.require_within(5, lambda: not host.agent.up, rules.ENDLESS_STOP)
+    assert presence_of(world.view.nodes.get(host.name)) is Presence.STOPPED, (
+        "a stop is not confirmed"
+    )
     world.rules.leased.add(host.name)
     world.run(rng.uniform(0.1, 12))
     if users:
@@ -122,9 +126,6 @@ def stopped_daemon(world):
             serving = [task for agent in world.agents for task in agent.serving() if task.slot]
             assert len(serving) == len(world.hosts), rules.ENDLESS_WAIT
             assert bool(host.agent.serving()) != bool(users), "the wrong tasks are stopped"
-    world.journal.info("START", host=host)
-    if host.manager:
-        host.manager.start()
     host.agent.start()
 
 
@@ -137,6 +138,7 @@ COURSES = {
     stuck_loop_of_leader: 1,
     stall_while_scheduling: 3,
     stuttering_follower: 3,
+    **daemon_faults.COURSES,
 }
 """What can happen in a seed, with its weight."""
 
@@ -147,13 +149,18 @@ def simulate(seed, course=None):
     managers = rng.choices((1, 3, 5), (10, 29, 1))[0]
     workers = 2 if managers == 1 else rng.choice((1, 1, 2))
     ticks = rng.choice((1, *[4] * 9))  # fewer heartbeats of Raft make a seed cheaper
+    course = course or rng.choices(list(COURSES), COURSES.values())[0]
+    if course in daemon_faults.COURSES:
+        managers, workers = 1, rng.choice((2, 2, 3))
     with simulated_world(seed, managers=managers, workers=workers, heartbeat_ticks=ticks) as world:
         world.agents[-1].gossips_like_docker = rng.random() < 0.25
+        world.journal.info(
+            "COURSE", name=course.__name__, docker=world.agents[-1].gossips_like_docker
+        )
         world.start()
         world.create(world.hosts["n1"], "web", replicas=len(world.hosts), networks=[NETWORK])
         world.require_within(5, lambda: world.acknowledged and world.rules.tasks_settled())
         world.run(rng.uniform(0, 4))
-        course = course or rng.choices(list(COURSES), COURSES.values())[0]
         course(world)
         _recover(world)
     return world
@@ -192,5 +199,15 @@ def _recover(world):
     world.create(user, "job", "global job")
     require(rules.NODES, has_run_everywhere, rules.ENDLESS_WAIT)
     require(rules.NODES, world.rules.tasks_settled, rules.ENDLESS_WAIT)
-    require(rules.ENDPOINTS, world.rules.endpoints_settled, rules.UNREACHABLE)
+    require(
+        rules.ENDPOINTS,
+        world.rules.endpoints_settled,
+        lambda: f"{rules.UNREACHABLE}: {world.rules.wrong_endpoints()}",
+    )
+    if world.rules.forbids_returns:
+        world.run(rules.QUIET)
+        assert world.rules.endpoints_settled(), (
+            f"{rules.UNREACHABLE} again: {world.rules.wrong_endpoints()}"
+        )
+    assert not world.rules.returns, f"{rules.RETURNS}: {world.rules.returns}"
     assert all(map(world.view.services.find, world.acknowledged)), "an acknowledged change is lost"

@@ -2,26 +2,33 @@
 
 import asyncio
 import contextlib
+import importlib
 import random
 import sys
 import time
 from collections import deque
 from dataclasses import replace
 from functools import cache, partial
-from unittest.mock import patch
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from grpc.aio import AioRpcError
 
-from agent.member import restart
+from agent.keeper import lease
+from agent.member import running
+from agent.tasks import task as task_module
+from manager.cluster.network_keys import with_first_keys
 from manager.cluster.networks import create_network
 from manager.raft import RaftRole
-from support.control_plane.agents import NETWORK, Agent
-from support.control_plane.compat_managers import old_managers
+from support.control_plane import containers
+from support.control_plane.agents import Agent
+from support.control_plane.engine import Dockerd
 from support.control_plane.gossip import GossipNetwork
 from support.control_plane.hosts import Host, Thread, kill
+from support.control_plane.kernel import Kernel
 from support.control_plane.managers import CLUSTER, ManagerProcess
 from support.control_plane.rpc import Dialer
-from support.control_plane.rules import Rules
+from support.control_plane.rules import NETWORK, Rules
 from support.managers.clock import VirtualClock
 from support.managers.cluster import EPOCH_NS
 from support.managers.invariants import InvariantChecker
@@ -33,6 +40,15 @@ from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc
 from swarm.contract import REQUEST_ID_KEY
 
 SHOWN_LINES = 500
+MEMORY = Path("/dev/shm")
+"""The directory for the hosts' files, where a sync costs nothing."""
+
+_LAZY_MODULES = (
+    "agent.engines.docker_plugin",
+    "agent.images.engine",
+    "agent.tasks.adoption",
+    "agent.tasks.one_off_image",
+)
 
 
 class Journal:
@@ -85,18 +101,19 @@ class World:
     stride = 40
     """The number of commands between two comparisons of the managers' snapshots."""
 
-    def __init__(self, seed, *, managers, workers, heartbeat_ticks=1):
+    def __init__(self, seed, directory, *, managers, workers, heartbeat_ticks=1):
         self.seed = seed
         self.rng = random.Random(seed)
         self.clock = VirtualClock()
         self.journal = Journal(self.clock)
         self.heartbeat_ticks = heartbeat_ticks
         numbers = range(1, managers + workers + 1)
-        hosts = [Host(self.clock, number, self.rng.randint(1, 3)) for number in numbers]
+        hosts = [Host(self.clock, number, self.rng.randint(1, 3), directory) for number in numbers]
         self.hosts = {host.name: host for host in hosts}
         self._by_address = {host.address: host for host in hosts}
         for host in hosts:
             host.manager = ManagerProcess(self, host) if host.number <= managers else None
+            host.kernel, host.engine = Kernel(self, host), Dockerd(self, host)
             host.agent = Agent(self, host)
         self.managers = [host.manager for host in hosts[:managers]]
         self.agents = [host.agent for host in hosts]
@@ -131,10 +148,13 @@ class World:
         self.clock.after(round(seconds * 1000), partial(action, *args))
 
     def require_within(self, seconds, condition, rule="the swarm does not start", step=0.1):
-        """Run until a condition holds, and return the seconds that this took."""
+        """Run until a condition holds, and return the seconds that this took.
+
+        ``rule`` is the error message, or a function that returns it.
+        """
         elapsed = self.stopwatch()
         while not condition():
-            assert elapsed() < seconds, rule
+            assert elapsed() < seconds, rule() if callable(rule) else rule
             self.run(step)
         return elapsed()
 
@@ -157,6 +177,7 @@ class World:
             )
             self.require_within(5, partial(self._is_voter, other))
         for agent in self.agents:
+            agent.join()
             agent.start()
             self.run(self.rng.random() / 2)  # so that their heartbeats are not in step
         self.require_within(5, self.rules.all_ready)
@@ -166,7 +187,8 @@ class World:
 
     def _create_objects(self, tx):
         orchestration = model.OrchestrationConfig(task_history_retention_limit=5)
-        tx.create(model.Cluster(id=CLUSTER, spec=model.ClusterSpec(orchestration=orchestration)))
+        cluster = model.Cluster(id=CLUSTER, spec=model.ClusterSpec(orchestration=orchestration))
+        tx.create(with_first_keys(cluster, self.rng.randbytes))
         for agent in self.agents:
             spec = model.NodeSpec(desired_role=agent.role)
             tx.create(model.Node(id=agent.host.name, role=agent.role, spec=spec))
@@ -212,29 +234,55 @@ class World:
 
 @cache
 def _logging_modules():
+    for name in _LAZY_MODULES:
+        importlib.import_module(name)
     product = (m for name, m in sys.modules.items() if name.startswith(("agent.", "manager.")))
     return [module for module in product if hasattr(vars(module).get("log"), "warning")]
 
 
-def _monotonic(real=time.monotonic):
-    thread = asyncio._get_running_loop()
-    return thread.time() if isinstance(thread, Thread) else real()
+def _clock(name, read):
+    """Return the replacement for a function of ``time``, which differs in simulated threads."""
+    real = getattr(time, name)
+
+    def now(*args):
+        thread = asyncio._get_running_loop()
+        return read(thread) if isinstance(thread, Thread) else real(*args)
+
+    return time, name, now
+
+
+_CLOCKS = (
+    _clock("monotonic", Thread.time),
+    _clock("time", lambda thread: (EPOCH_NS / 1e6 + thread.host.clock.now) / 1000),
+    _clock("time_ns", lambda thread: EPOCH_NS + thread.host.clock.now * 1_000_000),
+    _clock("clock_gettime", lambda thread: thread.host.clock.now / 1000),
+    _clock("clock_gettime_ns", lambda thread: thread.host.clock.now * 1_000_000),
+)
 
 
 @contextlib.contextmanager
 def simulated_world(seed=0, **options):
     """Yield a world that has yet to start. An error gets the last lines of its log as a note."""
-    world = World(seed, **options)
-    replacements = (
-        *((module, "log", world.journal) for module in _logging_modules()),
-        (random, "_urandom", random.Random(~seed).randbytes),  # the source of all IDs
-        (restart, "host_stays_up", lambda: True),
-        (time, "monotonic", _monotonic),
-    )
     with contextlib.ExitStack() as stack:
-        for replacement in replacements:
-            stack.enter_context(patch.object(*replacement))
-        stack.enter_context(old_managers())
+        directory = stack.enter_context(TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None))
+        world = World(seed, Path(directory), **options)
+        replacements = (
+            *((module, "log", world.journal) for module in _logging_modules()),
+            (random, "_urandom", random.Random(~seed).randbytes),  # the source of all IDs
+            *_CLOCKS,
+            (task_module, "listening_versions", containers.listening_versions),
+            (
+                running,
+                "NetworkService",
+                partial(running.NetworkService, find_empty=containers.empty_namespaces),
+            ),
+            (lease, "InitProcess", containers.Process),
+        )
+        for owner, name, value in replacements:
+            stack.callback(setattr, owner, name, getattr(owner, name))
+            setattr(owner, name, value)
+        stack.callback(random.setstate, random.getstate())
+        random.seed(seed)
         stack.callback(world.close)
         try:
             yield world

@@ -1,0 +1,170 @@
+"""Courses in which daemons stop and start, tasks exit, and kernels and engines misbehave."""
+
+from functools import partial
+
+from support.control_plane import rules
+from swarm.model import TaskState
+
+
+def troubled_daemons(world):
+    """Several workers have a series of faults each. The manager and the links are healthy."""
+    rng = world.rng
+    workers = _excused_workers(world)
+    seconds = rng.choice((8, 15, 25, 60))
+    for host in rng.sample(workers, rng.randint(1, len(workers))):
+        _restart_at_random(world, host.agent, seconds)
+        for _ in range(rng.randint(0, 2)):
+            world.after(
+                rng.uniform(0, seconds), _trouble, world, host, world.clock.now + 1000 * seconds
+            )
+        for _ in range(rng.randint(0, 2)):
+            world.after(rng.uniform(0, seconds), _exit_task, world, host)
+        host.engine.slowest_startup_ms = rng.choice((0, 0, 500, 4000))
+        host.engine.shutdown_ms = rng.choice((10, 300, 300, 3000))
+    world.run(seconds)
+    _end_faults(world, workers)
+
+
+def task_ends_while_daemon_is_away(world):
+    """The daemon returns to a task that has ended, and is slow to clean up after it."""
+    host = _busy_worker(world)
+    world.rng.choice((host.agent.kill, host.agent.shut_down))()
+    world.run(1)
+    _exit_task(world, host)
+    world.run(world.rng.choice((50 * world.rng.random(), 50)))
+    host.kernel.calls.longest_ms = world.rng.choice((3, 50, 50))
+    _end_faults(world, [host], keep_slow=True)
+    world.run(5)
+    host.kernel.calls.heal()
+
+
+def task_is_replaced_while_daemon_is_away(world):
+    host = _busy_worker(world)
+    task = next(task for task in host.agent.serving() if task.slot)
+    world.rng.choice((host.agent.kill, host.agent.shut_down))()
+
+    def is_replaced():
+        others = (agent for agent in world.agents if agent.host is not host)
+        return any(other.slot == task.slot for agent in others for other in agent.serving())
+
+    world.require_within(rules.LEASE + rules.NODES, is_replaced, rules.ENDLESS_WAIT, step=1)
+    world.run(world.rng.uniform(1, 8))
+    _end_faults(world, [host])
+
+
+def task_exits_while_kernel_hangs(world):
+    """The exit must be reported, and SIGTERM must end the daemon."""
+    host = _busy_worker(world)
+    _hang(world, host, "kernel", 600)
+    world.create(world.hosts["n1"], "during", replicas=len(world.hosts), networks=[rules.NETWORK])
+    world.run(world.rng.uniform(0, 20))
+    task = _exit_task(world, host)
+
+    def is_reported():
+        stored = world.view.tasks.get(task.id)
+        return stored is None or stored.status.state > TaskState.RUNNING
+
+    world.require_within(rules.EXIT, is_reported, rules.HIDDEN_EXIT, step=0.5)
+    if world.rng.random() < 0.5:
+        _stop(world, host.agent)
+        world.require_within(rules.STOP, lambda: not host.agent.up, rules.ENDLESS_STOP, step=0.5)
+    _end_faults(world, [host])
+
+
+COURSES = {
+    troubled_daemons: 28,
+    task_ends_while_daemon_is_away: 3,
+    task_is_replaced_while_daemon_is_away: 3,
+    task_exits_while_kernel_hangs: 2,
+}
+"""These courses need only one manager. The numbers are their weights."""
+
+
+def _excused_workers(world):
+    if world.rng.random() < 0.5:  # This keeps the network on every node, as published ports do.
+        world.create(world.hosts["n1"], "pinned", "global", networks=[rules.NETWORK])
+        world.require_within(5, lambda: world.tasks("pinned") and world.rules.tasks_settled())
+    world.require_within(rules.ENDPOINTS, world.rules.endpoints_settled, rules.UNREACHABLE)
+    workers = [host for host in world.hosts.values() if not host.manager]
+    world.rules.excused.update(host.name for host in workers)
+    world.rules.forbid_returns()
+    return workers
+
+
+def _busy_worker(world):
+    return world.rng.choice(_excused_workers(world))
+
+
+def _restart_at_random(world, agent, seconds):
+    """Schedule stops, kills and starts. A short run ends while the daemon is still starting."""
+    rng = world.rng
+    moment = rng.uniform(0, 3)
+    for _ in range(rng.choice((0, 1, 1, 2, 3))):
+        if moment < seconds:
+            world.after(moment, rng.choice((_stop, _kill)), world, agent)
+        moment += rng.choice((0.5, 4, 12, 55)) * rng.random()
+        if moment < seconds:
+            world.after(moment, lambda: agent.up or agent.start())
+        moment += rng.choice((0.01, 0.05, 0.5, 5)) * rng.random()
+
+
+def _stop(world, agent):
+    if agent.up:
+        world.checker.counts["fault stopped daemon"] += 1
+        agent.shut_down()
+
+
+def _kill(world, agent):
+    if agent.up:
+        world.checker.counts["fault killed daemon"] += 1
+        agent.kill()
+
+
+def _exit_task(world, host):
+    """Let one of a host's containers crash, and return its task."""
+    alive = [container for container in host.engine.containers.values() if container.is_alive]
+    if not alive:
+        return None
+    world.checker.counts["fault task exits"] += 1
+    container = world.rng.choice(alive)
+    container.end(1)
+    return container.task
+
+
+def _trouble(world, host, end):
+    """Let the kernel or the engine be slow, hang or fail, but not beyond the time ``end``."""
+    rng = world.rng
+    part, kind = rng.choice(("kernel", "engine")), rng.choice(("is slow", "hangs", "fails"))
+    seconds = min(rng.choice((2, 10, 40)) * rng.random(), (end - world.clock.now) / 1000)
+    if kind == "hangs":
+        _hang(world, host, part, seconds)
+        return
+    world.journal.info("TROUBLE", host=host, part=part, kind=kind, seconds=seconds)
+    world.checker.counts[f"fault {part} {kind}"] += 1
+    calls = getattr(host, part).calls
+    if kind == "is slow":
+        calls.longest_ms = rng.choice((30, 300, 3000))
+    else:
+        calls.failure_rate = rng.choice((0.1, 0.5, 1))
+    world.after(seconds, calls.heal)
+
+
+def _hang(world, host, part, seconds):
+    world.journal.info("TROUBLE", host=host, part=part, kind="hangs", seconds=seconds)
+    world.checker.counts[f"fault {part} hangs"] += 1
+    calls = getattr(host, part).calls
+    calls.hang()
+    world.after(seconds, calls.heal)
+
+
+def _end_faults(world, hosts, *, keep_slow=False):
+    for host in hosts:
+        host.engine.calls.heal()
+        if not keep_slow:
+            host.kernel.calls.heal()
+    for host in hosts:
+        agent = host.agent
+        has_stopped = partial(lambda agent: not (agent.up and agent.is_stopping), agent)
+        world.require_within(rules.STOP, has_stopped, rules.ENDLESS_STOP)
+        if not agent.up:
+            agent.start()

@@ -1,0 +1,318 @@
+"""A model of dockerd: its API, its events, and its calls to the product's network driver.
+
+Like dockerd, it holds a container's lock while it calls the driver. So it neither reports an exit
+nor answers an inspection before the driver has answered ``Leave``, or has been given up on.
+"""
+
+import asyncio
+import contextlib
+import itertools
+import json
+import os
+import random
+import signal
+import stat
+from datetime import UTC, datetime
+
+from agent.engines.detect import TASK_LABEL
+from support.control_plane.containers import NEVER, Container
+from support.control_plane.hosts import Responsiveness, Thread, call_in
+from support.managers.cluster import EPOCH_NS
+from swarm.docker.client import EngineError
+from swarm.errors import SwarmError, UnavailableError
+
+DRIVER_RETRIES = (1, 2, 4, 8)
+"""Seconds between dockerd's attempts to reach a driver that does not listen."""
+
+_INFO = {
+    "ServerVersion": "28.5.0",
+    "DockerRootDir": "/var/lib/docker",
+    "Swarm": {"LocalNodeState": "inactive"},
+}
+
+
+class Dockerd:
+    """The engine of one host.
+
+    Attributes:
+        calls: how slow and unreliable its API is.
+        driver: the daemon's thread and the driver's handlers, or None while no daemon listens.
+        shutdown_ms: how long a command needs to exit after its stop signal.
+        slowest_startup_ms: how long a command may need until it listens.
+    """
+
+    def __init__(self, world, host):
+        self.world = world
+        self.host = host
+        self.rng = random.Random(world.rng.random())
+        self.calls = Responsiveness(host.clock, self.rng)
+        self.thread = Thread(host, "dockerd")
+        self.root = host.directory
+        self.socket = self.root / "docker.sock"
+        self.containers = {}
+        self.networks = {}
+        self.driver = None
+        self.shutdown_ms, self.slowest_startup_ms = 300, 0
+        self._pids = itertools.count(100)
+        self._events = []
+        self._subscribers = {}
+        self._links = {}
+        self._driver_calls = {}
+        (self.root / "run/docker/netns").mkdir(parents=True)
+        os.mknod(self.socket, stat.S_IFSOCK | 0o600)
+
+    # The API
+
+    async def request(self, method, path, body, query):
+        """Serve a request in the engine's thread. A failure precedes or follows its effect."""
+        await self.calls.wait()
+        has_failed = self.calls.fails()
+        if not has_failed or self.rng.random() < 0.5:
+            answer = await self._route(method, path, body, query or {})
+        if has_failed:
+            self.world.journal.info("ENGINE FAILS", method=method, path=path[:24])
+            if self.rng.random() < 0.5:
+                raise EngineError(500, "simulated failure")
+            raise UnavailableError("the container engine is not available: connection reset")
+        return answer
+
+    async def _route(self, method, path, body, query):
+        match method, *path[1:].split("/"):
+            case "GET", "_ping" | "plugins":
+                return []
+            case "GET", "version":
+                return {"ApiVersion": "1.51", "Version": _INFO["ServerVersion"]}
+            case "GET", "info":
+                return _INFO
+            case _, "images", *_:
+                return []
+            case "GET", "events":
+                return self._logged(json.loads(query["filters"]))
+            case _, "networks", *words:
+                return self._route_network(method, words, body)
+            case "GET", "containers", "json":
+                return self._list(json.loads(query["filters"]))
+            case "POST", "containers", "create":
+                return self._create(body, query["name"])
+            case _, "containers", container_id, *action:
+                if container_id not in self.containers:
+                    raise EngineError(404, f"No such container: {container_id}")
+                act = {"json": self._inspect, "start": self._start, "stop": self._stop}
+                handle = act[action[0]] if action else self._remove
+                return await handle(self.containers[container_id], query)
+        raise AssertionError(f"the engine's model lacks {method} {path}")
+
+    def _route_network(self, method, words, body):
+        match method, *words:
+            case ("GET",):
+                return list(self.networks.values())
+            case "GET", "bridge":
+                return {"Created": _timestamp(0)}
+            case "POST", "create":
+                if body["Name"] in self.networks:
+                    raise EngineError(409, f"network with name {body['Name']} already exists")
+                self.networks[body["Name"]] = {**body, "Id": body["Name"]}
+                self._log("network", "create", body["Name"])
+                return {"Id": body["Name"]}
+            case _, name, *_ if name not in self.networks:
+                raise EngineError(404, f"network {name} not found")
+            case "GET", name:
+                return {"Containers": self._members(name)}
+            case "POST", name, "connect":
+                container = self.containers[body["Container"]]
+                if container.status != "created":
+                    raise EngineError(403, "the container is not one that can be connected")
+                container.networks[name] = body["EndpointConfig"]
+                return None
+            case "DELETE", name:
+                if self._members(name):
+                    raise EngineError(403, f"network {name} has active endpoints")
+                del self.networks[name]
+                self._log("network", "destroy", name)
+                return None
+        raise AssertionError(f"the engine's model lacks {method} /networks/{words}")
+
+    def _members(self, name):
+        connected = (each for each in self.containers.values() if name in each.endpoints)
+        return {each.id: {"EndpointID": each.endpoints[name]["EndpointID"]} for each in connected}
+
+    def _list(self, filters):
+        labels = dict(label.split("=") for label in filters.get("label", ())).items()
+        return [
+            {"Id": each.id, "Labels": each.labels, "Names": [f"/{each.name}"], "State": each.status}
+            for each in self.containers.values()
+            if labels <= each.labels.items() and each.status in filters.get("status", [each.status])
+        ]
+
+    def _create(self, request, name):
+        if any(each.name == name for each in self.containers.values()):
+            raise EngineError(409, f"the container name {name} is already in use")
+        task = self.world.rules.tasks[request["Labels"][TASK_LABEL]]
+        container = Container(self, self.rng.randbytes(32).hex(), task, request)
+        container.name = name
+        self.containers[container.id] = container
+        self._log("container", "create", container.id)
+        return {"Id": container.id}
+
+    async def _inspect(self, container, _):
+        async with container.lock:
+            is_running = container.status == "running"
+            state = {
+                "Status": container.status,
+                "Pid": container.pid if is_running else 0,
+                "ExitCode": 0 if is_running else container.exit_code,
+                "StartedAt": _timestamp(container.started_at),
+                "FinishedAt": _timestamp(NEVER if is_running else container.ended_at),
+            }
+            settings = {"Networks": dict(container.networks)}
+            return {"Id": container.id, "State": state, "Config": {}, "NetworkSettings": settings}
+
+    async def _start(self, container, _):
+        async with container.lock:
+            if container.status == "running":
+                return
+            assert container.status == "created", "the container of a task starts again"
+            if container.id not in self.containers or container.networks.keys() - self.networks:
+                raise EngineError(404, "the container or one of its networks is gone")
+            container.sandbox.symlink_to("/proc/self/ns/net")  # it is opened, and never entered
+            try:
+                for name in container.networks:
+                    await self._connect(container, name)
+            except SwarmError as error:
+                await self._disconnect(container)
+                container.exit_code = 128
+                raise EngineError(500, str(error)) from error
+            container.start(next(self._pids), self.rng.randint(0, self.slowest_startup_ms))
+            self.world.journal.info("PROCESS STARTS", task=container.task.id)
+            self.world.rules.started(container)
+
+    async def _stop(self, container, query):
+        for number, seconds in (signal.SIGTERM, int(query["t"])), (signal.SIGKILL, None):
+            if container.status != "running":
+                return
+            self._log("container", "kill", container.id)
+            container.send_signal(number)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await container.exit_noticed.wait()
+                self._log("container", "stop", container.id)
+
+    async def _remove(self, container, _):
+        async with container.lock:  # a start is completed first
+            container.send_signal(signal.SIGKILL)
+        if container.status == "running":
+            await container.exit_noticed.wait()
+        self.containers.pop(container.id, None)
+        self._log("container", "destroy", container.id)
+
+    def process_ended(self, container):
+        self.world.journal.info("PROCESS ENDS", task=container.task.id)
+        self.world.after(0, self.thread.spawn, self._handle_exit(container))
+
+    async def _handle_exit(self, container):
+        async with container.lock:
+            await self._disconnect(container)
+            container.status = "exited"
+        self._log("container", "die", container.id)
+        container.exit_noticed.set()
+
+    # Events
+
+    def _log(self, kind, action, actor, **attributes):
+        event = {"Type": kind, "Action": action, "Actor": {"ID": actor, "Attributes": attributes}}
+        self._events.append((self.world.now() / 1e9, event))
+        for queue, thread in self._subscribers.items():
+            self.world.after(0.001, thread.run, queue.put_nowait, event)
+
+    def _logged(self, filters):
+        return [
+            json.dumps(event)
+            for _, event in self._events
+            if event["Actor"]["ID"] in filters["container"] and event["Action"] in filters["event"]
+        ]
+
+    async def events(self, since):
+        """Yield events in the subscriber's thread."""
+        queue = asyncio.Queue()
+        for time, event in self._events:
+            if time >= since:
+                queue.put_nowait(event)
+        self._subscribers[queue] = asyncio.get_running_loop()
+        try:
+            while True:
+                yield await queue.get()
+        finally:
+            del self._subscribers[queue]
+
+    # The network driver
+
+    async def _connect(self, container, name):
+        settings, ipam = container.networks[name], self.networks[name]["IPAM"]
+        mac = f"02:{self.rng.randbytes(5).hex(':')}"
+        endpoint = {
+            "NetworkID": name,
+            "EndpointID": self.rng.randbytes(32).hex(),
+            "PoolID": f"{ipam['Options']['network']}/{ipam['Config'][0]['Subnet']}",
+            "Address": settings["IPAMConfig"]["IPv4Address"],
+        }
+        options = {"com.docker.network.endpoint.macaddress": mac}
+        leased = await self._call("IpamDriver.RequestAddress", endpoint, Options=options)
+        container.endpoints[name] = endpoint
+        interface = {"MacAddress": mac, "Address": leased["Address"]}
+        options = settings["DriverOpts"]
+        await self._call(
+            "NetworkDriver.CreateEndpoint", endpoint, Interface=interface, Options=options
+        )
+        sandbox = f"/{container.sandbox.relative_to(self.root)}"
+        await self._call("NetworkDriver.Join", endpoint, SandboxKey=sandbox)
+        self._links[endpoint["EndpointID"]] = str(container.sandbox)
+        self._log("network", "connect", name, container=container.id)
+
+    async def _disconnect(self, container):
+        for name, endpoint in tuple(container.endpoints.items()):
+            with contextlib.suppress(SwarmError):
+                await self._call("NetworkDriver.Leave", endpoint)
+            self._links.pop(endpoint["EndpointID"], None)
+            del container.endpoints[name]
+            self._log("network", "disconnect", name, container=container.id)
+            for call in "NetworkDriver.DeleteEndpoint", "IpamDriver.ReleaseAddress":
+                with contextlib.suppress(SwarmError):
+                    await self._call(call, endpoint)
+        container.sandbox.unlink()
+        self.host.kernel.namespace_removed()
+
+    async def await_link(self, netns, _):
+        """Wait, in the daemon's thread, until the engine has moved an interface to a container."""
+        pause = 0.005
+        while netns not in self._links.values():
+            await asyncio.sleep(pause)
+            pause *= 2
+        return "eth0"
+
+    async def _call(self, name, endpoint, **fields):
+        for pause in (*DRIVER_RETRIES, 0):
+            if self.driver is not None:
+                thread, handlers = self.driver
+                answer = call_in(thread, handlers[name], {**endpoint, **fields})
+                self._driver_calls[answer] = None
+                try:
+                    with contextlib.suppress(ConnectionError):
+                        return await answer
+                finally:
+                    del self._driver_calls[answer]
+            await asyncio.sleep(pause)
+        raise UnavailableError("dial unix /run/docker/plugins/overswarm.sock: connection refused")
+
+    def driver_closed(self):
+        """End the calls to a driver whose daemon no longer serves them."""
+        self.driver = None
+        for answer in self._driver_calls:
+            if not answer.done():
+                answer.set_exception(ConnectionError())
+        self.world.after(0, self.thread.turn)
+
+
+def _timestamp(milliseconds):
+    if milliseconds == NEVER:
+        return "0001-01-01T00:00:00Z"
+    return datetime.fromtimestamp(EPOCH_NS / 1e9 + milliseconds / 1000, UTC).isoformat()
