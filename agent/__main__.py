@@ -1,10 +1,13 @@
 """``python -m agent`` runs the daemon."""
 
+import signal
 import sys
 
 from swarm.process.footprint import prepare
 
 if __name__ == "__main__":
+    # Loading takes seconds on a busy host, and a stop during that time must count as a clean one.
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     prepare()
     from agent.daemon import main
     from swarm.process.stderr import write_in_background

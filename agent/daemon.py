@@ -29,7 +29,13 @@ from agent.api.proxy import ManagerProxy
 from agent.api.redirect import Redirect
 from agent.api.server import ApiServer
 from agent.api.service import LocalService
-from agent.crashes import LOOP_RUNS, Crashes, forget_crashes, record_start
+from agent.crashes import (
+    LOOP_RUNS,
+    Crashes,
+    forget_crashes,
+    forget_crashes_if_started_by_hand,
+    record_start,
+)
 from agent.diagnostics.answers import Answers
 from agent.diagnostics.listener import listen
 from agent.dns.names import NameTable
@@ -93,7 +99,9 @@ def main(arguments: list[str] | None = None) -> int:
         allow_many()
         os.umask(0o077)  # what other users or containers need gets its mode explicitly
         with _locked(options.run_dir):
-            uvloop.run(_until_signalled(options, on_stop=limit_stop))
+            forget_crashes_if_started_by_hand(options.run_dir)
+            if signal.SIGTERM not in signal.sigpending():  # agent.__main__ has blocked it
+                uvloop.run(_until_signalled(options, on_stop=limit_stop))
             forget_crashes(options.run_dir)
     except (SwarmError, BaseExceptionGroup) as failure:
         error = first_error(failure)
@@ -266,6 +274,7 @@ async def _until_signalled(
     loop.add_signal_handler(signal.SIGQUIT, withdrawal.set)
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, termination.set)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
     stopper = asyncio.create_task(stop_on_request())
     try:
         # In a task of its own: since Python 3.13, a task group that fails while it is cancelled

@@ -125,6 +125,8 @@ def test_a_package_is_installed_upgraded_and_removed(kind, package, host):
             assert_documented(host)
 
         upgrade_under_traffic(host, kind)
+        if kind is DEB:
+            end_a_crash_loop(host)
 
         node = host.run("swarm info --format '{{.NodeID}}'") if kind is DEB else ""
         host.run(kind.remove)
@@ -175,13 +177,24 @@ def upgrade_under_traffic(host, kind):
           sleep 0.05
         done &
         trap 'touch done; wait' EXIT
-        {kind.upgrade}"""  # noqa: E501
+        {kind.upgrade} 2>upgrade.err || {{ cat upgrade.err >&2; false; }}"""  # noqa: E501
     )
     host.run("test ! -e lost")
+    assert "still be activated" not in host.run("cat upgrade.err")
     assert host.run(DAEMON) not in {daemon, "0"}
     assert host.run(CONTAINERS) == containers
     assert host.attempt("systemctl is-enabled swarm").stdout == "disabled"
     host.run("systemctl enable swarm.socket swarm.service")
+
+
+def end_a_crash_loop(host):
+    """A restart by the operator clears the record of crashes, although no daemon stops cleanly."""
+    crash = "systemctl kill --kill-who=main -s KILL swarm"
+    count = "wc -w < /run/swarm/daemon.starts"
+    host.run(crash)
+    host.until(f"[ $({count}) = 2 ] && systemctl is-active swarm")
+    host.run(f"{crash}; systemctl restart swarm")
+    assert host.run(count) == "1"
 
 
 def install_without_optional_packages(host):

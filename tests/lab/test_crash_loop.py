@@ -3,9 +3,11 @@
 import contextlib
 import json
 import os
+import re
 import resource
 import signal
 import time
+from pathlib import Path
 
 import pytest
 from support.docker.mixed import engine_lab
@@ -45,6 +47,20 @@ def start(lab, interval):
     now = time.monotonic()
     record.write_text(" ".join(str(now - interval * ago) for ago in reversed(range(count))))
     lab.start("w1")
+
+
+def stop_while_loading(lab):
+    """Start the daemon, and ask it to stop as soon as it begins to load its modules."""
+    pid = processes.start_daemon(lab.state, "w1")
+
+    def has_deferred_sigterm():
+        status = Path(f"/proc/{pid}/status").read_text(encoding="ascii")
+        masks = re.findall(r"Sig(?:Blk|Cgt):\s*(\w+)", status)
+        return any(int(mask, 16) >> (signal.SIGTERM - 1) & 1 for mask in masks)
+
+    eventually(has_deferred_sigterm, True)
+    os.kill(pid, signal.SIGTERM)
+    eventually(lambda: not processes.start_time(pid), True)
 
 
 def docker(lab, command):
@@ -88,3 +104,7 @@ def test_docker_works_throughout_and_the_node_is_not_ready(lab):
     eventually(lambda: '"ready"' in status(), True)
     eventually(lambda: not processes.start_time(survivor), True)
     assert docker(lab, "info --format {{.Swarm.LocalNodeState}}") in {"active", "pending"}
+
+    crash(lab)
+    stop_while_loading(lab)
+    assert not (lab.state.run_dir("w1") / STARTS_FILE).exists()
