@@ -76,7 +76,7 @@ def open_sockets(
         try:
             with in_netns(netns), Nftables() as nft:
                 loopback_up()
-                listing = nft.list_table(*_TABLE.split())
+                listing = compare.read(nft, Table(name=_TABLE))
                 ports = _ports(listing or [])
                 if ports == [sock.getsockname()[1] for sock in inherited]:
                     udp, tcp = inherited

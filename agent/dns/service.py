@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -35,6 +36,9 @@ PARK_DELAY: Final = 0.2
 
 No attach has to wait for the keeper.
 """
+
+_redirecting = ThreadPoolExecutor(2, "dns-redirect")
+"""The threads that call nftables. If such calls hang, queries still get a default thread."""
 
 log = structlog.get_logger(component="dns")
 
@@ -204,7 +208,8 @@ class DnsService:
             netns_path = await self._close(key)
             if netns_path is not None:
                 with suppress(SwarmError):  # the namespace may be gone, and the redirect with it
-                    await asyncio.to_thread(redirect.remove, netns_path)
+                    loop = asyncio.get_running_loop()
+                    await loop.run_in_executor(_redirecting, redirect.remove, netns_path)
                 log.info("dns.stopped", container=key)
 
     def forget_bypass(self, key: str | None = None) -> None:
@@ -252,7 +257,7 @@ async def _open_sockets(
 ) -> tuple[socket.socket, socket.socket, Table]:
     sockets = () if inherited is None else inherited.sockets
     opening = asyncio.get_running_loop().run_in_executor(
-        None, redirect.open_sockets, netns_path, replaces, sockets
+        _redirecting, redirect.open_sockets, netns_path, replaces, sockets
     )
     try:
         return await asyncio.shield(opening)

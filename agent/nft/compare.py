@@ -13,10 +13,12 @@ import threading
 from dataclasses import replace
 from typing import Any, Final
 
-from agent.nft.table import Chain, Elements, Table, change_commands
+import structlog
+
+from agent.nft.table import Chain, Elements, Table, change_commands, set_kind
 from swarm.errors import HostError
 from swarm.linux.netns import in_new_netns
-from swarm.linux.nftables import Listing, Nftables
+from swarm.linux.nftables import LibraryCrashError, Listing, Nftables, NftablesError
 
 MAX_REMEMBERED: Final = 16384
 """Maximum number of tables whose expected listing is cached. Each takes two hashes."""
@@ -24,12 +26,24 @@ MAX_REMEMBERED: Final = 16384
 _remembered: dict[int, int] = {}
 _lock = threading.Lock()
 
+log = structlog.get_logger(component="nftables")
+
 
 def read(nft: Nftables, table: Table) -> Listing | None:
     """List a table for comparison, or return None if it is missing.
 
-    Sets that the kernel fills can be huge, so they are skipped if possible.
+    Sets that the kernel fills can be huge, so they are skipped if possible. If another program
+    has added something that crashes libnftables, the listing is incomplete, so that the table
+    counts as changed and is rewritten.
     """
+    try:
+        return _read(nft, table)
+    except LibraryCrashError as error:
+        log.warning("nftables.unreadable", reason=str(error))
+        return _read_own_parts(nft, table) if table.user_chain else _outline(nft, table.name)
+
+
+def _read(nft: Nftables, table: Table) -> Listing | None:
     family, name = table.name.split()
     if table.sets or not table.logs:
         return nft.list_table(family, name)
@@ -39,6 +53,22 @@ def read(nft: Nftables, table: Table) -> Listing | None:
     for chain in sorted(nft.chains(family, name)):
         listing += nft.query(f"list chain {table.name} {chain}")
     return listing or None
+
+
+def _outline(nft: Nftables, table: str) -> Listing:
+    """Return a listing with only the names of a table's chains."""
+    return [{"chain": {"name": chain}} for chain in sorted(nft.chains(*table.split()))]
+
+
+def _read_own_parts(nft: Nftables, table: Table) -> Listing:
+    """List those of our chains and sets that can be listed, without the user's."""
+    parts = [f"chain {table.name} {name}" for name in table.chains]
+    parts += [f"{set_kind(types)} {table.name} {name}" for name, types in table.sets.items()]
+    listing: Listing = []
+    for part in parts:
+        with contextlib.suppress(NftablesError, LibraryCrashError):
+            listing += nft.query(f"list {part}")
+    return listing
 
 
 def difference(table: Table, listing: Listing | None, elements: Elements | None = None) -> str:

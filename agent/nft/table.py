@@ -90,7 +90,7 @@ def change_commands(old: Table | None, new: Table, before: Elements, after: Elem
         if name not in old.sets and name not in old.logs:
             commands.append(set_command(table, name, types))
             if new.user_chain:
-                commands.append(f"flush {_kind(types)} {table} {name}")
+                commands.append(f"flush {set_kind(types)} {table} {name}")
     for name in changed:
         if name not in old.chains:
             hook, _, kind = new.chains[name]
@@ -163,10 +163,10 @@ def delete_commands(name: str) -> list[str]:
 
 def set_command(table: str, name: str, types: str) -> str:
     definition = types if types.startswith("typeof") else f"type {types}"
-    return f"add {_kind(types)} {table} {name} {{ {definition}; }}"
+    return f"add {set_kind(types)} {table} {name} {{ {definition}; }}"
 
 
-def _kind(types: str) -> str:
+def set_kind(types: str) -> str:
     return "map" if " : " in types else "set"
 
 

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from agent.nft.table import Elements, Table, replace_commands
 from swarm.errors import HostError
-from swarm.linux.nftables import Nftables, NftablesError
+from swarm.linux.nftables import LibraryCrashError, Nftables, NftablesError
 from swarm.util.files import replace_file
 
 _OBJECT: Final = re.compile(
@@ -47,7 +47,11 @@ class UserRules:
         Raises:
             HostError: the user's part cannot be restored, so nothing was written.
         """
-        present = _list(nft, table)
+        try:
+            present = _list(nft, table)
+        except LibraryCrashError:  # The table has rules of a newer nft, so it was not wiped.
+            nft.run("\n".join([*first, *replace_commands(table, elements)]))
+            return
         commands = [*replace_commands(table, elements), *_delete_obsolete(table, present)]
         saved = _parse(self._read(table.name)) if _is_wiped(table, present) else []
         intact = {(obj.kind, obj.name) for obj in present if obj.kind != "chain" or obj.has_rules}
@@ -62,7 +66,12 @@ class UserRules:
     def save(self, nft: Nftables, table: Table) -> None:
         """Save the user's additions to a table, unless another program has just wiped it."""
         path = self._path(table.name)
-        present = _list(nft, table)
+        try:
+            present = _list(nft, table)
+        except LibraryCrashError as error:
+            raise HostError(
+                f"your rules cannot be saved, because {error}; write them with this host's nft"
+            ) from error
         if path is None or _is_wiped(table, present):
             return
         script = _script(table, [obj for obj in present if _is_users(table, obj)])

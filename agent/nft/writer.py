@@ -17,7 +17,7 @@ from agent.nft.table import Elements, Table, change_commands, missing_elements, 
 from agent.nft.user_rules import UserRules
 from agent.places import Place
 from swarm.errors import HostError, NotFoundError, SwarmError
-from swarm.linux.nftables import Nftables, NftablesError
+from swarm.linux.nftables import LibraryCrashError, Nftables, NftablesError
 
 LogKeys = Mapping[str, Collection[str]]
 """Elements of the sets that the kernel fills, by the name of the set."""
@@ -263,7 +263,7 @@ class TableWriter:
                 self._user_rules.save(nft, table)
             return
         if table.logs:
-            with contextlib.suppress(NftablesError):
+            with contextlib.suppress(NftablesError, LibraryCrashError):
                 listing = nft.list_table(*table.name.split()) or []
                 listed = compare.listed_elements(listing)
                 nft.run("\n".join(guards + replace_commands(table, elements, listing, listed)))

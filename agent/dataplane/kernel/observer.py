@@ -87,7 +87,7 @@ def observe(
     if (objects.PlannedTable, *_BRIDGE_TABLE) in wanted:  # other kernels may lack that family
         tables = (*tables, _BRIDGE_TABLE)
     for family, table in tables:
-        listing = nft.list_table(family, table)
+        listing = compare.read(nft, Table(name=f"{family} {table}"))
         if listing is not None:
             observed += _table_objects(family, table, listing, wanted)
     if scope == ENCRYPTION:

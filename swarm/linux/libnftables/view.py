@@ -14,9 +14,13 @@ import sys
 from . import messages
 
 _NEWSET = messages.NFTABLES | 9
+_NEWSETELEM = messages.NFTABLES | 12
 _SET_USERDATA = 13
-_SET_STATEMENT = 17
-_SET_STATEMENTS = 18
+_SET_STATEMENTS = (17, 18)
+"""The attributes of a set that hold one statement, and a list of them."""
+_ELEMENTS = 3
+_ELEMENT_STATEMENTS = (7, 11)
+"""The attributes of an element that hold one statement, and a list of them."""
 _STATEMENT_NAME = 1
 
 _TYPEOF_ATTRIBUTES = (3, 4)
@@ -32,32 +36,64 @@ They are verdict, payload to ct, and numgen to xfrm. The kernel stores these num
 version of nft must use the same.
 """
 _PARSABLE_STATEMENTS = frozenset({b"counter\0", b"limit\0", b"quota\0", b"connlimit\0"})
-"""The statements that every supported library parses in the definition of a set."""
+"""The statements that every supported library parses in a set or an element."""
+_NEWER_STATEMENT = b"last\0"
+"""The only other statement that elements can have so far. Searching for it is quick."""
+
+Attributes = list[tuple[int, bytes]]
 
 
 def visible(replies: list[bytes], tables: frozenset[tuple[int, bytes]]) -> bytes:
     """Return a datagram of those replies that belong to ``tables``, given by family and name."""
-    shown = []
-    for message in replies:
-        if messages.table_of(message) in tables:
-            shown.append(_parsable_set(message) if messages.kind(message) == _NEWSET else message)
-    return b"".join(shown)
+    return b"".join(_parsable(reply) for reply in replies if messages.table_of(reply) in tables)
 
 
-def _parsable_set(message: bytes) -> bytes:
-    original = messages.attributes(message, messages.ATTRIBUTES_OFFSET)
-    kept = []
-    for number, value in original:
-        if number == _SET_USERDATA:
-            kept.append((number, _parsable_userdata(value)))
-        elif number == _SET_STATEMENTS:
-            if all(_is_parsable_statement(item) for _, item in messages.attributes(value)):
-                kept.append((number, value))
-        elif number != _SET_STATEMENT or _is_parsable_statement(value):
-            kept.append((number, value))
-    if kept == original:
+def _parsable(message: bytes) -> bytes:
+    kind = messages.kind(message)
+    if kind == _NEWSET:
+        clean = _parsable_set
+    elif kind == _NEWSETELEM and _NEWER_STATEMENT in message:
+        clean = _parsable_elements
+    else:
         return message
-    return messages.with_attributes(message, b"".join(messages.attribute(*item) for item in kept))
+    original = messages.attributes(message, messages.ATTRIBUTES_OFFSET)
+    cleaned = clean(original)
+    return message if cleaned == original else messages.with_attributes(message, _encode(cleaned))
+
+
+def _parsable_set(attributes: Attributes) -> Attributes:
+    return [
+        (number, _parsable_userdata(value) if number == _SET_USERDATA else value)
+        for number, value in _without_newer_statements(attributes, *_SET_STATEMENTS)
+    ]
+
+
+def _parsable_elements(attributes: Attributes) -> Attributes:
+    fields = dict(attributes)
+    elements = []
+    for number, element in messages.attributes(fields.get(_ELEMENTS, b"")):
+        kept = _without_newer_statements(messages.attributes(element), *_ELEMENT_STATEMENTS)
+        elements.append((number, _encode(kept)))
+    fields[_ELEMENTS] = _encode(elements)
+    return list(fields.items())
+
+
+def _without_newer_statements(attributes: Attributes, single: int, several: int) -> Attributes:
+    """Remove the attribute ``single`` or ``several`` if the library may not know a statement."""
+    kept = []
+    for number, value in attributes:
+        statements = []
+        if number == single:
+            statements = [value]
+        elif number == several:
+            statements = [statement for _, statement in messages.attributes(value)]
+        if all(map(_is_parsable_statement, statements)):
+            kept.append((number, value))
+    return kept
+
+
+def _encode(attributes: Attributes) -> bytes:
+    return b"".join(messages.attribute(number, value) for number, value in attributes)
 
 
 def _is_parsable_statement(statement: bytes) -> bool:
@@ -82,7 +118,7 @@ def _is_parsable_annotation(annotation: bytes) -> bool:
     return expression in _PARSABLE_EXPRESSIONS
 
 
-def _userdata_fields(data: bytes) -> list[tuple[int, bytes]]:
+def _userdata_fields(data: bytes) -> Attributes:
     """Return the type and value of each field. Type and length take one byte each."""
     fields = []
     while len(data) >= 2:
