@@ -42,25 +42,12 @@ from swarm.api.overswarm.v1 import diagnostics_pb2, local_pb2, policy_pb2
 from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import SwarmError
 from swarm.features import FEATURES_LABEL, Feature
-from swarm.linux import nftables
 from swarm.linux.netns import NetnsDirectory, in_netns, in_new_netns, own_netns
 from swarm.reports.facts import Question
 from swarm.settings.policy import ALLOW, MODE, OUTBOUND
 from swarm.util.disk import DiskQueue
 
 PATIENCE = 60.0
-
-
-def serialize_nftables() -> None:
-    """Serialise calls to libnftables, whose protocol and interface name buffers are global."""
-    library, lock = nftables._load(), threading.Lock()
-
-    def locked(function, *args):
-        with lock:
-            return function(*args)
-
-    for name in ("nft_run_cmd_from_buffer", "nft_ctx_free"):
-        setattr(library, name, functools.partial(locked, getattr(library, name)))
 
 
 def network_of(net: Net, mode: str = "open") -> model.Network:
