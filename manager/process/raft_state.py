@@ -12,8 +12,6 @@ from pathlib import Path
 from typing import Final
 
 from manager.raft import (
-    DATABASE,
-    KEY_FILE,
     RaftMembership,
     RaftSnapshot,
     RaftStorage,
@@ -60,8 +58,7 @@ def restore_raft_state(
 
 def remove_raft_state(directory: Path) -> None:
     """Delete the files of a Raft state that is no longer in use."""
-    for name in (DATABASE, f"{DATABASE}-journal", KEY_FILE):
-        (directory / name).unlink(missing_ok=True)
+    RaftStorage.remove(directory)
 
 
 def new_identity(cluster_id: str = "", node_id: str = "") -> LogIdentity:

@@ -3,12 +3,7 @@
 Each write batch is one synced transaction, so the term, vote, entries and snapshot are always
 consistent. A record's type and position are authenticated with it, so records cannot be read,
 modified or swapped. Every batch also writes a state record with the log's first and last index, so
-missing entries are detected.
-
-The journal mode is TRUNCATE, not WAL. WAL is faster (0.5 ms per batch instead of 0.9 ms on the same
-disk), but SQLite treats a damaged byte in a WAL as its end, and silently drops all later
-transactions, even acknowledged ones. A member that forgets what it has confirmed endangers the
-group; one that refuses to start does not.
+missing entries are detected. ``database`` detects missing transactions.
 
 All calls block. The node makes them from a thread of its own.
 """
@@ -17,26 +12,23 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import secrets
 import sqlite3
 import struct
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from manager.raft.errors import CorruptStateError, StorageError, remedy
+from manager.raft.database import Database, corrupt, remove_database, translate_errors
+from manager.raft.errors import CorruptStateError, StorageError
 from manager.raft.keys import NONCE_BYTES, DataKeys, is_locked, load_keys, rewrap, save_keys
 from manager.raft.membership import RaftMembership
 from manager.raft.messages import EntryKind, RaftEntry, RaftSnapshot
 from manager.raft.ready import HardState, StoredState, WriteBatch
 from manager.replication import LogIdentity
 from swarm.errors import HostError, WireError
-from swarm.util.files import sync_directory
 
 DATABASE = "raft.db"
 KEY_FILE = "raft.key"
@@ -49,7 +41,6 @@ _SNAPSHOT_HEADER = struct.Struct(">4Q32s")
 _KEY_NUMBER_BYTES = 4
 _ENTRY_KINDS = frozenset(EntryKind)
 _SCHEMA = (
-    "CREATE TABLE meta (name TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID",
     (
         "CREATE TABLE log (idx INTEGER PRIMARY KEY, term INTEGER NOT NULL, "
         "kind INTEGER NOT NULL, sealed BLOB NOT NULL)"
@@ -78,12 +69,12 @@ class RaftStorage:
     def __init__(
         self,
         directory: Path,
-        connection: sqlite3.Connection,
+        database: Database,
         keys: DataKeys,
         identity: LogIdentity | None = None,
     ) -> None:
         self.directory = directory
-        self._connection = connection
+        self._database = database
         self._keys = keys
         self.identity = identity or self._read_identity()
         self._owner = self.identity.encode()
@@ -92,6 +83,12 @@ class RaftStorage:
     def exists(directory: Path) -> bool:
         """Return whether ``directory`` contains Raft state."""
         return (directory / DATABASE).exists()
+
+    @staticmethod
+    def remove(directory: Path) -> None:
+        """Delete the files of a Raft state that is no longer in use."""
+        remove_database(directory / DATABASE)
+        (directory / KEY_FILE).unlink(missing_ok=True)
 
     @classmethod
     def create(
@@ -110,43 +107,37 @@ class RaftStorage:
         path = directory / DATABASE
         if path.exists():
             raise StorageError(f"{path} already exists; it was not overwritten.")
-        scratch = directory / f"{DATABASE}.new"
         keys = DataKeys.generate()
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             save_keys(directory / KEY_FILE, keys, unlock_key)
-            scratch.unlink(missing_ok=True)
-            os.close(os.open(scratch, os.O_CREAT | os.O_EXCL, 0o600))
         except (OSError, HostError) as cause:
             raise StorageError(f"Cannot write {directory}: {cause}.") from cause
-        with _translate_errors(scratch):
-            connection = _connect(scratch)
-            with _transaction(connection):
-                for statement in _SCHEMA:
-                    connection.execute(statement)
-                storage = cls(directory, connection, keys, identity)
-                storage._put("identity", identity.encode())
-                storage._put("format", _FORMAT)
-                state = _StateRecord()
-                if snapshot is not None:
-                    storage._put_snapshot(snapshot)
-                    state = _StateRecord(
-                        term=snapshot.term,
-                        commit=snapshot.index,
-                        first_index=snapshot.index + 1,
-                        prev_term=snapshot.term,
-                        last_index=snapshot.index,
-                        last_term=snapshot.term,
-                        snapshot_index=snapshot.index,
-                        snapshot_term=snapshot.term,
-                    )
-                storage._put_sealed("state", _STATE.pack(*state))
-                storage._put_sealed("incarnation", bytes(8))
-            connection.close()
-        # A crash before this leaves no database, instead of one that looks damaged.
-        scratch.replace(path)
-        sync_directory(directory)
+        with Database.creating(path) as database:
+            storage = cls(directory, database, keys, identity)
+            storage._initialize(snapshot)
         return cls.open(directory, unlock_key=unlock_key)
+
+    def _initialize(self, snapshot: RaftSnapshot | None) -> None:
+        for statement in _SCHEMA:
+            self._connection.execute(statement)
+        self._database.put("identity", self.identity.encode())
+        self._database.put("format", _FORMAT)
+        state = _StateRecord()
+        if snapshot is not None:
+            self._put_snapshot(snapshot)
+            state = _StateRecord(
+                term=snapshot.term,
+                commit=snapshot.index,
+                first_index=snapshot.index + 1,
+                prev_term=snapshot.term,
+                last_index=snapshot.index,
+                last_term=snapshot.term,
+                snapshot_index=snapshot.index,
+                snapshot_term=snapshot.term,
+            )
+        self._put_sealed("state", _STATE.pack(*state))
+        self._put_sealed("incarnation", bytes(8))
 
     @classmethod
     def open(cls, directory: Path, *, unlock_key: bytes | None = None) -> RaftStorage:
@@ -161,20 +152,21 @@ class RaftStorage:
         if not path.exists():
             raise StorageError(f"{path} does not exist.")
         keys = load_keys(directory / KEY_FILE, unlock_key)
-        with _translate_errors(path):
-            connection = _connect(path)
+        with translate_errors(path):
+            database = Database.open(path)
             try:
-                storage = cls(directory, connection, keys)
+                storage = cls(directory, database, keys)
+                database.recover()
                 if len(keys.keys) > 1:
                     storage._reseal(unlock_key)
             except BaseException:
-                connection.close()
+                database.close()
                 raise
         return storage
 
     def close(self) -> None:
         """Close the database, so that another process can open it."""
-        self._connection.close()
+        self._database.close()
 
     # Reading and writing --------------------------------------------------------------------------
 
@@ -184,12 +176,12 @@ class RaftStorage:
         Raises:
             CorruptStateError: something is damaged or missing.
         """
-        with _translate_errors(self._path):
+        with translate_errors(self._path):
             integrity = self._connection.execute("PRAGMA quick_check(1)").fetchone()[0]
             if integrity != "ok":
                 raise self._corrupt(integrity)
             incarnation = int.from_bytes(self._get_sealed("incarnation"), "big") + 1
-            with _transaction(self._connection):
+            with self._database.transaction():
                 self._put_sealed("incarnation", incarnation.to_bytes(8, "big"))
             state = self._get_state()
             entries = self._get_entries(state)
@@ -213,14 +205,14 @@ class RaftStorage:
         """Write a batch in one synced transaction.
 
         Raises:
-            StorageError: the disk failed; nothing of the batch was written.
+            StorageError: the disk failed; the batch was written either whole or not at all.
         """
         rows = []
         for entry in batch.entries:
             location = _entry_location(entry.index, entry.term, entry.kind)
             sealed = self._seal(location, entry.data)
             rows.append((entry.index, entry.term, entry.kind.value, sealed))
-        with _translate_errors(self._path), _transaction(self._connection):
+        with translate_errors(self._path), self._database.transaction():
             execute = self._connection.execute
             execute("DELETE FROM log WHERE idx < ? OR idx > ?", (batch.first_index, batch.keep_to))
             self._connection.executemany("INSERT INTO log VALUES (?, ?, ?, ?)", rows)
@@ -263,14 +255,14 @@ class RaftStorage:
         This is needed when autolock is turned on, because the old key was stored unencrypted. If a
         crash interrupts the rotation, the next :meth:`open` finishes it.
         """
-        with _translate_errors(self._path):
+        with translate_errors(self._path):
             self._keys = self._keys.with_next()
             save_keys(self.directory / KEY_FILE, self._keys, unlock_key)
             self._reseal(unlock_key)
 
     def _reseal(self, unlock_key: bytes | None) -> None:
         """Re-encrypt every record with the current key, then delete the older keys."""
-        with _transaction(self._connection):
+        with self._database.transaction():
             execute = self._connection.execute
             for name in ("state", "incarnation"):
                 self._put_sealed(name, self._get_sealed(name))
@@ -281,6 +273,7 @@ class RaftStorage:
             snapshot = self._get_snapshot()
             if snapshot.index:
                 self._put_snapshot(snapshot)
+        self._database.erase_wal()
         self._keys = self._keys.only_current()
         save_keys(self.directory / KEY_FILE, self._keys, unlock_key)
 
@@ -290,20 +283,21 @@ class RaftStorage:
     def _path(self) -> Path:
         return self.directory / DATABASE
 
-    def _corrupt(self, detail: str) -> CorruptStateError:
-        return _corrupt(self._path, detail)
+    @property
+    def _connection(self) -> sqlite3.Connection:
+        return self._database.connection
 
-    def _put(self, name: str, value: bytes) -> None:
-        self._connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (name, value))
+    def _corrupt(self, detail: str) -> CorruptStateError:
+        return corrupt(self._path, detail)
 
     def _get(self, name: str) -> bytes:
-        row = self._connection.execute("SELECT value FROM meta WHERE name = ?", (name,)).fetchone()
-        if row is None or not isinstance(row[0], bytes):
+        value = self._database.get(name)
+        if value is None:
             raise self._corrupt(f"the record {name!r} is missing")
-        return row[0]
+        return value
 
     def _put_sealed(self, name: str, value: bytes) -> None:
-        self._put(name, self._seal(name.encode(), value))
+        self._database.put(name, self._seal(name.encode(), value))
 
     def _get_sealed(self, name: str) -> bytes:
         return self._unseal(name.encode(), self._get(name))
@@ -408,61 +402,3 @@ def _entry_location(index: int, term: int, kind: int) -> bytes:
 def _chunk_location(seq: int, index: int, term: int) -> bytes:
     """Return the associated data that binds a chunk to its position in a snapshot."""
     return b"snapshot\0" + struct.pack(">QQQ", seq, index, term)
-
-
-def _connect(path: Path) -> sqlite3.Connection:
-    connection = sqlite3.connect(path, timeout=0, isolation_level=None, check_same_thread=False)
-    try:
-        connection.execute("PRAGMA page_size = 4096")
-        # The lock that keeps other processes out lasts as long as the connection.
-        connection.execute("PRAGMA locking_mode = EXCLUSIVE")
-        connection.execute("PRAGMA journal_mode = TRUNCATE")
-        connection.execute("PRAGMA synchronous = FULL")
-        connection.execute("PRAGMA cell_size_check = ON")
-        # Overwrite deleted records, so that nothing readable with an old data key remains.
-        connection.execute("PRAGMA secure_delete = ON")
-        connection.execute("BEGIN EXCLUSIVE")
-        connection.execute("COMMIT")
-    except BaseException:
-        connection.close()
-        raise
-    return connection
-
-
-@contextmanager
-def _transaction(connection: sqlite3.Connection) -> Iterator[None]:
-    connection.execute("BEGIN IMMEDIATE")
-    try:
-        yield
-        connection.execute("COMMIT")
-    except BaseException:
-        if connection.in_transaction:
-            connection.execute("ROLLBACK")
-        raise
-
-
-@contextmanager
-def _translate_errors(path: Path) -> Iterator[None]:
-    """Turn SQLite's errors into a StorageError that names the file."""
-    try:
-        yield
-    except sqlite3.OperationalError as cause:
-        if "locked" in str(cause):
-            raise StorageError(f"Another process uses {path}; stop it first.") from cause
-        # Either a table is missing, as in an empty file, or a value cannot be decoded. The latter
-        # error has no code.
-        if getattr(cause, "sqlite_errorcode", None) in {None, sqlite3.SQLITE_ERROR}:
-            raise _corrupt(path, str(cause)) from cause
-        raise StorageError(
-            f"Cannot read or write {path}: {cause}. "
-            "Check the free space and the health of its disk."
-        ) from cause
-    except (sqlite3.DatabaseError, sqlite3.ProgrammingError, struct.error) as cause:
-        raise _corrupt(path, str(cause)) from cause
-
-
-def _corrupt(path: Path, detail: str) -> CorruptStateError:
-    return CorruptStateError(
-        f"The raft state in {path} is damaged ({detail}). It is not used, because a manager that "
-        f"has lost acknowledged entries endangers the others. {remedy(path)}"
-    )

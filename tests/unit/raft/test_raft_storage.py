@@ -303,7 +303,7 @@ def test_a_crash_between_any_two_statements_leaves_the_old_state(tmp_path: Path)
         storage.load()
         shutil.rmtree(tmp_path / "crash", ignore_errors=True)
         connection = storage._connection
-        storage._connection = _FailingConnection(connection, step)  # type: ignore[assignment]
+        storage._database.connection = _FailingConnection(connection, step)  # type: ignore[assignment]
         try:
             storage.save(batch)
         except _PowerFailureError:
@@ -416,12 +416,13 @@ def test_data_key_rotation_seals_everything_again(
         ]
     old_key_file = (tmp_path / KEY_FILE).read_bytes()
     storage = RaftStorage.open(tmp_path)
-    before = (tmp_path / DATABASE).read_bytes()
+    before = {path: path.read_bytes() for path in tmp_path.glob(f"{DATABASE}*")}
+    storage.load()
     storage.rotate_data_key(UNLOCK)
+    left = b"".join(path.read_bytes() for path in tmp_path.glob(f"{DATABASE}*"))
     storage.close()
     assert _load(tmp_path, UNLOCK).entries == wanted.entries
     new_key_file = (tmp_path / KEY_FILE).read_bytes()
-    left = b"".join(path.read_bytes() for path in tmp_path.glob(f"{DATABASE}*"))
     assert len(sealed) > 5
     assert [row for row in sealed if row[0][16:40] in left] == []
     (tmp_path / KEY_FILE).write_bytes(old_key_file)
@@ -429,7 +430,8 @@ def test_data_key_rotation_seals_everything_again(
         _load(tmp_path)
     # The crash: both keys in the file, everything still under the old one.
     (tmp_path / KEY_FILE).write_bytes(old_key_file)
-    (tmp_path / DATABASE).write_bytes(before)
+    for path, content in before.items():
+        path.write_bytes(content)
     storage = RaftStorage.open(tmp_path)
     with monkeypatch.context() as patch:
         patch.setattr(RaftStorage, "_reseal", lambda *_: None)
