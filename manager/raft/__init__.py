@@ -5,11 +5,11 @@ managers has it on disk; then every manager applies it. Source: Ongaro's dissert
 Bridging Theory and Practice" (2014). Why this is our own implementation: ``docs/decisions``.
 
 - Start with ``core``, the algorithm without I/O. ``leader``, ``log``, ``membership``, ``progress``,
-  ``snapshots`` and ``validation`` are its parts.
+  ``snapshots`` and ``validation`` are its parts. ``write_timer`` and ``pace`` measure the disks.
 - ``messages``, ``ready``, ``events`` and ``config`` contain its data types and limits, and
   ``errors`` its exceptions.
-- ``node`` runs the core, with ``storage`` and ``keys`` (the disk), ``transport``, ``codec`` and
-  ``streams`` (the network).
+- ``node`` runs the core, with ``storage``, ``database`` and ``keys`` (the disk), ``transport``,
+  ``codec`` and ``streams`` (the network).
 - ``thread`` runs the node in its own thread.
 
 How to use it::

@@ -57,10 +57,11 @@ from manager.raft.messages import (
     Vote,
     VoteReply,
 )
+from manager.raft.pace import HANDOVER_TICKS
 from manager.raft.ready import HardState, ReadResult, Ready, StoredState, WriteBatch
 from manager.raft.snapshots import SnapshotReceiver
 from manager.raft.validation import find_fault
-from manager.raft.write_timer import WriteTimer
+from manager.raft.write_timer import MAX_TICKS, WriteTimer
 from manager.replication import DroppedError, LogMember, NotLeaderError
 from swarm.errors import InvariantError
 
@@ -126,6 +127,12 @@ class RaftCore:
         self._pre_votes: dict[int, bool] = {}
         self._votes: dict[int, bool] | None = None
         """The answers in this member's election for ``term``, for as long as it can be won."""
+        self._saving_voters: dict[int, int] = {}
+        """The tick at which each voter last said that it is saving its vote for this member."""
+        self._election_until = 0
+        """The tick until which the election in which this member has voted is not disturbed."""
+        self._next_yield = 0
+        """The tick from which this member may hand over to one with a faster disk."""
         # Maps the ID (context) of each pending read to the tick at which it was requested.
         self._reads: dict[int, int] = {}
         self._read_results: list[ReadResult] = []
@@ -200,13 +207,14 @@ class RaftCore:
         if self.leader is not None:
             if not self.leader.tick(patience, skipped):
                 self._become(RaftRole.FOLLOWER, self.term)
-            elif self.leader.ticks_behind >= self.writes.timeout + patience:
+            elif self.leader.is_stalled(patience):
                 self.events.append(DiskStalled(term=self.term))
                 self.leader.resign()
                 self._become(RaftRole.FOLLOWER, self.term)
             return
         self.elapsed += 1
-        if self.elapsed >= self.timeout + (0 if self.leader_suspected else patience):
+        self._sustain_election()
+        if self.elapsed >= self.timeout + self._extra_ticks(patience):
             if self.electable and not (self.writes.is_overdue or self._is_saving_vote):
                 self._campaign_pre_vote()
             else:
@@ -247,9 +255,13 @@ class RaftCore:
         self._writing = None
         if batch is None:
             raise InvariantError("advance() was called, but no batch is being written.")
+        ticks = self.writes.elapsed if batch.entries else 0
         self.writes.finish()
+        was_saving_vote = self._is_saving_vote
         self.log.saved = self.log.saving
         self._durable = batch.state.term, batch.state.vote
+        if was_saving_vote and self.leader_id is None:
+            self._await_election()
         if batch.snapshot is not None and batch.snapshot is self._restore_unsaved:
             self._restore = self._restore_unsaved
             self._restore_unsaved = None
@@ -257,8 +269,10 @@ class RaftCore:
         self._syncing = []
         self._release(released)
         if self.leader is not None:
-            self.leader.note_saved()
+            self.leader.note_saved(ticks)
             self._check_removal()
+        if self.leader and self.ticks >= self._next_yield and self.leader.yield_to_faster_voter():
+            self._next_yield = self.ticks + HANDOVER_TICKS
 
     def propose(self, data: bytes) -> tuple[int, int]:
         """Append a command to the leader's log and return its (index, term).
@@ -380,18 +394,21 @@ class RaftCore:
             after_sync: whether the message must wait until unsaved entries or a snapshot are on
                 disk. Unsaved terms and votes are handled without this flag.
         """
-        message: RaftMessage = RaftMessage(
-            cluster=self.config.cluster_id,
-            sender=self.id,
-            to=to,
-            term=self.term if term is None else term,
-            incarnation=self.incarnation,
-            body=body,
-        )
+        message = self._envelope(to, body, self.term if term is None else term)
         if after_sync or (self.term, self.vote) != self._durable:
             self._held.append(message)
         else:
             self._release([message])
+
+    def _envelope(self, to: int, body: Body, term: int) -> RaftMessage:
+        return RaftMessage(
+            cluster=self.config.cluster_id,
+            sender=self.id,
+            to=to,
+            term=term,
+            incarnation=self.incarnation,
+            body=body,
+        )
 
     def _release(self, messages: Iterable[RaftMessage]) -> None:
         for message in messages:
@@ -447,6 +464,8 @@ class RaftCore:
         self._reset_timeout()
         self._pre_votes = {}
         if role is not RaftRole.PRE_CANDIDATE:
+            self._saving_voters = {}
+            self._election_until = 0
             self._votes = {} if role is RaftRole.CANDIDATE else None
         self._set_leader(leader_id)
 
@@ -552,7 +571,7 @@ class RaftCore:
             transfer = isinstance(body, Vote) and body.transfer
             if isinstance(body, PreVote | Vote) and self._has_leader_lease and not transfer:
                 return RaftRejectReason.LEASE
-            if isinstance(body, PreVote) and self._is_saving_vote:
+            if isinstance(body, PreVote) and self._is_electing:
                 return RaftRejectReason.VOTED
             # A pre-vote carries a proposed term, which no member has entered yet.
             if not isinstance(body, PreVote | PreVoteReply) or body == PreVoteReply(granted=False):
@@ -566,6 +585,9 @@ class RaftCore:
                 reason = self.leader.handle(sender, body)
                 self._check_removal()
                 return reason
+            case HeartbeatReply() if self._votes is not None:
+                self._saving_voters[sender] = self.ticks
+                return None
             case ReadReply() if self.leader_id in {None, sender}:
                 self._finish_read(body.context, body.index)
                 return None
@@ -617,6 +639,51 @@ class RaftCore:
         """Whether an election still waits for this member's disk, so that no other should start."""
         return self.vote is not None and (self.term, self.vote) != self._durable
 
+    @property
+    def _is_electing(self) -> bool:
+        """Whether this member has voted in an election that may be about to succeed."""
+        is_awaited = self.leader_id is None and self.ticks < self._election_until
+        return is_awaited or self._is_saving_vote
+
+    def _extra_ticks(self, patience: int) -> int:
+        """Return how much longer than its election timeout this member waits.
+
+        An election takes two writes, so a member with a slow disk gives a silent leader that long
+        to return. This also lets members with faster disks campaign first.
+        """
+        if self.leader_suspected:
+            return 0
+        return patience if self.leader_id is None else max(patience, self.writes.two_writes)
+
+    def _await_election(self) -> None:
+        """Restart the election timer, and ignore the pre-votes of rivals for a moment."""
+        self.elapsed = 0
+        self._election_until = self.ticks + self.config.election_ticks // 2
+
+    def _sustain_election(self) -> None:
+        """Keep an election open for as long as its votes are on their way to the disks.
+
+        A member that is saving its term or vote says so in every tick, until its disk counts as
+        stalled. That message claims nothing about the disk, so it is not held back. While such
+        voters complete its majority, the candidate repeats its request to those who have granted
+        it. They all ignore pre-votes meanwhile, so no rival can find a majority.
+        """
+        if (self.term, self.vote) != self._durable:
+            chosen = self.leader_id or self.vote
+            if chosen and chosen != self.id and self.writes.elapsed < MAX_TICKS:
+                self._messages.append(self._envelope(chosen, HeartbeatReply(), self.term))
+            return
+        if not self._votes or not self._saving_voters:
+            return
+        oldest = self.ticks - self.config.election_ticks // 2
+        promised = {voter: True for voter, tick in self._saving_voters.items() if tick >= oldest}
+        if self.log.membership.vote_result(promised | self._votes):
+            self._await_election()
+            body = Vote(last_index=self.log.last_index, last_term=self.log.last_term)
+            for voter, granted in sorted(self._votes.items()):
+                if granted and voter != self.id:
+                    self._send(voter, body)
+
     def _campaign_pre_vote(self) -> None:
         """Start a pre-vote, which tests whether an election can be won without raising the term."""
         self._become(RaftRole.PRE_CANDIDATE, self.term)
@@ -664,7 +731,7 @@ class RaftCore:
         else:
             if granted:
                 self.vote = sender
-                self.elapsed = 0
+                self._await_election()
             self._send(sender, VoteReply(granted=granted))
         if granted:
             return None
@@ -681,7 +748,8 @@ class RaftCore:
         pre_vote = isinstance(body, PreVoteReply)
         votes = self._votes
         if pre_vote:
-            votes = self._pre_votes if self.role is RaftRole.PRE_CANDIDATE else None
+            is_asking = self.role is RaftRole.PRE_CANDIDATE and not self._is_electing
+            votes = self._pre_votes if is_asking else None
         expected_term = self.term + 1 if pre_vote and body.granted else self.term
         if votes is None or term != expected_term:
             return RaftRejectReason.STALE_REPLY
@@ -713,6 +781,7 @@ class RaftCore:
         """Start an immediate election because the leader is transferring leadership here."""
         if not self.electable or self.leader_id not in {None, sender}:
             return RaftRejectReason.UNEXPECTED
+        self._next_yield = self.ticks + HANDOVER_TICKS
         self._campaign(transfer=True)
         return None
 
@@ -824,6 +893,8 @@ class RaftCore:
     def _check_reads(self, patience: int) -> None:
         """Fail the reads that have timed out, and resend the others in case a message was lost."""
         oldest = self.ticks - 2 * self.config.election_ticks - patience
+        if self.leader_id is not None and self.log.term_of(self.log.commit) != self.term:
+            oldest -= MAX_TICKS  # A new leader answers only after its first entry is saved.
         for context, started in list(self._reads.items()):
             if started < oldest:
                 self._finish_read(context, None)

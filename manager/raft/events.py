@@ -114,6 +114,13 @@ class DiskStalled:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DiskSlow:
+    """The leader hands over, because another voter keeps storing entries much faster."""
+
+    term: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class TransferStarted:
     """The leader began transferring leadership to another member."""
 
@@ -122,7 +129,7 @@ class TransferStarted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransferAborted:
-    """The target of a leadership transfer did not take over within an election timeout."""
+    """The target of a leadership transfer did not take over in time."""
 
     to: int
 
@@ -163,6 +170,7 @@ RaftEvent: TypeAlias = (
     | SnapshotReceived
     | QuorumLost
     | DiskStalled
+    | DiskSlow
     | TransferStarted
     | TransferAborted
     | MemberRemoved

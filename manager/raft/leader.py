@@ -22,6 +22,7 @@ from manager.raft.config import (
 )
 from manager.raft.errors import ConfChangeRejectedError, ConfChangeRejection
 from manager.raft.events import (
+    DiskSlow,
     QuorumLost,
     RaftEvent,
     RaftRejectReason,
@@ -45,8 +46,9 @@ from manager.raft.messages import (
     SnapshotReply,
     TimeoutNow,
 )
+from manager.raft.pace import WINS
 from manager.raft.progress import FollowerProgress, ProgressState
-from manager.raft.write_timer import WriteTimer
+from manager.raft.write_timer import MAX_TICKS, WriteTimer
 from manager.replication import DroppedError, NotLeaderError
 from swarm.errors import InvalidArgumentError
 
@@ -59,8 +61,8 @@ class Transfer:
     """A leadership transfer in progress; meanwhile the leader accepts no proposals."""
 
     to: int
-    started: int
-    """The leader's tick count when the transfer began."""
+    deadline: int
+    """The leader's tick count at which it gives up."""
     told: bool = False
     """Whether the target has caught up and was sent TimeoutNow to start its election."""
 
@@ -203,7 +205,7 @@ class RaftLeader:
             if len(active) < membership.quorum:
                 self._report(QuorumLost(term=self._term, active=tuple(sorted(active))))
                 return False
-        if self.transfer is not None and self._ticks - self.transfer.started >= timeout:
+        if self.transfer is not None and self._ticks >= self.transfer.deadline:
             self._report(TransferAborted(to=self.transfer.to))
             self.transfer = None
         for progress in self.progress.values():
@@ -222,6 +224,19 @@ class RaftLeader:
             has_replied = progress.last_heard == self._ticks - 1
             progress.silent_ticks += 1 if has_replied else 1 + skipped
             progress.ticks_behind += progress.match < log.saved
+            progress.pace.tick(progress.match, log.last_index)
+
+    def is_stalled(self, patience: int) -> bool:
+        """Return whether the leader's write is so far behind that an election costs less."""
+        if self.ticks_behind < self._writes.timeout + patience:
+            return False
+        successor = self._best_successor()
+        election = 0 if successor is None else self._two_writes_of(successor)
+        return self.ticks_behind >= self._writes.timeout + patience + election
+
+    def _two_writes_of(self, raft_id: int) -> int:
+        """Return the ticks that a follower is expected to need for two writes."""
+        return min(2 * self.progress[raft_id].pace.latest, MAX_TICKS)
 
     def _heard_within(self, ticks: int) -> set[int]:
         heard = {self._config.raft_id}
@@ -296,10 +311,12 @@ class RaftLeader:
         progress.note_sent(entries, log.commit)
         return not probing
 
-    def note_saved(self) -> None:
-        """Handle the end of a write to the leader's own disk."""
+    def note_saved(self, ticks: int) -> None:
+        """Handle the end of a write to the leader's disk, whose entries took ``ticks``."""
         self.ticks_behind = 0
         self.maybe_commit()
+        for progress in self.progress.values():
+            progress.pace.compare(ticks)
 
     def maybe_commit(self) -> None:
         """Commit the entries that a majority has on disk.
@@ -442,7 +459,8 @@ class RaftLeader:
             raise ConfChangeRejectedError(ConfChangeRejection.UNKNOWN, target)
         if target not in membership.voters:
             raise ConfChangeRejectedError(ConfChangeRejection.NOT_VOTER, target)
-        self.transfer = Transfer(to=target, started=self._ticks)
+        ticks = self._config.election_ticks + self._two_writes_of(target)
+        self.transfer = Transfer(to=target, deadline=self._ticks + ticks)
         self._report(TransferStarted(to=target))
         return target
 
@@ -455,11 +473,40 @@ class RaftLeader:
             transfer.told = True
             self._send(transfer.to, TimeoutNow())
 
-    def _best_successor(self) -> int | None:
-        """Return the active voter with the most complete log, other than this member."""
+    def yield_to_faster_voter(self) -> bool:
+        """Start a transfer to a voter that keeps outpacing this leader's disk, if there is one.
+
+        If a voter has only begun to do so, an empty entry repeats the comparison.
+
+        Returns:
+            Whether a transfer has started.
+        """
+        wins = {raft_id: each.pace.wins for raft_id, each in self.progress.items()}
+        if self.transfer is not None or not any(wins.values()):
+            return False
+        fastest = max(self._successors(), key=wins.__getitem__, default=None)
+        if fastest is None:
+            return False
+        if wins[fastest] >= WINS:
+            self._report(DiskSlow(term=self._term))
+            self.start_transfer(fastest)
+        elif wins[fastest] and self._log.saved == self._log.last_index:
+            self.append(EntryKind.NOOP, b"")
+        return self.transfer is not None
+
+    def _successors(self) -> list[int]:
+        """Return the active voters other than this member, by ascending ID."""
         other_voters = self._log.membership.voters - {self._config.raft_id}
-        candidates = sorted(self.active_members() & other_voters)  # The lowest ID wins a tie.
-        return max(candidates, key=lambda raft_id: self.progress[raft_id].match, default=None)
+        return sorted(self.active_members() & other_voters)
+
+    def _best_successor(self) -> int | None:
+        """Return the successor with the most complete log. The fastest one wins a tie."""
+
+        def merit(raft_id: int) -> tuple[int, int]:
+            progress = self.progress[raft_id]
+            return progress.match, -progress.pace.latest
+
+        return max(self._successors(), key=merit, default=None)
 
     def resign(self) -> None:
         """Flush pending entries and make the most up-to-date voter campaign immediately."""

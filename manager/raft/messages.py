@@ -119,7 +119,11 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeartbeatReply:
-    """The answer to a heartbeat."""
+    """The answer to a heartbeat.
+
+    Round 0 confirms no read. A member also sends it unasked, to say that it is still saving its
+    term or vote.
+    """
 
     round: int = 0
 

@@ -494,13 +494,13 @@ class RaftNode:
         Raises:
             NotLeaderError: this member is not the leader.
             ConfChangeRejectedError: there is no such voter, or another transfer is in progress.
-            QuorumLostError: the other member did not become leader within an election timeout.
+            QuorumLostError: the other member did not become leader in time.
         """
         core = self._running()
         core.transfer_leadership(to)
         self._wake.set()
         aborted = self._aborted_transfers
-        deadline = core.ticks + 3 * self._config.election_ticks
+        deadline = core.ticks + 3 * self._config.election_ticks + 2 * core.writes.two_writes
         while core.leader_id in {core.id, None}:
             if self._aborted_transfers != aborted or core.ticks > deadline:
                 raise QuorumLostError("The other manager did not take over in time; try again.")

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 
 from manager.raft.config import MAX_INFLIGHT_APPENDS, MAX_INFLIGHT_BYTES
 from manager.raft.messages import RaftEntry, RaftSnapshot
+from manager.raft.pace import Pace
 from manager.raft.snapshots import SnapshotSender
 
 
@@ -47,6 +48,7 @@ class FollowerProgress:
     """Ticks since then, including those that a late leader has skipped."""
     ticks_behind: int = 0
     """Ticks for which the follower has stored none of the leader's stored entries that it lacks."""
+    pace: Pace = field(default_factory=Pace)
     read_round: int = 0
     """The last heartbeat round that the follower confirmed."""
     commit_sent: int = 0

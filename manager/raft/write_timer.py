@@ -34,6 +34,15 @@ class WriteTimer:
     def is_overdue(self) -> bool:
         return self.elapsed >= self.timeout
 
+    @property
+    def two_writes(self) -> int:
+        """The time that two writes take at the current speed. It is 0 on a healthy disk.
+
+        The speed is that of the faster of the last two writes. Even a fast one may span a tick.
+        """
+        ticks = min(self._recent[-1], self._recent[-2])
+        return min(2 * ticks, MAX_TICKS) if ticks > 1 else 0
+
     def finish(self) -> None:
         """Record the end of a write. The slowest one is ignored: one stall makes no slow disk."""
         self._recent.append(self.elapsed)
