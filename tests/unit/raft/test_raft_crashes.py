@@ -157,7 +157,6 @@ def append_and_die(python, directory, entries):
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not shutil.which("strace"), reason="needs strace")
 def test_a_write_takes_one_sync(directory, tmp_path):
     RaftStorage.create(directory, IDENTITY).close()
     calls = tmp_path / "calls"
