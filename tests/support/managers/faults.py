@@ -46,6 +46,7 @@ class FaultInjector(Generic[P]):
             self._isolate_at_commit,
             self._one_way,
             self._slow_disk,
+            self._slow_disks,
             self._loss,
             self._stragglers,
             self._campaigns,
@@ -152,6 +153,12 @@ class FaultInjector(Generic[P]):
         node = self._victim()
         if node is not None:
             node.disk_ms = self.rng.choice(((1, 10), (1, 200), (100, 1500)))
+
+    def _slow_disks(self) -> None:
+        """Make writes outlast an election timeout on most members, and heal the others' disks."""
+        slow = self.rng.choice(((400, 600), (1000, 3000)))
+        for node in self.world.nodes.values():
+            node.disk_ms = slow if self.rng.random() < 0.6 else (1, 10)
 
     def _loss(self) -> None:
         self.world.loss = self.rng.choice((0.0, 0.02, 0.1, 0.4))

@@ -166,7 +166,9 @@ def test_a_write_takes_one_sync(directory, tmp_path):
 
 
 @pytest.mark.long
-def test_the_last_release_and_this_one_continue_after_each_others_crash(history, directory, tmp_path):
+def test_the_last_release_and_this_one_continue_after_each_others_crash(
+    history, directory, tmp_path
+):
     release = Release.extract(LAST, tmp_path / "release")
     put(directory, history[-1])
     for python in (release.python, [sys.executable], release.python):
