@@ -213,7 +213,10 @@ class RaftCore:
                 self._become(RaftRole.FOLLOWER, self.term)
             return
         self.elapsed += 1
-        self._sustain_election()
+        if (self.term, self.vote) != self._durable:
+            self._announce_saving()
+        elif self._votes is not None:
+            self._sustain_election(self._votes)
         if self.elapsed >= self.timeout + self._extra_ticks(patience):
             if self.electable and not (self.writes.is_overdue or self._is_saving_vote):
                 self._campaign_pre_vote()
@@ -660,29 +663,34 @@ class RaftCore:
         self.elapsed = 0
         self._election_until = self.ticks + self.config.election_ticks // 2
 
-    def _sustain_election(self) -> None:
-        """Keep an election open for as long as its votes are on their way to the disks.
+    def _announce_saving(self) -> None:
+        """Tell the leader or the chosen candidate that this member is saving its term or vote.
 
-        A member that is saving its term or vote says so in every tick, until its disk counts as
-        stalled. That message claims nothing about the disk, so it is not held back. While such
-        voters complete its majority, the candidate repeats its request to those who have granted
-        it. They all ignore pre-votes meanwhile, so no rival can find a majority.
+        The message claims nothing about the disk, so it is not held back. It stops when the disk
+        counts as stalled, so that an election does not wait for ever.
         """
-        if (self.term, self.vote) != self._durable:
-            chosen = self.leader_id or self.vote
-            if chosen and chosen != self.id and self.writes.elapsed < MAX_TICKS:
-                self._messages.append(self._envelope(chosen, HeartbeatReply(), self.term))
-            return
-        if not self._votes or not self._saving_voters:
-            return
+        chosen = self.leader_id or self.vote
+        if chosen and chosen != self.id and self.writes.elapsed < MAX_TICKS:
+            self._messages.append(self._envelope(chosen, HeartbeatReply(), self.term))
+
+    def _sustain_election(self, votes: dict[int, bool]) -> None:
+        """Repeat this candidate's request, and wait while the missing votes are being saved.
+
+        The request also goes to those who have granted it, if the others complete a majority. All
+        of these then ignore pre-votes, so no rival can find a majority of its own.
+        """
         oldest = self.ticks - self.config.election_ticks // 2
         promised = {voter: True for voter, tick in self._saving_voters.items() if tick >= oldest}
-        if self.log.membership.vote_result(promised | self._votes):
+        answers = promised | votes
+        recipients = self.log.membership.voters - answers.keys()
+        if self.log.membership.vote_result(answers):
             self._await_election()
-            body = Vote(last_index=self.log.last_index, last_term=self.log.last_term)
-            for voter, granted in sorted(self._votes.items()):
-                if granted and voter != self.id:
-                    self._send(voter, body)
+            recipients |= {voter for voter, granted in votes.items() if granted}
+        elif self.role is not RaftRole.CANDIDATE:
+            return
+        body = Vote(last_index=self.log.last_index, last_term=self.log.last_term)
+        for voter in sorted(recipients - {self.id}):
+            self._send(voter, body)
 
     def _campaign_pre_vote(self) -> None:
         """Start a pre-vote, which tests whether an election can be won without raising the term."""

@@ -82,7 +82,8 @@ def _sqlite(count: int) -> list[float]:
     times = []
     with tempfile.TemporaryDirectory(prefix="ob") as directory:
         connection = sqlite3.connect(Path(directory) / "floor.db", isolation_level=None)
-        connection.execute("PRAGMA journal_mode = TRUNCATE")
+        connection.execute("PRAGMA locking_mode = EXCLUSIVE")
+        connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA synchronous = FULL")
         connection.execute("CREATE TABLE log (idx INTEGER PRIMARY KEY, sealed BLOB)")
         for index in range(count):
