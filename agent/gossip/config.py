@@ -5,6 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from swarm.util.ip import MAX_CONTROL_PACKET
+
+_IPV6_UDP_HEADERS: Final = 48
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timing:
@@ -59,7 +63,7 @@ class Timing:
     retransmit_mult: int = 4
     push_pull_interval: float = 30.0
     stream_timeout: float = 10.0
-    packet_size: int = 1400
+    packet_size: int = MAX_CONTROL_PACKET - _IPV6_UDP_HEADERS
     table_interval: float = 0.2
     flush_interval: float = 0.01
     flush_nodes: int = 8

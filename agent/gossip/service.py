@@ -32,6 +32,7 @@ from agent.gossip.swim import security
 from agent.gossip.swim.security import GossipKey
 from agent.gossip.swim.transport import Packet, StreamRequest
 from swarm.errors import HostError, InvariantError, WireError
+from swarm.net.sockets import limit_segments
 
 RECEIVE_BUFFER: Final = 4 << 20
 SEND_BUFFER: Final = 4 << 20  # Datagrams for an unreachable neighbour occupy it for seconds.
@@ -403,6 +404,7 @@ def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
     streams = socket.socket(family, socket.SOCK_STREAM)
     datagrams = socket.socket(family, socket.SOCK_DGRAM)
     streams.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    limit_segments(streams)
     try:  # Only root may exceed the host's limit, which holds about a hundred datagrams.
         datagrams.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, RECEIVE_BUFFER)
         datagrams.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, SEND_BUFFER)

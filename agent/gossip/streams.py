@@ -12,6 +12,7 @@ keep unknown hosts (those with no current or recent member or seed) from starvin
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, nullcontext
@@ -24,6 +25,7 @@ from agent.gossip.rejects import GossipReject
 from agent.gossip.swim import security
 from agent.gossip.swim.transport import Frame, StreamRequest
 from swarm.errors import WireError
+from swarm.net.sockets import limit_segments
 
 MAX_STREAMS: Final = 128  # Maximum number of concurrent streams in each direction.
 MAX_STREAMS_PER_HOST: Final = 16
@@ -152,7 +154,7 @@ class GossipStreams:
         self._node_changed()
 
     async def _exchange(self, request: StreamRequest) -> Frame | None:
-        reader, writer = await asyncio.open_connection(request.host, request.port)
+        reader, writer = await _connect(request.host, request.port)
         self.traffic["streams_dialled"] += 1
         try:
             await self._write(writer, request.frame, request.host)
@@ -215,6 +217,18 @@ class GossipStreams:
 
     def _now(self) -> float:
         return asyncio.get_running_loop().time()
+
+
+async def _connect(host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, socket.IPPROTO_TCP)
+    try:
+        limit_segments(sock)
+        await asyncio.get_running_loop().sock_connect(sock, (host, port))
+    except BaseException:
+        sock.close()
+        raise
+    return await asyncio.open_connection(sock=sock)
 
 
 def _close(writer: asyncio.StreamWriter) -> None:

@@ -34,8 +34,16 @@ from swarm.identity.certs import MANAGER_NAME, CertificateError, Credentials, Ro
 from swarm.net import grpc_options
 from swarm.net.channel import ClosingChannel
 from swarm.net.relay import RelayConnection, TlsConnection, relay
-from swarm.net.sockets import is_retransmitting, listen_unix, serve, set_ack_timeout, split_target
+from swarm.net.sockets import (
+    is_retransmitting,
+    limit_segments,
+    listen_unix,
+    serve,
+    set_ack_timeout,
+    split_target,
+)
 from swarm.net.tls import (
+    HandshakeTimeoutError,
     TlsFault,
     check_server,
     classify,
@@ -92,6 +100,13 @@ class DialError(UnavailableError):
     def __init__(self, fault: TlsFault, text: str) -> None:
         super().__init__(text)
         self.fault = fault
+
+    @property
+    def was_accepted(self) -> bool:
+        """Whether the target accepted the TCP connection, so that its address is not the cause."""
+        if self.fault is TlsFault.TIMEOUT:
+            return isinstance(self.__cause__, HandshakeTimeoutError)
+        return self.fault not in {TlsFault.REFUSED, TlsFault.UNREACHABLE, TlsFault.UNRESOLVED}
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
@@ -434,7 +449,10 @@ async def _connect_tls(
     remote = TlsConnection(context, server_side=False, server_name=server_name or host)
     try:
         await remote.adopt(await _connect_tcp(host, port))
-        await remote.handshake(HANDSHAKE_TIMEOUT)
+        try:
+            await remote.handshake(HANDSHAKE_TIMEOUT)
+        except TimeoutError as error:
+            raise HandshakeTimeoutError from error
     except ssl.SSLError:
         await remote.abort_after_alert()
         raise
@@ -458,6 +476,7 @@ async def _connect_tcp(host: str, port: int) -> socket.socket:
         for seconds in CONNECT_TIMEOUTS:
             sock = socket.socket(family, kind | socket.SOCK_NONBLOCK, protocol)
             try:
+                limit_segments(sock)
                 set_ack_timeout(sock, seconds)
                 await loop.sock_connect(sock, address)
             except OSError as error:

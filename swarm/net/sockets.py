@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from swarm.errors import HostError, InvalidArgumentError
 from swarm.util.files import private_directory as private_directory  # noqa: PLC0414  # was public here
+from swarm.util.ip import MAX_CONTROL_PACKET
 
 BACKLOG: Final = 512
 MAX_UNIX_PATH: Final = 107
@@ -27,6 +28,7 @@ READY_PAUSE: Final = 0.02
 CONNECT_TRIES: Final = 100
 CONNECT_PAUSE: Final = 0.02
 
+_IPV6_TCP_HEADERS: Final = 60
 _ACCEPT_BATCH: Final = 16
 _OUT_OF_RESOURCES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 _ESTABLISHED: Final = 1
@@ -103,6 +105,7 @@ def _listen_tcp(host: str, port: int) -> socket.socket:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        limit_segments(listener)
         listener.bind((host, port))
         listener.listen(BACKLOG)
     except OSError as error:
@@ -247,6 +250,15 @@ def tune(sock: socket.socket) -> None:
     ):
         sock.setsockopt(level, option, value)
     set_ack_timeout(sock, 60)
+
+
+def limit_segments(sock: socket.socket) -> None:
+    """Keep a TCP connection's packets within ``MAX_CONTROL_PACKET``, in both directions.
+
+    Call it before ``connect`` or ``listen``. The handshake passes the limit to the peer, so it also
+    holds for Docker and for older releases.
+    """
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, MAX_CONTROL_PACKET - _IPV6_TCP_HEADERS)
 
 
 def set_ack_timeout(sock: socket.socket, seconds: float) -> None:

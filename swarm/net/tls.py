@@ -51,6 +51,10 @@ class TlsFault(StrEnum):
     PROTOCOL = "tls_protocol"
 
 
+class HandshakeTimeoutError(TimeoutError):
+    """A server has accepted a TCP connection, but has not finished the TLS handshake in time."""
+
+
 # Contexts
 
 
@@ -236,6 +240,8 @@ def classify(error: BaseException) -> TlsFault:
 
 def explain(fault: TlsFault, target: str, server_name: str | None, error: BaseException) -> str:
     """Describe a failed connection to a manager, and suggest what to check."""
+    if isinstance(error, HandshakeTimeoutError):
+        return f"{target} accepts connections, but has not answered the TLS handshake"
     return {
         TlsFault.REFUSED: f"connection refused by {target}: no manager listens there",
         TlsFault.UNREACHABLE: f"cannot reach {target}: {_text(error)}",

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from swarm.reports.facts import ConnectionFacts, ListenerFacts, PathFacts, PolicyFacts, ProbeFacts
+from swarm.util.ip import MAX_CONTROL_PACKET
 from swarmctl.diagnose.avoidance import judge_avoidance
 from swarmctl.diagnose.check import Check, Status, data_path_port, failed, passed, unknown, warning
 from swarmctl.diagnose.encryption import judge_encrypted_path
@@ -276,11 +277,15 @@ def judge_probe(node: str, peer: str, probe: ProbeFacts) -> Iterator[Check]:
     if probe.changed:
         advice += " now: try again, and reopen connections that hang"
     if probe.mtu < probe.device_mtu:
-        yield problem(
+        report, effect = problem, advice
+        if probe.mtu < MAX_CONTROL_PACKET:
+            report = failed
+            effect = f"Sessions and gossip need {MAX_CONTROL_PACKET} bytes, and may hang"
+        yield report(
             "underlay",
             f"packets above {probe.mtu} bytes from {node} to {peer} get lost, "
             f"although the interface of {node} allows {probe.device_mtu}",
-            f"{advice}. To repair it, raise the MTU of the network between the hosts, or lower "
+            f"{effect}. To repair it, raise the MTU of the network between the hosts, or lower "
             f"that of their interfaces to {probe.mtu}",
             "mtu",
         )

@@ -91,6 +91,25 @@ async def test_a_silent_address_is_tried_with_new_connections(dial, manager, mon
             peer.abort()
 
 
+async def test_a_host_that_accepts_connections_is_not_called_unreachable(
+    dial, manager, monkeypatch
+):
+    monkeypatch.setattr(dialer_module, "HANDSHAKE_TIMEOUT", 0.1)
+    (listener,) = listen_tcp("127.0.0.1", 0)
+    target = f"127.0.0.1:{listener.getsockname()[1]}"
+    async with dial(manager) as dialer:
+        with listener:
+            with pytest.raises(DialError, match="accepts connections") as silent:
+                await dialer.connect(target, RAFT_PROTOCOL)
+            drop_packets(listener)
+            monkeypatch.setattr(dialer_module, "CONNECT_TIMEOUTS", (0.1,))
+            with pytest.raises(DialError, match="is the address right") as filtered:
+                await dialer.connect(target, RAFT_PROTOCOL)
+        with pytest.raises(DialError, match="refused") as refused:
+            await dialer.connect(target, RAFT_PROTOCOL)
+    assert [caught.value.was_accepted for caught in (silent, filtered, refused)] == [1, 0, 0]
+
+
 async def test_the_dialer_tells_a_silent_host_from_a_manager_that_does_not_read(dial, manager):
     (listener,) = listen_tcp("127.0.0.1", 0)
     target = f"127.0.0.1:{listener.getsockname()[1]}"

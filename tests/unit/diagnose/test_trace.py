@@ -229,6 +229,7 @@ ON_A_WORKER = replace(
         ({"probe": replace(SILENT, port=7789)}, "blocked", "allow UDP port 7789 between w1 and w2"),
         ({"probe": replace(SILENT, drops=("rule x",))}, "firewall", "on w1, accept UDP"),
         ({"probe": replace(PROBE, mtu=1400, changed=True)}, "mtu", "interfaces to 1400"),
+        ({"probe": replace(PROBE, mtu=1199)}, "mtu", "Sessions and gossip need 1200 bytes"),
         ({}, "no-answer", "the cause is unknown, because w2 was not examined"),
         ({"probe": SILENT, "engines": {"w2"}}, "no-answer", "the cause is unknown"),
         (

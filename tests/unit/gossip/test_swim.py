@@ -546,7 +546,7 @@ def test_datagrams_stay_within_the_packet_size(peer: Peer) -> None:
         peer.now += 0.05
         peer.node.tick(peer.now)
         sizes += [len(each.data) for each in peer.node.take_outputs() if isinstance(each, Packet)]
-    assert 1200 < max(sizes) <= 1400
+    assert 1000 < max(sizes) <= 1200 - 48  # the headers of IPv6 and UDP
 
 
 @pytest.mark.parametrize("plain", [b"", b"\x63", b"\x04", b"\x04\xc1", b"\x07\x05", b"\x00\x01"])
