@@ -145,6 +145,7 @@ class Plugins:
 
     async def read_subnets(self) -> None:
         """Read the subnets of the engines' own networks now."""
+        await self.subnets.swarm.until(lambda: self.subnets.swarm.value is not None)
         if self._cni is not None:
             await self._cni.read()
         if self._docker.value is not None and self.engine.is_up:

@@ -62,6 +62,7 @@ class SharedSubnets:
         self._of_runtimes: tuple[LocalSubnet, ...] = ()
         self._docker_pools: Sequence[Pool] = ()
         self._reserving = asyncio.Lock()
+        self._reserved_for: object = None  # the facts on which the last reservation was based
         self._is_crowded = False
 
     @contextlib.contextmanager
@@ -70,6 +71,7 @@ class SharedSubnets:
     ) -> Iterator[None]:
         """Make reservations during the block. ``networks`` returns those that the node knows."""
         self._node = _Node(dataplane, networks)
+        self._reserved_for = None
         try:
             yield
         finally:
@@ -141,10 +143,14 @@ class SharedSubnets:
             dataplane = self._node.dataplane
             is_complete = self.swarm.value is not None
             wanted = in_pools(self.overlays, self._docker_pools)
+            facts = wanted, is_complete, self._docker_pools, self._of_docker if wanted else ()
+            if facts == self._reserved_for:
+                return
             try:
                 if wanted and not await self._leaves_room(dataplane, wanted):
                     wanted = []
                 await dataplane.reserve_subnets(frozenset(wanted), is_complete=is_complete)
+                self._reserved_for = facts
             except SwarmError as error:
                 log.warning("engine.subnets.unreserved", reason=str(error))
 

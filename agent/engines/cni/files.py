@@ -133,8 +133,10 @@ class RuntimeFiles:
 
     def local_subnets(self) -> list[LocalSubnet]:
         """Return the subnets of the runtimes' own networks. Our files contain none."""
-        directories = self._existing(*CNI_NETWORKS, NETAVARK_NETWORKS)
-        paths = (path for directory in directories for path in sorted(directory.iterdir()))
+        paths: list[Path] = []
+        for directory in (*CNI_NETWORKS, NETAVARK_NETWORKS):
+            with contextlib.suppress(OSError):  # most hosts lack most of them
+                paths += sorted((self._root / directory).iterdir())
         return list(subnets.local_subnets(path for path in paths if path.suffix in _SUFFIXES))
 
     def reserve(self, overlays: Collection[IPNetwork]) -> None:

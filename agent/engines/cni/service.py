@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -57,8 +56,7 @@ class CniService:
 
     async def read(self) -> None:
         """Read the subnets of the runtimes' own networks."""
-        with contextlib.suppress(OSError):  # a directory has just been removed
-            self._subnets.set_runtimes(await on_disk(self._files.local_subnets))
+        self._subnets.set_runtimes(await on_disk(self._files.local_subnets))
 
     async def update(self) -> None:
         """Write the files now, if the managers have listed the networks. Errors are logged."""
