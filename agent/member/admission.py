@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 import structlog
 
+from agent.engines.cni.files import RuntimeFiles
 from agent.member import backup, recovery
 from agent.member import join as joining
 from agent.member.address import Addresses
@@ -27,6 +28,7 @@ from swarm.errors import DeadlineError, InvariantError, PreconditionError, Swarm
 from swarm.identity.certs import Credentials, Role
 from swarm.identity.unlock import format_unlock_key
 from swarm.model import Peer
+from swarm.util.disk import on_disk
 
 ACCEPT_TIMEOUT: Final = 60.0
 """Timeout from receiving a certificate to the first session, in seconds."""
@@ -71,7 +73,10 @@ async def init(member: Member, options: InitOptions) -> InitResult:
         options.cluster.check()
         addresses = await choose_addresses(options)
         async with _all_or_nothing(member):
-            await member.state_dir.save_manager_config(init_config(options, addresses))
+            # The host has no route to a Podman network that has no running container.
+            local = await on_disk(RuntimeFiles(member.settings.run_dir).local_subnets)
+            config = init_config(options, addresses, [subnet.cidr for subnet in local])
+            await member.state_dir.save_manager_config(config)
             await member.start_manager().ready(START_TIMEOUT)
             if options.spec:
                 await member.manager_client.apply_settings(options.spec)

@@ -18,7 +18,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -37,6 +37,7 @@ from swarm.net.sockets import check_unix_path
 from swarm.settings.label_values import is_on
 from swarm.util.backoff import Backoff
 from swarm.util.disk import PATIENCE, on_disk
+from swarm.util.ip import IPNetwork
 
 BACKOFF_BASE: Final = 0.2
 BACKOFF_MAX: Final = 10.0
@@ -49,8 +50,13 @@ PID_FILE: Final = "manager.pid"
 log = structlog.get_logger(component="manager")
 
 
-def init_config(options: InitOptions, addresses: Addresses) -> dict[str, Any]:
-    """Return the ``manager.json`` that creates a cluster."""
+def init_config(
+    options: InitOptions, addresses: Addresses, local: Iterable[IPNetwork] = ()
+) -> dict[str, Any]:
+    """Return the ``manager.json`` that creates a cluster.
+
+    Its ingress network avoids the host's routes and the ``local`` subnets.
+    """
     cluster = dataclasses.asdict(options.cluster)
     # The rest of the spec is applied later, but this label affects the first ingress network.
     labels = specs_pb2.ClusterSpec.FromString(options.spec).annotations.labels
@@ -61,7 +67,7 @@ def init_config(options: InitOptions, addresses: Addresses) -> dict[str, Any]:
     ]
     return {
         "mode": "init",
-        "host_routes": routes_label(),
+        "host_routes": routes_label(local),
         **_address_config(addresses),
         "availability": options.availability.name.lower(),
         **{key: value for key, value in cluster.items() if value},
