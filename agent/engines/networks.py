@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +21,7 @@ from swarm.docker.client import EngineError
 from swarm.docker.network_copies import copy_name
 from swarm.errors import ConflictError, HostError, SwarmError
 from swarm.model import Annotations, Network, NetworkAttachment, NetworkSpec
+from swarm.util.disk import on_disk
 from swarm.util.ip import parse_interface
 
 SYNC_RETRY: Final = 10.0
@@ -30,6 +31,46 @@ LAN_DRIVERS: Final = frozenset({"ipvlan", "macvlan"})
 """Drivers of node-local networks whose containers reach those on other nodes."""
 
 log = structlog.get_logger(component="engines")
+
+
+class _Records:
+    """The swarm's IDs of node-local networks by the engine's IDs, with one file for each."""
+
+    def __init__(self, directory: Path) -> None:
+        self.swarm_ids: dict[str, str] = {}
+        self._directory = directory
+        self._is_loaded = False
+
+    async def load(self) -> None:
+        """Read the files, unless that has been done."""
+        if not self._is_loaded:
+            self.swarm_ids = await on_disk(self._read)
+            self._is_loaded = True
+
+    def _read(self) -> dict[str, str]:
+        swarm_ids = {}
+        for path in self._directory.glob("*"):
+            with contextlib.suppress(OSError, ValueError):
+                swarm_ids[path.name] = path.read_text(encoding="ascii")
+        return swarm_ids
+
+    async def add(self, engine_id: str, swarm_id: str) -> None:
+        def write() -> None:
+            self._directory.mkdir(parents=True, exist_ok=True)
+            (self._directory / engine_id).write_text(swarm_id, encoding="ascii")
+
+        self.swarm_ids[engine_id] = swarm_id
+        try:
+            # The engine has the network, so it needs its file even if the caller is cancelled.
+            await asyncio.shield(on_disk(write))
+        except OSError as error:
+            del self.swarm_ids[engine_id]
+            raise HostError(f"cannot write to {self._directory}: {error.strerror}") from error
+
+    async def remove(self, engine_id: str) -> None:
+        if self.swarm_ids.pop(engine_id, None) is not None:
+            with contextlib.suppress(OSError):
+                await on_disk((self._directory / engine_id).unlink)
 
 
 class EngineNetworks:
@@ -50,7 +91,7 @@ class EngineNetworks:
     def __init__(self, docker: Docker, records: Path, subnets: SharedSubnets) -> None:
         self.changed = asyncio.Event()
         self._docker = docker
-        self._records = records
+        self._records = _Records(records)
         self._subnets = subnets
         self.attachable: Sequence[Network] | None = None
         self.applied: Watched[Sequence[Network] | None] = Watched(None)
@@ -96,7 +137,7 @@ class EngineNetworks:
             return name
         wanted = {parse_interface(address).network for address in assigned.addresses}
         earlier = self._listings
-        async with self._lock:
+        async with self._locked():
             # Tasks that start together share a list, if it was requested after they arrived.
             if self._listed is None or self._listings == earlier:
                 self._listings += 1
@@ -135,8 +176,8 @@ class EngineNetworks:
 
         They have only the ID, the name and the flag ``internal``.
         """
-        async with self._lock:  # a new copy has its record only at the end
-            if not any(self._records.glob("*")):
+        async with self._locked():  # a new copy has its record only at the end
+            if not self._records.swarm_ids:
                 return {}
             known = await self._docker.networks()
         lans = {}
@@ -149,7 +190,7 @@ class EngineNetworks:
     async def withdraw(self) -> None:
         """Disconnect all containers from the swarm's networks, and remove those from Docker."""
         self._withdrawn = True
-        async with self._lock:
+        async with self._locked():
             for copy in await self._docker.networks():
                 if self._swarm_id(copy):
                     await self._docker.disconnect_all(copy.id)
@@ -159,7 +200,7 @@ class EngineNetworks:
         """Create and remove Docker networks as needed. Return whether all changes succeeded."""
         if self.attachable is None or not await self._docker.can_have_networks():
             return True
-        async with self._lock:
+        async with self._locked():
             if self._withdrawn:
                 return True
             attachable: Mapping[str, Network] = {network.id: network for network in self.attachable}
@@ -203,25 +244,27 @@ class EngineNetworks:
         await self._create(network, name)
         await self._docker.reconnect_stopped(name)
 
+    @contextlib.asynccontextmanager
+    async def _locked(self) -> AsyncIterator[None]:
+        async with self._lock:
+            await self._records.load()
+            yield
+
     def _swarm_id(self, copy: EngineNetwork) -> str:
         """Return the swarm network ID for a Docker network, or "" if the user created it."""
         if copy.driver == NAME:
             return copy.swarm_id
-        try:
-            return (self._records / copy.id).read_text(encoding="ascii")
-        except (OSError, ValueError):
-            return ""
+        return self._records.swarm_ids.get(copy.id, "")
 
     async def _create(self, network: Network, name: str) -> str:
         self._listed = None
         engine_id = await self._docker.create_network(network, name)
         if not is_overlay(network):
             try:
-                self._records.mkdir(parents=True, exist_ok=True)
-                (self._records / engine_id).write_text(network.id, encoding="ascii")
-            except OSError as error:
+                await self._records.add(engine_id, network.id)
+            except HostError:
                 await self._docker.remove_network(engine_id)
-                raise HostError(f"cannot write to {self._records}: {error.strerror}") from error
+                raise
         log.info("engine.network.created", network=network.id, name=name)
         return engine_id
 
@@ -233,7 +276,6 @@ class EngineNetworks:
         except EngineError as error:
             log.warning("engine.network.kept", name=copy.name, reason=str(error))
             return False
-        with contextlib.suppress(OSError):
-            (self._records / copy.id).unlink()
+        await self._records.remove(copy.id)
         log.info("engine.network.removed", name=copy.name)
         return True
