@@ -16,7 +16,12 @@ from support.lab.labs import ForkingLab, clean_lab
 
 from swarm.process import footprint
 
-pytest_plugins = ["support.harness.costs", "support.harness.ci", "support.harness.requirements"]
+pytest_plugins = [
+    "support.disk_watch.plugin",
+    "support.harness.costs",
+    "support.harness.ci",
+    "support.harness.requirements",
+]
 
 EMULATED_SECONDS = 3400
 """Time limit of a test under emulation, where Python runs ten to twenty times slower."""
