@@ -11,7 +11,8 @@ documents them.
 - ``foreign_answers`` reports the addresses and routes that containers have added. ``foreign`` reads
   them, and ``spoofing`` watches a router for source addresses that it drops.
 - ``stalls`` names the parts of the node that make no progress.
-- ``disks`` measures the container engine's file systems.
+- ``announcements`` lists the tasks in the node's load balancer and DNS.
+- ``disks`` measures the file systems of the node's state and of the container engine.
 - ``outdated_rules`` finds firewall rules that were written for an earlier release.
 - ``kernel`` tests kernel features in a separate process.
 

@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 from agent.dataplane import Dataplane
 from agent.diagnostics import outdated_rules
+from agent.diagnostics.announcements import list_announcements
 from agent.diagnostics.connections import Place, connect
 from agent.diagnostics.disks import DiskUsage
 from agent.diagnostics.foreign_answers import ForeignAnswers, locate
@@ -97,6 +98,9 @@ class Answers:
             return Facts(answering=await self._answering(question.hosts))
         if question.stalls is not None:
             return Facts(stalls=await find_stalls(self._member))
+        if question.announcements is not None:
+            in_use = list(self._member.networks().local.in_use())
+            return Facts(announcements=await list_announcements(in_use, question.announcements))
         if question.inventory is not None:
             return Facts(inventory=await self._inventory(question.inventory))
         if question.foreign is not None:

@@ -16,6 +16,9 @@ from swarm.reports.overlaps import SubnetOverlap
 from swarm.reports.problems import Problem
 from swarm.reports.stalls import Stall
 
+MAX_ANNOUNCEMENTS: Final = 10_000
+"""Maximum number of endpoints in the answer to an AnnouncementsQuestion."""
+
 INGRESS_MODE: Final = "ingress"
 """The value of ``PolicyFacts.mode`` for an address on the ingress network.
 
@@ -105,6 +108,11 @@ class ForeignQuestion:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class AnnouncementsQuestion:
+    remote: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Question:
     find: FindQuestion | None = None
     path: PathQuestion | None = None
@@ -116,6 +124,7 @@ class Question:
     policy: PolicyQuestion | None = None
     hosts: HostsQuestion | None = None
     stalls: StallsQuestion | None = None
+    announcements: AnnouncementsQuestion | None = None
     inventory: InventoryQuestion | None = None
     foreign: ForeignQuestion | None = None
 
@@ -339,6 +348,18 @@ class InventoryFacts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class AnnouncementFacts:
+    network_id: str = ""
+    name: str = ""
+    service: str = ""
+    address: str = ""
+    is_backend: bool = False
+    is_local: bool = False
+    vtep: str = ""
+    has_ended: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
     endpoints: tuple[EndpointFacts, ...] = ()
     path: PathFacts | None = None
@@ -351,5 +372,6 @@ class Facts:
     policy: PolicyFacts | None = None
     answering: tuple[str, ...] = ()
     stalls: tuple[Stall, ...] = ()
+    announcements: tuple[AnnouncementFacts, ...] = ()
     inventory: InventoryFacts | None = None
     foreign: tuple[ForeignFacts, ...] = ()

@@ -236,6 +236,9 @@ def _is_public(address: str) -> bool:
 def _judge_disks(facts: ClusterFacts) -> Iterator[Check]:
     for name, answer in facts.answers.items():
         check = check_disk(name, answer.disk_free, answer.disk_size)
+        if not answer.disk_size:
+            text = f"the disk with the state of {name} has not reported its free space"
+            check = warning("disk", text, f"on {name}: look for disk errors in 'dmesg'")
         if check.status is not Status.OK:
             yield check
         for disk in answer.engine_disks:

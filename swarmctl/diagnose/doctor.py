@@ -28,6 +28,7 @@ from swarm.reports.facts import (
 )
 from swarm.reports.stalls import Part, Stall
 from swarm.settings.label_values import is_on
+from swarmctl.diagnose.backend_tables import check_backends
 from swarmctl.diagnose.check import Check, failed, passed, warning
 from swarmctl.diagnose.cluster import judge_cluster
 from swarmctl.diagnose.cluster_facts import ClusterFacts, Connection
@@ -117,6 +118,8 @@ def examine(
         yield warning("cluster", text, "run 'swarm doctor' on a manager")
     facts = _collect(client, nodes, progress)
     yield from _without_repetition(_shortened(judge_cluster(facts)), host_checks)
+    progress("Comparing the backends with the tasks")
+    yield from check_backends(client, nodes, facts)
     progress("Looking for dropped packets")
     yield from judge_networks(ask_foreign(nodes, ForeignQuestion()))
     yield from check_images(client, facts)

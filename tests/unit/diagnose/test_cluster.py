@@ -313,3 +313,9 @@ def test_a_node_that_is_absent_since_a_restore_gets_its_command(state, labels, c
     (found,) = (each for each in problems(replace(HEALTHY, nodes=nodes)) if each.name == "nodes")
     assert "has not connected since the swarm was restored" in found.text
     assert command in found.fix
+
+
+def test_a_disk_that_does_not_answer_is_not_called_full() -> None:
+    answers = {**HEALTHY.answers, "w1": answer(2, disk_free=0, disk_size=0)}
+    (check,) = problems(replace(HEALTHY, answers=answers))
+    assert check.text == "the disk with the state of w1 has not reported its free space"

@@ -1,0 +1,158 @@
+"""``swarm doctor`` names the backends and DNS names that are not running tasks."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from swarm.model import (
+    Annotations,
+    Network,
+    NetworkAttachment,
+    Node,
+    NodeState,
+    NodeStatus,
+    Task,
+    TaskState,
+    TaskStatus,
+)
+from swarm.reports.facts import MAX_ANNOUNCEMENTS, AnnouncementFacts, Facts, NodeFacts
+from swarmctl.diagnose import backend_tables
+from swarmctl.diagnose.backend_tables import PAUSES, check_backends
+from swarmctl.diagnose.check import Status
+from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.nodes import Answer
+
+ADDRESSES = {"m1": "192.0.2.1", "w1": "192.0.2.2"}
+REMOTE = AnnouncementFacts(
+    network_id="net",
+    name="web.1.t1",
+    service="web",
+    address="10.0.1.5",
+    is_backend=True,
+    vtep=ADDRESSES["w1"],
+)
+LOCAL = replace(REMOTE, is_local=True, vtep="")
+BOTH = {"m1": [REMOTE], "w1": [LOCAL]}
+
+
+def task(state: TaskState) -> Task:
+    return Task(
+        id="t1",
+        slot=1,
+        node_id="w1",
+        service_annotations=Annotations(name="web"),
+        status=TaskStatus(state=state),
+        networks=(NetworkAttachment(network=Network(id="net"), addresses=("10.0.1.5/24",)),),
+    )
+
+
+class Cluster:
+    """Two nodes, whose tables are those of the next of ``looks`` after each pause."""
+
+    limit = ""
+    local = "m1"
+
+    def __init__(self, state, *looks, w1=NodeState.READY, docker=()):
+        self.looks, self.pauses, self.questions = looks, 0, {}
+        self.is_docker_engine = docker.__contains__
+        states = {"m1": NodeState.READY, "w1": w1}
+        self.all = [Node(id=name, status=NodeStatus(state=states[name])) for name in states]
+        self.facts = ClusterFacts(
+            nodes={node.id: node for node in self.all},
+            answers={name: NodeFacts(data_path_addr=ip) for name, ip in ADDRESSES.items()},
+            tasks=[] if state is None else [task(state)],
+            now=0,
+        )
+
+    def name(self, node_id):
+        return node_id
+
+    def ask(self, question, *node_ids, timeout):
+        tables = self.looks[min(self.pauses, len(self.looks) - 1)]
+        for name in node_ids:
+            self.questions[name] = question.announcements
+            facts = Facts(announcements=tuple(tables.get(name, ())))
+            error = "" if name in tables else "this node does not support this query"
+            yield Answer(node_id=name, node=name, facts=facts, error=error)
+
+    def pause(self, _):
+        self.pauses += 1
+
+    def check(self):
+        client = SimpleNamespace(tasks=lambda: self.facts.tasks)
+        return list(check_backends(client, self, self.facts, self.pause))
+
+
+@pytest.mark.parametrize(
+    ("state", "tables", "reason"),
+    [
+        (TaskState.FAILED, BOTH, "its task is in the state failed"),
+        (TaskState.SHUTDOWN, {"m1": [REMOTE], "w1": []}, "its task is in the state shutdown"),
+        (None, {"m1": [REMOTE], "w1": []}, "it has no task"),
+        (None, {"m1": [REMOTE]}, "it has no task"),  # w1 runs an earlier release
+        (TaskState.FAILED, {"m1": [replace(REMOTE, vtep="")]}, "its task is in the state failed"),
+        (
+            TaskState.RUNNING,
+            {"m1": [REMOTE], "w1": [replace(LOCAL, has_ended=True)]},
+            "its container has no process",
+        ),
+    ],
+)
+def test_a_wrong_backend_and_its_node_are_named(state, tables, reason):
+    (check,) = Cluster(state, tables).check()
+    assert (check.status, check.text, check.fix) == (
+        Status.FAILED,
+        f"w1 announces what does not run: web.1.t1 (10.0.1.5) is a backend of web, but {reason}",
+        "run on w1: systemctl restart swarm; if the entries remain, restart the daemon of m1",
+    )
+
+
+def test_a_wrong_name_is_a_warning_and_docker_nodes_get_their_own_remedy():
+    tables = {"m1": [replace(REMOTE, is_backend=False)]}
+    (check,) = Cluster(TaskState.FAILED, tables, docker=("w1",)).check()
+    assert check.status is Status.WARNING
+    assert "web.1.t1 (10.0.1.5) is still in DNS" in check.text
+    assert check.fix.startswith("run on w1: systemctl restart docker")
+
+
+@pytest.mark.parametrize(
+    ("state", "tables"),
+    [
+        pytest.param(TaskState.RUNNING, BOTH, id="running"),
+        pytest.param(TaskState.STARTING, {"w1": [replace(LOCAL, has_ended=True)]}, id="starting"),
+        pytest.param(TaskState.RUNNING, {"m1": [replace(REMOTE, name="renamed")]}, id="renamed"),
+        pytest.param(None, BOTH, id="unknown to restored managers"),
+        pytest.param(None, {"m1": [replace(REMOTE, is_backend=False)]}, id="draining on Docker"),
+    ],
+)
+def test_what_runs_raises_no_alarm_and_needs_one_look(state, tables):
+    cluster = Cluster(state, tables)
+    assert [check.status for check in cluster.check()] == [Status.OK]
+    assert cluster.pauses == 0
+
+
+def test_a_node_that_is_down_is_not_judged():
+    cluster = Cluster(TaskState.ORPHANED, {"m1": [REMOTE]}, w1=NodeState.DOWN)
+    assert [check.status for check in cluster.check()] == [Status.OK]
+
+
+def test_only_an_entry_that_is_wrong_in_every_look_counts():
+    other = {"m1": [replace(REMOTE, name="web.2.t2")], "w1": []}
+    cluster = Cluster(TaskState.FAILED, *len(PAUSES) * [BOTH], other)
+    assert [check.status for check in cluster.check()] == [Status.OK]
+
+
+def test_a_finding_stays_short():
+    table = [replace(REMOTE, name=f"web.{slot}.t") for slot in range(1, 21)]
+    (check,) = Cluster(None, {"m1": 2 * table}).check()
+    assert check.text.endswith(
+        "web.3.t (10.0.1.5) is a backend of web, but it has no task; and 17 more"
+    )
+
+
+def test_limits_of_large_clusters(monkeypatch):
+    monkeypatch.setattr(backend_tables, "MAX_COMPARED", 0)
+    cluster = Cluster(TaskState.RUNNING, {"m1": MAX_ANNOUNCEMENTS * [REMOTE], "w1": [LOCAL]})
+    assert [check.status for check in cluster.check()] == [Status.UNKNOWN]
+    assert (cluster.questions["m1"].remote, cluster.questions["w1"].remote) == (True, False)
