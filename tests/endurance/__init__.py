@@ -4,7 +4,7 @@
 ``faults`` happen on the ``testbed``. Then it takes a ``snapshot`` again and again, until no check
 finds a problem in it:
 
-- ``reports`` compares what the cluster says with its containers.
+- ``reports`` compares what the cluster says and announces with its containers.
 - ``traffic`` tries names, virtual addresses, published ports and policies from every host.
 - ``application`` checks the rows and the dumps of the example stack, whose client keeps writing.
 - ``etcd`` does the same for the keys of the example etcd cluster.

@@ -11,7 +11,7 @@ from functools import partial
 from itertools import product
 from typing import Literal
 
-from support.lab import stalls
+from support.lab import announced, stalls
 from support.waiting import wait_until
 
 from endurance import partial_faults
@@ -120,6 +120,16 @@ def stop_agent(
 
 
 @contextmanager
+def exit_tasks_unseen(number: int, bed: Testbed, host: str) -> Iterator[None]:
+    """End the agent with a signal, and kill every other task of its host while it is away."""
+    tasks = announced.task_processes(bed.engines[host])
+    with stop_agent(number, bed, host):
+        for name in sorted(tasks)[::2]:
+            announced.kill(tasks[name])
+        yield
+
+
+@contextmanager
 def stop_engine(number: int, bed: Testbed, host: str) -> Iterator[None]:
     bed.engines[host].stop(number)
     try:
@@ -206,6 +216,12 @@ FAULTS = {
         partial(stop_agent, signal.SIGTERM), kills=True, freezes=True, moves_tasks=True
     ),
     "kill-agent": Kind(partial(stop_agent, signal.SIGKILL), kills=True, stops_tasks=True),
+    "tasks-exit-in-restart": Kind(
+        partial(exit_tasks_unseen, signal.SIGTERM), kills=True, stops_tasks=True
+    ),
+    "tasks-exit-in-crash": Kind(
+        partial(exit_tasks_unseen, signal.SIGKILL), kills=True, stops_tasks=True
+    ),
     "kill-daemons": Kind(_crash, kills=True, stops_tasks=True),
     "kill-manager": Kind(partial(kill, "manager"), instant=True, on_manager=True, kills=True),
     "kill-front": Kind(partial(kill, "front"), instant=True, on_manager=True, kills=True),
@@ -221,7 +237,7 @@ FAULTS = {
     "slow-leader-disk": Kind(partial(delay_syncs, "manager", SLOW_SYNC_SECONDS), on_leader=True),
     "hang-leader-disk": Kind(_hanging_disk, on_leader=True),
     "hang-manager-disk": Kind(_hanging_disk, on_manager=True),
-    "hang-agent-disk": Kind(partial(delay_syncs, "agent", stalls.HANG_SECONDS), stops_tasks=True),
+    "hang-agent-disk": Kind(partial(delay_syncs, "agent", stalls.HANG_SECONDS)),
     "restart-engine": Kind(partial(stop_engine, signal.SIGTERM), stops_tasks=True),
     "kill-engine": Kind(partial(stop_engine, signal.SIGKILL), stops_tasks=True),
     "pause-engine": Kind(pause_engine, stops_tasks=True),

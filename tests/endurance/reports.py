@@ -10,9 +10,12 @@ from collections import defaultdict
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
+from support.lab import announced
+
 from endurance.snapshot import Snapshot, environment_of
 from endurance.testbed import Testbed
 from endurance.workload import DATABASE, PROXY, probe
+from swarm.errors import InvalidArgumentError
 
 
 def nodes(bed: Testbed, now: Snapshot) -> Iterator[str]:
@@ -156,6 +159,21 @@ def addresses(bed: Testbed, now: Snapshot) -> Iterator[str]:
             yield f"{address} belongs to {' and '.join(names)}"
 
 
+def backends(bed: Testbed, now: Snapshot) -> Iterator[str]:
+    """Every backend and DNS name of a service is a running container, in every node's tables."""
+    running = {each.name for each in now.running_containers()}
+    # What runs on a lost host is not known.
+    running |= {each.name for each in now.outage.containers} if now.outage else set()
+    for host in now.hosts:
+        try:
+            table = announced.table(bed.lab, host)
+        except InvalidArgumentError:  # A checkout before 0.8 does not know the query.
+            return
+        for entry in table:
+            if entry.service not in now.jobs and entry.name not in running:
+                yield f"{host} knows {entry.name} at {entry.address}, which does not run"
+
+
 def doctor(bed: Testbed, now: Snapshot) -> Iterator[str]:
     """``swarm doctor`` names the host of an outage, and finds nothing otherwise."""
     state_dir = bed.lab.state.state_dir(now.manager)
@@ -189,4 +207,4 @@ def untouched_tasks(
                 yield f"nothing has touched {task}, but it is {state}"
 
 
-CHECKS = (nodes, services, jobs, tasks, containers, addresses)
+CHECKS = (nodes, services, jobs, tasks, containers, addresses, backends)

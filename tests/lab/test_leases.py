@@ -1,14 +1,12 @@
 """Daemons that are stopped or locked, for less and for more time than their lease."""
 
 import time
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from threading import Event
 
 import pytest
 from support.docker.docker_clients import docker_lab
 from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
+from support.lab.published import answers, no_failed_request
 from support.lab.releases import LAST, Release, downgrade, stop, upgrade
 from support.waiting import eventually
 
@@ -27,30 +25,6 @@ HOST_SERVER = ("-p", "8080:8000", "--", "busybox", "httpd", "-f", "-p", "8000", 
 
 def states(output):
     return sorted(" ".join(line.split()[:2]) for line in output.splitlines())
-
-
-def answers(lab, host, path):
-    url = f"http://{lab.state.require(host).address}:{path}"
-    return lab.run(host, "wget", "-T10", "-t1", "-qO-", url).returncode == 0
-
-
-@contextmanager
-def no_failed_request(lab, host, path):
-    done, results = Event(), []
-
-    def request():
-        while not done.wait(0.5):
-            results.append(answers(lab, host, path))
-
-    eventually(lambda: answers(lab, host, path), bool)
-    with ThreadPoolExecutor(1) as pool:
-        requests = pool.submit(request)
-        try:
-            yield
-        finally:
-            done.set()
-    requests.result()
-    assert set(results) == {True}, results
 
 
 @pytest.mark.interop
