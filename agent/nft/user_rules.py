@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Sequence
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from agent.nft.table import Elements, Table, replace_commands
 from swarm.errors import HostError
 from swarm.linux.nftables import LibraryCrashError, Nftables, NftablesError
+from swarm.util.disk import PATIENCE, DiskQueue
 from swarm.util.files import replace_file
 
 _OBJECT: Final = re.compile(
@@ -36,6 +39,9 @@ class UserRules:
 
     def __init__(self, directory: Path | None) -> None:
         self._directory = directory
+        self._disk = DiskQueue()
+        self._writes: dict[Path, tuple[str, Future[None]]] = {}
+        """The last script for each file, and the progress of its write."""
 
     def write_table(
         self, nft: Nftables, table: Table, elements: Elements, first: Sequence[str] = ()
@@ -75,13 +81,13 @@ class UserRules:
         if path is None or _is_wiped(table, present):
             return
         script = _script(table, [obj for obj in present if _is_users(table, obj)])
-        try:
-            if not script:
-                path.unlink(missing_ok=True)
-            elif not path.exists() or path.read_bytes() != script.encode():
-                replace_file(path, script.encode(), durable=True)
-        except OSError as error:
-            raise HostError(f"cannot save your rules in {path}: {error.strerror}") from error
+        _, earlier = self._writes.get(path, ("", None))
+        is_stalled = earlier is not None and (earlier.cancel() or not earlier.done())
+        write = self._disk.submit(_store, path, script)
+        self._writes[path] = script, write
+        if not is_stalled:  # A hanging disk delays the data plane only once.
+            with contextlib.suppress(TimeoutError):
+                write.result(PATIENCE)
 
     def _path(self, name: str) -> Path | None:
         if self._directory is None:
@@ -91,7 +97,12 @@ class UserRules:
 
     def _read(self, name: str) -> str:
         path = self._path(name)
-        if path is None or not path.exists():
+        if path is None:
+            return ""
+        script, write = self._writes.get(path, ("", None))
+        if write is not None and not write.done():
+            return script
+        if not path.exists():
             return ""
         try:
             script = path.read_text(errors="replace")
@@ -106,6 +117,16 @@ class UserRules:
             f"published ports stay closed, because your rules in {self._path(name)} cannot be"
             f" restored ({reason}); correct or delete that file"
         )
+
+
+def _store(path: Path, script: str) -> None:
+    try:
+        if not script:
+            path.unlink(missing_ok=True)
+        elif not path.exists() or path.read_bytes() != script.encode():
+            replace_file(path, script.encode(), durable=True)
+    except OSError as error:
+        raise HostError(f"cannot save your rules in {path}: {error.strerror}") from error
 
 
 def _parse(script: str) -> list[_Object]:

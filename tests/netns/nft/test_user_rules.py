@@ -1,8 +1,11 @@
 """What users add to the table of published ports returns with that table, or no port opens."""
 
+import threading
+
 import pytest
 
 from agent.balancer.rules import PUBLISHED_PORTS
+from agent.nft import user_rules
 from agent.nft.writer import TableWriter
 from agent.places import HOST
 from swarm.errors import HostError
@@ -25,7 +28,9 @@ def nft(netns):
 
 
 @pytest.fixture
-def start(nft, tmp_path):
+def start(nft, tmp_path, monkeypatch):
+    monkeypatch.setattr(user_rules, "PATIENCE", 120)
+
     def start():
         writer = TableWriter(lambda _, step: step(nft), tmp_path)
         writer.put(HOST, PUBLISHED_PORTS.table, {})
@@ -81,6 +86,22 @@ def test_no_port_opens_without_the_rules(nft, writer, start, tmp_path, spoil):
     assert not nft.script(NAME)
     file.unlink()
     assert writer.check(HOST) == (1, [])
+
+
+def test_a_hanging_disk_neither_stalls_the_check_nor_loses_new_rules(nft, writer, monkeypatch):
+    recovery = threading.Event()
+    monkeypatch.setattr(user_rules, "PATIENCE", 0)
+    monkeypatch.setattr(user_rules, "replace_file", lambda *_, **__: recovery.wait())
+    try:
+        for port in (83, 84):
+            nft.run(f"add rule {NAME} user tcp dport {port} drop")
+            assert writer.check(HOST) == (0, [])
+        before = nft.script(NAME)
+        nft.run("flush ruleset")
+        assert writer.check(HOST) == (1, [])
+        assert sorted(nft.script(NAME).split()) == sorted(before.split())
+    finally:
+        recovery.set()
 
 
 def test_an_upgrade_saves_the_users_rules_and_removes_those_of_the_release(nft, start, tmp_path):
