@@ -9,12 +9,10 @@ once.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from concurrent.futures import TimeoutError as ScrapeTimeoutError
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 
 import structlog
@@ -24,6 +22,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from agent.dataplane import Dataplane
+from agent.dataplane.kernel import ipsec_errors
 from agent.diagnostics.stalls import find_stalls
 from agent.flows import FlowRecorder
 from agent.gossip import Gossip, MemberState
@@ -291,10 +290,7 @@ def _encryption(peers: list[PeerFacts]) -> Iterator[Metric]:
     yield _gauge("peer_encryption_info", "1 for the format in use.", formats, "peer", "format")
     silent = {peer.vtep: peer.encrypted_silent for peer in peers}
     yield _gauge("peer_encrypted_silent", "Whether encrypted probes get lost.", silent, "peer")
-    errors = {}
-    with contextlib.suppress(FileNotFoundError):  # without CONFIG_XFRM_STATISTICS
-        lines = Path("/proc/thread-self/net/xfrm_stat").read_text(encoding="ascii").splitlines()
-        errors = {cause: int(count) for cause, count in map(str.split, lines)}
+    errors = ipsec_errors.read()
     yield _counter("ipsec_errors", "Packets that the kernel's IPsec dropped.", errors, "cause")
 
 

@@ -273,6 +273,7 @@ class Dataplane:
             self.keep_sysctls(limits, are_minimums=True)
         if self.liveness.problem is not None:
             warnings += (self.liveness.problem,)
+        warnings += await self._call(lambda node: node.encryption.warnings(time.monotonic()))
         return (*warnings, *conntrack_usage.problems(await self.conntrack_usage()))
 
     async def conntrack_usage(self) -> dict[str, Usage]:

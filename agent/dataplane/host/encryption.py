@@ -20,6 +20,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 
+from agent.dataplane.kernel.ipsec_errors import RecentErrors
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.model import DataplaneSettings, IpsecKey, OverlayNetwork
 from agent.dataplane.plan import examination, ipsec_keys, ipsec_rules
@@ -41,6 +42,7 @@ from agent.dataplane.plan.planner import plan
 from agent.dataplane.plan.wanted import WantedNetwork, WantedNetworks
 from swarm.errors import HostError, SwarmError
 from swarm.reports.facts import DifferenceFacts, KeyFacts
+from swarm.reports.problems import Problem
 from swarm.util.ip import IPAddress
 
 
@@ -86,6 +88,7 @@ class Encryption:
         self._peer_objects: dict[IPAddress, tuple[KernelObject, ...]] = {}
         self._collisions: tuple[str, ...] = ()
         self._links: dict[IPAddress, Link] = {}
+        self._errors = RecentErrors()
         self.socket: socket.socket | None = None
         self.wake: Callable[[], object] = lambda: None
         self.exhausted_key: int | None = None
@@ -396,7 +399,19 @@ class Encryption:
         observed = self._state
         self._remember(wanted)
         self._renew_exhausted(observed.values())
+        self._read_errors(now)
         return result + CheckResult(failures=self._collisions)
+
+    def warnings(self, now: float) -> tuple[Problem, ...]:
+        """Return the causes for which the kernel's IPsec has recently dropped many packets."""
+        self._read_errors(now)
+        return tuple(self._errors.problems())
+
+    def _read_errors(self, now: float) -> None:
+        if self._state:
+            self._errors.add(now, self._runner.kernel.ipsec_errors())
+        else:  # without encrypted networks, all drops concern other programs
+            self._errors = RecentErrors()
 
     def _renew_exhausted(self, observed: Iterable[KernelObject]) -> None:
         """Request a new key before the 32-bit sequence numbers of Docker's format run out.

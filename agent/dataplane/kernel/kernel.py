@@ -21,7 +21,7 @@ from agent.dataplane.drivers import (
     reservations,
 )
 from agent.dataplane.drivers.host_ipsec import HostPolicy
-from agent.dataplane.kernel import executor, fast_upgrade, features, observer
+from agent.dataplane.kernel import executor, fast_upgrade, features, ipsec_errors, observer
 from agent.dataplane.kernel.path_probe import ProbeDevice
 from agent.dataplane.model import MAX_MTU, DataplaneSettings, VxlanCounters
 from agent.dataplane.mtu import ETHERNET_MTU
@@ -420,6 +420,11 @@ class Kernel:
         """Raise HostError if this kernel cannot carry encrypted networks."""
         with self._inside(HOST_SCOPE):
             ipsec.check_support(self._settings)
+
+    def ipsec_errors(self) -> dict[str, int]:
+        """Return the number of packets that the host's IPsec has dropped, by cause."""
+        with self._inside(HOST_SCOPE):
+            return ipsec_errors.read()
 
     def open_esp_socket(self) -> socket.socket:
         """Return a socket that receives ESP inside UDP; the caller closes it."""

@@ -166,6 +166,9 @@ class FakeKernel:
         if self.unsupported:
             raise HostError(self.unsupported)
 
+    def ipsec_errors(self) -> dict[str, int]:
+        return {}
+
     def open_esp_socket(self) -> Any:
         return SimpleNamespace(getsockname=lambda: (str(VTEP), 61400))
 
