@@ -42,12 +42,27 @@ def stutter(suspend: Callable[[], AbstractContextManager[None]]) -> None:
         time.sleep(AWAKE_SECONDS)
 
 
-@contextmanager
-def delayed_syncs(pids: Sequence[int], seconds: float = HANG_SECONDS) -> Iterator[None]:
+def delayed_syncs(
+    pids: Sequence[int], seconds: float = HANG_SECONDS
+) -> AbstractContextManager[None]:
     """Delay each ``fsync`` and ``fdatasync`` of processes. Leaving the block releases them."""
+    return _delayed_calls(pids, "fsync,fdatasync", seconds, "--follow-forks")
+
+
+def stalled_data_plane(daemon: int) -> AbstractContextManager[None]:
+    """Make a daemon's data plane hang in the kernel, as behind a lock that is never released."""
+    names = Path(f"/proc/{daemon}/task").glob("*/comm")
+    threads = [int(name.parent.name) for name in names if "swarm-dataplane" in name.read_text()]
+    return _delayed_calls([min(threads)], "sendto,sendmsg,setns", HANG_SECONDS)
+
+
+@contextmanager
+def _delayed_calls(
+    pids: Sequence[int], calls: str, seconds: float, *options: str
+) -> Iterator[None]:
     command = [
-        *("strace", "--follow-forks", "--output=/dev/null", "--trace=fsync,fdatasync"),
-        f"--inject=fsync,fdatasync:delay_enter={seconds}s",
+        *("strace", *options, "--output=/dev/null", f"--trace={calls}"),
+        f"--inject={calls}:delay_enter={seconds}s",
         *(f"--attach={pid}" for pid in pids),
     ]
     with NamedTemporaryFile() as log:
